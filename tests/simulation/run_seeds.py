@@ -1,10 +1,9 @@
-"""Many seeds of the simulations, in parallel: python -m tests.simulation.run_seeds --seeds 100000
+"""Run many simulation seeds in parallel: python -m tests.simulation.run_seeds --seeds 100000.
 
-With --seeds it goes through the seeds from --base and notes in build/sim-seeds.json how far it has come: the same
-command goes on there after an interruption. With --new it draws so many new seeds of each kind from --base, with
---seconds until the time is over, with both until the first of the two: the same base and kinds give the same seeds in
-the same order. A failed seed is printed with its last 100 events and the command that repeats it. Exit status 1 when a
-seed has failed.
+--seeds runs consecutive seeds from --base and saves its progress in build/sim-seeds.json, so the same command resumes
+after an interruption. --new runs that many random seeds of each kind, and --seconds runs random seeds for that long;
+with both, the first limit reached applies. The same base and kinds give the same seeds in the same order. A failed seed
+is printed with its last 100 events and the command that reproduces it. The exit status is 1 if a seed failed.
 """
 
 from __future__ import annotations

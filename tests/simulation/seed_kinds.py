@@ -1,4 +1,4 @@
-"""What can be run from a seed: name → a function that raises when something is wrong, with `trace` where it has one."""
+"""The simulations that can be run from a seed, by name. Each raises on failure, with a `trace` if it has one."""
 
 from __future__ import annotations
 

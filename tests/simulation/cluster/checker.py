@@ -1,9 +1,9 @@
-"""What clients did and saw, and whether one order explains it: linearizability of every block, with fencing.
+"""Record client operations and check that every block is linearizable and that fencing holds.
 
-A unit is a block of 4 KiB, or a sector of 512 bytes in blocks that are written in parts. Every write puts a number of
-its own into each unit, with the unit's place, so what is read names the write it came from; zeros are 0. A write whose
-answer never came may have taken effect at any time later, or never. A write of an older writer takes no effect after
-one of a newer writer did, nor after the volume was attached anew.
+The unit of checking is a 4 KiB block, or a 512-byte sector in blocks that are written partially. Each write stores its
+unique number and the unit's address in each unit, so a read identifies the write that it observed; zeros count as write
+0. A write that was never answered may take effect at any later time, or never. A write of an older writer must not take
+effect after a write of a newer writer, or after the volume was reattached.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
-"""What goes wrong: one fault after the other until the simulation grows calm. At no time more is broken for good than
-what is promised to be survived: one lost disk at a time, or rotten bits on one machine, never both in one life."""
+"""Inject random faults into a simulated cluster until the load phase ends.
+
+Permanent damage stays within what the product promises to survive: one lost disk at a time, or corruption on one
+machine, but never both in one run.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What differs between lives before anything goes wrong: machines, sizes, speeds, so that each bound binds sometimes.
+"""Derive the machines, sizes and speeds of a simulation run from its seed, so that every limit is sometimes reached.
 
-`NOT_DRAWN` switches kinds of fault off that the present code does not survive.
+`NOT_DRAWN` disables kinds of fault that the current code does not survive.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One thing that is wrong for as long as clients write, and nothing else is: their I/O goes on, after a short wait."""
+"""Inject one fault that lasts for the whole load phase, and check that client I/O resumes quickly."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""etcd's data are lost, and an administrator restores a backup, while clients write and other faults go on.
+"""Simulate the loss of etcd's data and the restore of a backup, during client writes and other faults.
 
-Before the loss things are made that the backup lacks. The history of all blocks judges the data; what is judged here
-is that nothing is given out twice, and that what the backup lacks is reported.
+Before the loss, a volume is created that the backup lacks. The linearizability checker verifies the data. This module
+checks that no ID is issued twice, and that the restore reports what the backup lacks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A small simulated cluster under verified writes, to which a test does one thing after the other."""
+"""A small simulated cluster under verified writes, which a test controls step by step."""
 
 from __future__ import annotations
 

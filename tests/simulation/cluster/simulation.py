@@ -1,4 +1,4 @@
-"""One life of a whole cluster from one seed: load, volume operations and faults, then calm, and the reckoning."""
+"""Run a whole cluster from one seed: apply load and faults, let it recover, then check the result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small simulated cluster under steady writes, and how long the longest of them waits while one thing is wrong."""
+"""Measure the longest write latency of a small simulated cluster during one persistent fault."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients: they write, read and discard on volumes that are attached elsewhere, extended and deleted meanwhile."""
+"""Simulated clients that read, write and discard while volumes are reattached, expanded and deleted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A whole cluster in one thread: etcd, MDSs, chunkservers and clients, each the real daemon on a machine of its own."""
+"""The machines of a simulated cluster, which run the real MDS, chunkserver and client code in one thread."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Losses of power of one chunkserver, at every operation on its disk: log, copyset, chunks, pool, snapshots.
+"""Cut a chunkserver's power at every disk operation and verify what it recovers.
 
-The member under test follows a leader played by this module, on a disk in memory (cluster_disk). Before each write,
-sync and change of a name the disk is copied; each copy then loses its power in several ways and is started by the
-product's own code. What must be there: every entry whose durability the member had reported, the state after the last
-one as the model has it, and nothing hollow, bad or corrupt. Then bits are flipped: no read may return other bytes.
+The replica under test follows a leader that this module plays, on an in-memory disk. The disk is copied before each
+write, sync and directory change. Each copy loses power in several ways and is recovered by the product's code. It must
+contain every entry that the replica reported as durable, match the model's state after the last entry, and have no
+missing or corrupt chunks. Finally bits are flipped, and no read may return wrong data.
 """
 
 from __future__ import annotations

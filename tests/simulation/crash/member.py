@@ -1,4 +1,4 @@
-"""A replica of one copyset on a simulated disk, without network and event loop: what the crash sweep drives."""
+"""One copyset replica on a simulated disk, without network or event loop, for the crash sweep to drive."""
 
 from __future__ import annotations
 

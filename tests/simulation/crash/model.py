@@ -1,4 +1,4 @@
-"""What one copyset must hold after each entry of its log: written anew, shares nothing with the product."""
+"""A reference model of a copyset's contents after each log entry, written independently of the product."""
 
 from __future__ import annotations
 

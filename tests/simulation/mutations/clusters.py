@@ -1,4 +1,4 @@
-"""Mistakes that whole simulated clusters must find: seen by clients only, through every layer."""
+"""Mutations that the whole-cluster simulations must detect from the clients' point of view."""
 
 from __future__ import annotations
 

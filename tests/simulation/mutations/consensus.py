@@ -1,4 +1,4 @@
-"""Mistakes in raft, found by lives of simulated groups."""
+"""Mutations of the Raft implementation, which the Raft group simulation must detect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mistakes in the shared log, checkpoints, chunk files, writers' table and snapshots, found by crash sweeps."""
+"""Mutations of the WAL, checkpoints, chunk files, writer table and Raft snapshots, which crash sweeps must detect."""
 
 from __future__ import annotations
 

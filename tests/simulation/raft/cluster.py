@@ -1,4 +1,4 @@
-"""Whole groups on a virtual clock: real cores, engines and logs; network, disks, clocks and faults from one seed."""
+"""Simulate a Raft group in virtual time, with network, disk and clock faults derived from one seed."""
 
 from __future__ import annotations
 

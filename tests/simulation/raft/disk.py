@@ -1,4 +1,4 @@
-"""A disk in memory that loses and tears what was not synced."""
+"""An in-memory disk that loses or tears unsynced writes in a crash."""
 
 from __future__ import annotations
 

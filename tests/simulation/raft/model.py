@@ -1,7 +1,8 @@
-"""What must hold, over all members and all time, and the state machine whose history is compared.
+"""Raft's safety invariants, checked across all members, and a state machine that digests its history.
 
-Entries are identified by (index, term): the same identity must always mean the same content and the same predecessor
-(log matching); so one committed entry in a leader's log vouches for everything before it (leader completeness).
+An entry is identified by (index, term). The same identity must always have the same content and predecessor (log
+matching), so finding one committed entry in a leader's log proves that all earlier ones are there (leader
+completeness).
 """
 
 from __future__ import annotations

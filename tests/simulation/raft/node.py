@@ -1,4 +1,4 @@
-"""One member of a simulated group: a real engine and log, on a clock and a disk of its own."""
+"""One member of a simulated Raft group: a real engine and WAL with a simulated clock and disk."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Event loops, network and files of simulated clusters as C extensions, for runs of many seeds: the same lives, sooner.
+"""Compile the simulator's event loop, network and files to C extensions, to run many seeds faster.
 
-`run_seeds.py --compiled` makes them in build/sim, and takes them from there; run as a program, this only makes them.
+`run_seeds.py --compiled` builds them in build/sim and imports them from there. Run as a program, this module only
+builds them. Compilation does not change the outcome of a seed.
 """
 
 from __future__ import annotations

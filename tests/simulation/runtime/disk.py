@@ -1,8 +1,8 @@
-"""Machines' disks in memory, behind the names that the chunkserver's modules use: `Path`, and `os` (cluster_os).
+"""In-memory disks, and the replacement for `Path` through which the daemons use them.
 
-A kill of the process keeps what it wrote. A loss of power keeps what was synced; of each later write to a file all,
-nothing, a beginning or some sectors; and of later changes of names a prefix, as journaling file systems do (a sync of a
-directory makes durable all changes of names up to the last one there). A bit can be flipped where nobody looks.
+Killing a process keeps everything it wrote. Power loss keeps what was synced. Each unsynced write survives completely,
+as a prefix, in some sectors or not at all. Of the unsynced directory changes a prefix survives, as in a journaling file
+system: syncing a directory makes all changes up to its last one durable. Bits can be flipped silently.
 """
 
 from __future__ import annotations

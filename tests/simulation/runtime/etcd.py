@@ -1,7 +1,6 @@
-"""etcd as its clients see it: linearizable, durable, with leases and watches; the real client talks to it.
+"""A simulated etcd server for the real client: linearizable and durable, with leases and watches.
 
-It may be away for a while (its process is killed): what it acknowledged is there afterwards, and leases start anew, as
-after a change of etcd's leader.
+Its process can be killed. Acknowledged changes survive, and lease timers restart, as after an etcd leader change.
 """
 
 from __future__ import annotations

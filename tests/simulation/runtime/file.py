@@ -1,4 +1,4 @@
-"""One file of a simulated disk: what the page cache has, what the disk has, and what was written in between."""
+"""A file on a simulated disk, with its cached pages, durable pages and unsynced writes."""
 
 from __future__ import annotations
 

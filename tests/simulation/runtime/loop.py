@@ -1,8 +1,8 @@
-"""Virtual time for real coroutines: one scheduler, and one asyncio event loop per life of a process.
+"""Run real coroutines in virtual time, with one scheduler and one event loop per process incarnation.
 
-A process runs its ready callbacks in order, a few at a time, so that processes interleave; nothing else runs meanwhile.
-It can be paused (its callbacks wait), and killed between any two callbacks or file operations: then not one more line
-of it runs, `finally` blocks included. What it would have run in threads happens at a later moment of the same loop.
+A process runs a few ready callbacks at a time, in order, so that processes interleave. It can be paused, or killed
+between any two callbacks or file operations. A killed process runs no more code, not even `finally` blocks. Work
+submitted to threads runs later on the same loop.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Links between machines, and TCP over them: ordered streams that stall while a link is cut and may be reset.
+"""Simulated network links and TCP connections, which stall while a link is cut and can be reset.
 
-A link is directed: (a, b) cut means that nothing of a reaches b. What was sent meanwhile arrives after the cut, as TCP
-sends again. Frames of the data port may be delivered a second time, later, between two others.
+Links are directed: if (a, b) is cut, nothing from a reaches b. Data sent meanwhile arrives when the link is restored,
+as with TCP retransmission. Data-plane frames may be delivered again later, between two other frames.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The module `os` of simulated processes: files and names on the disks of cluster_disk."""
+"""The replacement for the `os` module in simulated processes, backed by the simulated disks."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Where the product touches the machine: clocks, randomness, threads, files, sockets. For the length of a simulation
-these names lead to the simulated ones; everything else in the product runs as it is.
+"""Redirect the product's clocks, randomness, threads, files and sockets to the simulator during a run.
+
+All other product code runs unmodified.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""gRPC over the simulated network: channels for the real stubs, a server for the real servicers.
+"""Run gRPC over the simulated network, with the real stubs and servicers.
 
-A call reaches its server unless the link is cut (then perhaps later), is refused while nobody listens, and fails when
-the server dies before it has answered: whether it took effect is then unknown, as in reality.
+A call is delayed while its link is cut, and refused while no server listens. If the server dies before replying, the
+call fails and the caller cannot know whether it took effect.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tasks whose order in a set is the same in every run."""
+"""Asyncio tasks whose iteration order in a set is the same in every run."""
 
 from __future__ import annotations
 

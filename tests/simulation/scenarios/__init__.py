@@ -1,0 +1,1 @@
+"""Tests that run the simulations, with random seeds or with scripted faults."""

@@ -1,8 +1,7 @@
-"""Seeded lives of whole clusters. A failure names its seed and shows the last 100 events; `SIM_BASE=<seed> SIM_SEEDS=1`
-repeats it.
+"""Run whole-cluster simulations from seeds, and test their linearizability checker.
 
-In CI 12 seeds of 300 operations and faults, and one for each rare kind of fault; more: SIM_SEEDS=1000 SIM_BASE=5000
-pytest, with this file.
+A failure shows its seed and the last 100 events; `SIM_BASE=<seed> SIM_SEEDS=1` reproduces it. CI runs 12 seeds of 300
+operations and faults, and one for each rare kind of fault. For more, set SIM_SEEDS=1000 SIM_BASE=5000.
 """
 
 from __future__ import annotations

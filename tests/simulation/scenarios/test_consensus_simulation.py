@@ -1,6 +1,7 @@
-"""Seeded lives of groups of 3 and 5 members. A failure names its seed; `SIM_BASE=<seed> SIM_SEEDS=1` repeats it.
+"""Run simulations of Raft groups with 3 and 5 members from seeds.
 
-In CI 1,000 seeds of 500 events; more: make sim SEEDS=100000. Seeds that failed once: failed_seeds.txt.
+A failure shows its seed; `SIM_BASE=<seed> SIM_SEEDS=1` reproduces it. CI runs 1,000 seeds of 500 events. For more, run
+`make sim SEEDS=100000`. Seeds that failed in the past are listed in failed_seeds.txt.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Drains end, and no chunkserver is retired while a copyset needs it."""
+"""Test that drains complete, and that no chunkserver is retired while a copyset needs it."""
 
 from __future__ import annotations
 

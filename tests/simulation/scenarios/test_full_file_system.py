@@ -1,4 +1,4 @@
-"""Another program fills a chunkserver's file system."""
+"""Test a chunkserver whose file system is filled by another program."""
 
 from __future__ import annotations
 

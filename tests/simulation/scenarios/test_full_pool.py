@@ -1,5 +1,7 @@
-"""64 writers fill a thin pool: each write is acknowledged, or waits with the reason in the cluster's status,
-and all go on when a volume is deleted."""
+"""Test 64 writers that fill a thin-provisioned pool.
+
+Each write is acknowledged, or waits with the reason shown in the cluster's status. All resume when a volume is deleted.
+"""
 
 from __future__ import annotations
 

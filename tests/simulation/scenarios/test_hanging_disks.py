@@ -1,4 +1,4 @@
-"""A leader's disk that hangs, and disks that are all slow: groups without any other fault, under steady load."""
+"""Test Raft leadership under steady load when the leader's disk hangs or all disks are slow."""
 
 from __future__ import annotations
 

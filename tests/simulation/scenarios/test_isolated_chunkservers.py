@@ -1,4 +1,4 @@
-"""A chunkserver that sends no heartbeats is replaced, whatever else it does."""
+"""Test that a chunkserver that sends no heartbeats is replaced, even if it is otherwise active."""
 
 from __future__ import annotations
 

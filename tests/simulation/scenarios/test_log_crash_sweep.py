@@ -1,7 +1,7 @@
-"""Crashes of the shared log: at every write and sync, with the unsynced tail kept, lost, cut and torn in several ways.
+"""Crash the shared WAL at every write and sync, with the unsynced tail kept, lost, truncated or torn.
 
-What is recovered must be the state after some record between the last batch that was reported durable and the last one
-written, over all groups at once; and what is appended afterwards must survive in turn.
+Across all groups, the recovered state must match some record between the last batch reported durable and the last one
+written. Entries appended after recovery must survive as well.
 """
 
 from __future__ import annotations

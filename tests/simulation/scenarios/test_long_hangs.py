@@ -1,4 +1,4 @@
-"""One disk hangs for long, and its process goes on talking."""
+"""Test a disk that hangs for a long time while its chunkserver stays responsive."""
 
 from __future__ import annotations
 

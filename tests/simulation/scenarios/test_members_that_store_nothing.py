@@ -1,4 +1,4 @@
-"""A member whose heartbeats go on while it stores nothing is named, and can be got rid of."""
+"""Test that a member that sends heartbeats but persists nothing is reported and can be removed."""
 
 from __future__ import annotations
 

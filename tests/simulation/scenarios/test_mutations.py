@@ -1,4 +1,4 @@
-"""The checkers must be able to fail: known mistakes are planted one at a time, and each must be found."""
+"""Apply each mutation in turn and require its checker to detect it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Volumes are made, enlarged, attached and written for the first time while one disk of three is out for good."""
+"""Test creating, expanding, attaching and first writing volumes while one of three disks is permanently down."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One small fault that stays for good must not stop I/O: the longest wait for a write. `-s` prints it."""
+"""Test that one small persistent fault does not stop I/O. `pytest -s` prints the longest write latency."""
 
 from __future__ import annotations
 

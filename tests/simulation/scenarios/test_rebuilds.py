@@ -1,4 +1,4 @@
-"""Rebuilds end under steady writes, whoever does not answer."""
+"""Test that rebuilds complete under steady writes, despite unresponsive or full chunkservers."""
 
 from __future__ import annotations
 

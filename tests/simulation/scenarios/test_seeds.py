@@ -1,4 +1,4 @@
-"""Seeds that failed once, and the runner of many seeds: resumes, reports, exits with a status."""
+"""Rerun seeds that failed in the past, and test how the seed runner resumes, reports and exits."""
 
 from __future__ import annotations
 

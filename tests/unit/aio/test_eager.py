@@ -1,4 +1,4 @@
-"""Errands: what a task would do, with a task only for those that wait."""
+"""Test eager coroutines, which behave like tasks but create a task only if they suspend."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The compiled form of the hot modules: that it is what runs, and that the list of them is right."""
+"""Test that the compiled modules are the ones that run, and that they are suitable for mypyc."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members of one group in one process: real engines and logs, a network without delay, time that moves when told to."""
+"""Run the members of one Raft group in one process, with real engines and WALs and a manual clock."""
 
 from __future__ import annotations
 

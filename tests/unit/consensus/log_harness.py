@@ -1,4 +1,4 @@
-"""A shared log on a real directory, moved by hand: what the host and its threads do, in one call."""
+"""Drive a shared WAL in a real directory synchronously, in place of the Raft host and its threads."""
 
 from __future__ import annotations
 

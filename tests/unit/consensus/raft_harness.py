@@ -1,4 +1,4 @@
-"""A group whose messages, disks and clocks move only when a test says so."""
+"""A Raft group whose messages, disks and clocks advance only under a test's control."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A snapshot is not installed after all: its receiver goes on from the log."""
+"""Test that a member continues from its log after abandoning a Raft snapshot install."""
 
 from __future__ import annotations
 

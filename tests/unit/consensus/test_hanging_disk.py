@@ -1,4 +1,4 @@
-"""A disk that hangs: its process gives its leaderships away, all of them, and takes none before the disk is well."""
+"""Test that a process with a hung disk transfers all leadership, and accepts none until the disk recovers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A crash came when the state machine had installed a snapshot and the log had not noted it yet."""
+"""Test a crash after the state machine installed a Raft snapshot but before the WAL recorded it."""
 
 from __future__ import annotations
 

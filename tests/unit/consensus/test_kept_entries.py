@@ -1,4 +1,4 @@
-"""Entries after a snapshot stay in the sender's log until its receiver has had time to fetch them."""
+"""Test that a Raft snapshot's sender retains later entries until the receiver has had time to fetch them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members of two versions in one group: a command that an older one does not know stops it there, and harms nothing."""
+"""Test mixed-version groups: an older member halts safely at a command that it does not know."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A state machine that cannot take more for a moment: its member keeps up with the log, and applies it later."""
+"""Test that a member whose state machine is paused keeps appending entries and applies them later."""
 
 from __future__ import annotations
 

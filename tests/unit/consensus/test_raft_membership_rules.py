@@ -1,4 +1,4 @@
-"""Rules of membership changes, snapshots, flow control and hibernation, on members that move only when told."""
+"""Test Raft membership changes, snapshots, flow control and hibernation, one step at a time."""
 
 from __future__ import annotations
 

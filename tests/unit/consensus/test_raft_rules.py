@@ -1,4 +1,4 @@
-"""The rules that are easy to get wrong, one by one, on members that move only when told."""
+"""Test Raft's rules for durability, elections, leases and reads, one step at a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Segments that nobody needs are made ready again beside the event loop: a crash in between harms nothing."""
+"""Test that recycling unused WAL segments in the background is crash-safe."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shared log on a real directory: what is read back, released, damaged, full."""
+"""Test the shared WAL in a real directory: recovery, segment release, corruption and a full log."""
 
 from __future__ import annotations
 

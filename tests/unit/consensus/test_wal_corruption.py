@@ -1,7 +1,6 @@
-"""One flipped bit anywhere in the shared log: every structure, every byte of headers, in the middle and at the tail.
+"""Test single bit flips in every structure of the shared WAL, in the middle and at the tail.
 
-A group ends either whole, with exactly what was acknowledged, or condemned, with the place named. Never does it come
-back with less, more or other than it had promised.
+Each group must either recover exactly what it acknowledged, or be marked corrupt with the location reported.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a group needs for long is copied to the log's end in many steps, while other groups write."""
+"""Test relocating long-lived entries to the end of the WAL in steps, while other groups write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who waits for the log's disk: the event loop while it is quick, a thread otherwise; always in order."""
+"""Test that WAL batches are written in order: on the event loop if the disk is fast, otherwise in a thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parts of coordination that need no etcd, and the election's clock against an etcd that is played."""
+"""Test the etcd client's helpers, and the timing of leader election against a fake etcd."""
 
 from __future__ import annotations
 

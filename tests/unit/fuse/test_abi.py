@@ -1,4 +1,4 @@
-"""Layouts against the sizes of the kernel's structures, and the parts that decide without I/O."""
+"""Test FUSE structure layouts against the kernel's sizes, and the logic that needs no I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What operations are told of a request, over a socket in the kernel's place."""
+"""Test what FUSE operations receive for a request, with a socket in place of the kernel."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Unit tests for compatibility with earlier releases."""

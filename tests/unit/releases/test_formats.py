@@ -1,5 +1,7 @@
-"""What a daemon writes before the feature level rises is read by the release before: the way back is open. What that
-release has written is read here."""
+"""Test that data formats are compatible with the previous release in both directions.
+
+Until the feature level is raised, the previous release must read what a daemon writes, so that a rollback is possible.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Earlier releases are at hand, in processes of their own and in this one."""
+"""Test that archived releases can run in a subprocess and be imported into this process."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Unit tests for the code that chunkserver and metaserver share."""

@@ -1,4 +1,4 @@
-"""What an order of the MDS asks of a copyset's membership."""
+"""Test how a membership change order from the MDS determines a copyset's voters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Identity on disk, tokens, addresses."""
+"""Test the disk identity, the cluster token and the address book of a replica server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A daemon whose replicas hold no chunks: everything below its state machine is the chunkserver's own half."""
+"""Test the shared replica server with a state machine other than the chunkserver's."""
 
 from __future__ import annotations
 

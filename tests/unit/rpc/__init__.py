@@ -1,0 +1,1 @@
+"""Unit tests for gRPC client and server support."""

@@ -1,4 +1,4 @@
-"""A client that does not reach the leading MDS is served through another one."""
+"""Test that a client that cannot reach the MDS leader is served through another MDS."""
 
 from __future__ import annotations
 

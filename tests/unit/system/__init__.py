@@ -1,0 +1,1 @@
+"""Unit tests for local operating system services."""

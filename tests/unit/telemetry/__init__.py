@@ -1,0 +1,1 @@
+"""Unit tests for logs, metrics and the health endpoint."""

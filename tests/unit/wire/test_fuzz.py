@@ -1,7 +1,7 @@
-"""100,000 malformed byte streams against the server: it never fails, takes no memory for them, and goes on serving.
+"""Send 100,000 malformed byte streams to the server, which must keep serving and allocate no memory for them.
 
-Most go straight into real connection objects of a real server (a socket each would take minutes); some go over TCP.
-A failure prints the seed: run again with CURVE_FUZZ_SEED=<seed>.
+Most streams are fed directly into the connection objects of a real server, because a socket for each would take
+minutes; some use TCP. A failure prints the seed; reproduce it with CURVE_FUZZ_SEED=<seed>.
 """
 
 from __future__ import annotations
