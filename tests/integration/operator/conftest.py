@@ -1,4 +1,4 @@
-"""`kubernetes` is one control plane for the session, with the CRDs and three nodes: use names of your own in it."""
+"""Fixtures for the operator's tests, which share one control plane and must use unique object names in it."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from tests.support.control_plane import ControlPlane
 
 @pytest.fixture(scope="session")
 def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """Run a Kubernetes control plane with the CRDs and three Nodes for the whole session."""
     with ControlPlane(tmp_path_factory.mktemp("control-plane")) as plane:
         nodes = [{"apiVersion": "v1", "kind": "Node", "metadata": {"name": f"n{index}"}} for index in range(3)]
         plane.make(*map(crd.render, resources.ALL), *nodes)
@@ -24,9 +25,10 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlan
 
 @pytest.fixture(autouse=True)
 def nothing_left(kubernetes: ControlPlane) -> Iterator[None]:
-    """Clusters that exist lay claim to disks, so that those of other tests would be refused."""
+    """Delete all Curve resources after each test, because a leftover cluster would keep its disks claimed."""
     yield
-    kubernetes.kubectl("delete", "storageclass/curve-block", "--ignore-not-found")  # a chart would not install over it
+    # A leftover StorageClass would make a later chart installation fail.
+    kubernetes.kubectl("delete", "storageclass/curve-block", "--ignore-not-found")
     kinds = ",".join(f"{each.plural}.operator.curve.io" for each in resources.ALL)
     kubernetes.kubectl("delete", kinds, "--all", "--all-namespaces", "--wait=false")
     for item in json.loads(kubernetes.kubectl("get", kinds, "-A", "-o", "json").stdout)["items"]:

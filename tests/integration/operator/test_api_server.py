@@ -1,5 +1,4 @@
-"""The operator on a real control plane without nodes: what becomes of pods and Secrets when a setting is corrected, an
-earlier version's cluster is taken over, or somebody deletes the cluster."""
+"""Test the operator on a real control plane with simulated kubelets: spec fixes, adoption and deletion."""
 
 from __future__ import annotations
 
@@ -74,7 +73,9 @@ async def test_upstream_samples_of_curvefs_apply_unchanged(kubernetes: ControlPl
     await asyncio.to_thread(kubernetes.kubectl, "delete", "statefulsets,configmaps", selector, "--wait=false")
 
 
-async def test_a_namesake_of_the_other_kind_takes_nothing_with_it(kubernetes: ControlPlane, kube: Kube) -> None:
+async def test_deleting_curvefs_named_like_a_curvecluster_keeps_the_clusters_objects(
+    kubernetes: ControlPlane, kube: Kube
+) -> None:
     kubernetes.make(resource("namesake", BASE))
     operator = Operator(kube, "namesake")
     await operator.round()
@@ -90,8 +91,8 @@ async def test_a_namesake_of_the_other_kind_takes_nothing_with_it(kubernetes: Co
     await operator.close()
 
 
-async def test_only_the_volume_of_a_store_is_no_reason_to_keep_a_cluster(kubernetes: ControlPlane, kube: Kube) -> None:
-    """A store is a claim of a file system that exists, or one that was deleted and whose volume follows it."""
+async def test_object_store_volumes_do_not_block_cluster_deletion(kubernetes: ControlPlane, kube: Kube) -> None:
+    """This applies to the PVC of an existing file system, and to the volume of a deleted PVC that is being reclaimed."""
 
     def volume(name: str, claim: str, policy: str = "Delete", handle: str = "1.c-9.default.1", **csi: str) -> Any:
         spec = {"csi": {"driver": "block.csi.curve.io", "volumeHandle": handle, **csi},
@@ -135,7 +136,7 @@ async def test_only_the_volume_of_a_store_is_no_reason_to_keep_a_cluster(kuberne
 
 
 class Operator:
-    """Rounds for one cluster, asked for by the test."""
+    """Runs reconciles for one cluster on demand."""
 
     def __init__(self, kube: Kube, name: str) -> None:
         self.kube = kube
@@ -149,7 +150,7 @@ class Operator:
         await self._reconciler.round("default", self.name)
 
     async def until(self, what: str, done: Callable[[], Awaitable[bool]]) -> None:
-        """Rounds until it is so."""
+        """Reconcile until `done` returns true."""
         async with asyncio.timeout(60):
             while not await done():
                 await self.round()
@@ -163,12 +164,12 @@ class Operator:
         return await self.kube.list("v1", "Pod", "default", names.selector(self.name))
 
     async def objects(self) -> dict[str, dict[str, Any]]:
-        """Everything but pods, by kind and name."""
+        """Return the cluster's objects other than pods, keyed by kind and name."""
         groups = [await self.kube.list(api, kind, "default", names.selector(self.name)) for api, kind in KINDS]
         return {f"{item['kind']} {item['metadata']['name']}": item for group in groups for item in group}
 
     async def runs(self) -> bool:
-        """etcd and chunkservers: nobody could ask an MDS anything here."""
+        """Return whether the six etcd and chunkserver pods are ready. No MDS is reachable in these tests."""
         return len([pod for pod in await self.pods() if ready_since(pod)]) == 6
 
 
@@ -184,7 +185,7 @@ def uids(items: Iterable[dict[str, Any]]) -> set[str]:
 
 
 async def test_a_corrected_image_reaches_every_pod(kubernetes: ControlPlane, kube: Kube) -> None:
-    """Also those that never became ready, which Kubernetes by itself leaves as they are."""
+    """This includes pods that never became ready, which the StatefulSet controller does not replace."""
     operator = Operator(kube, "typo")
 
     async def with_image(word: str, count: int) -> bool:
@@ -198,10 +199,10 @@ async def test_a_corrected_image_reaches_every_pod(kubernetes: ControlPlane, kub
     await operator.close()
 
 
-async def test_a_cluster_of_an_earlier_version_is_taken_over(
+async def test_cluster_of_earlier_operator_version_is_adopted_without_pod_restarts(
     kubernetes: ControlPlane, kube: Kube, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing belongs to the resource any more, and no pod restarts for that."""
+    """Adoption removes the owner references from all objects."""
     kubernetes.make(resource("older", BASE))
     operator = Operator(kube, "older")
     found = await operator.resource()
@@ -240,8 +241,8 @@ async def test_a_cluster_of_an_earlier_version_is_taken_over(
     await operator.close()
 
 
-async def test_a_confirmed_cleanup_takes_the_claims_of_etcd(kubernetes: ControlPlane, kube: Kube) -> None:
-    """Else the same resource made again would find metadata of chunks that are gone. Other claims stay."""
+async def test_confirmed_cleanup_deletes_only_etcd_pvcs(kubernetes: ControlPlane, kube: Kube) -> None:
+    """Otherwise a recreated cluster would find metadata for chunks that no longer exist."""
     kubernetes.make(resource("claimed", {**BASE, "etcd": {"volumeClaim": {}}, "cleanupConfirm": "Confirm"}))
     size = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     kubernetes.make({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
@@ -250,7 +251,7 @@ async def test_a_confirmed_cleanup_takes_the_claims_of_etcd(kubernetes: ControlP
     await operator.until("the cluster runs", operator.runs)
 
     async def claims() -> dict[str, bool]:
-        """name → whether it is being deleted; nobody here takes the finalizer of claims away."""
+        """Map each PVC's name to whether it is being deleted. Nothing removes PVC finalizers in this control plane."""
         found = await kube.list("v1", "PersistentVolumeClaim", "default", f"!{names.LABEL_CLUSTER}")
         return {item["metadata"]["name"]: bool(item["metadata"].get("deletionTimestamp")) for item in found}
 
@@ -266,7 +267,7 @@ async def test_a_confirmed_cleanup_takes_the_claims_of_etcd(kubernetes: ControlP
     await operator.close()
 
 
-async def test_no_kind_of_deletion_takes_anything_before_it_is_confirmed(kubernetes: ControlPlane, kube: Kube) -> None:
+async def test_foreground_deletion_removes_no_objects_until_confirmed(kubernetes: ControlPlane, kube: Kube) -> None:
     kubernetes.make(resource("kept", BASE))
     operator = Operator(kube, "kept")
     await operator.until("the cluster runs", operator.runs)
@@ -277,7 +278,7 @@ async def test_no_kind_of_deletion_takes_anything_before_it_is_confirmed(kuberne
     assert done.returncode == 0, done.stderr
 
     async def refused() -> bool:
-        """By the operator; and the garbage collector has taken what it takes."""
+        """Return whether the operator has blocked the deletion and the garbage collector has finished."""
         found = await operator.resource()
         assert found is not None
         blocked = {item["type"]: item["status"] for item in found["status"]["conditions"]}.get("DeletionBlocked")
@@ -299,7 +300,7 @@ async def test_no_kind_of_deletion_takes_anything_before_it_is_confirmed(kuberne
 
 
 def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: ControlPlane) -> None:
-    """By the policy of the operator's chart, here for one namespace."""
+    """Uses the admission policy of the operator's chart, scoped to one namespace."""
     values = ("--namespace=guarded", "--show-only=templates/protection.yaml")
     chart = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
     rendered = subprocess.run(
@@ -322,7 +323,8 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
     assert refusal() == ""
     change({"status": {"volumes": 2}}, "--subresource=status")
     deadline = time.monotonic() + 30
-    while not refusal():  # policies take effect after a moment
+    # Admission policies take effect with a short delay.
+    while not refusal():
         if time.monotonic() >= deadline:
             raise WaitTimeout("the policy never took effect")
     for cascade in ("background", "foreground", "orphan"):
@@ -349,7 +351,7 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
 
 
 @pytest.mark.turns(2, "operator/curve_operator")
-async def test_the_program_looks_after_every_kind_with_the_rights_of_its_chart(
+async def test_operator_process_reconciles_every_kind_with_chart_rbac(
     kubernetes: ControlPlane, kube: Kube, tmp_path: Path
 ) -> None:
     chart = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
@@ -391,8 +393,10 @@ async def test_the_program_looks_after_every_kind_with_the_rights_of_its_chart(
         await process.wait()
 
 
-async def test_rounds_settle(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every object is accepted as it is sent, and the server's own additions are no drift to the next round."""
+async def test_reconcile_applies_nothing_once_converged(
+    kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Defaults that the API server adds must not be mistaken for drift."""
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     spec = {
         "storage": {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}], "devices": [{"name": "vdc"}]}
@@ -424,17 +428,18 @@ async def test_rounds_settle(kubernetes: ControlPlane, monkeypatch: pytest.Monke
             reconciled = [item for item in status["conditions"] if item["type"] == "Reconciled"]
             assert reconciled[0]["status"] == "True", reconciled
             await kube.delete("operator.curve.io/v1", "CurveCluster", "demo", "default")
-            for _ in range(3):  # confirmed, emptied, released
+            # One reconcile each confirms the deletion, deletes the objects and removes the finalizer.
+            for _ in range(3):
                 await reconciler.round("default", "demo")
             assert await kube.get("operator.curve.io/v1", "CurveCluster", "demo", "default") is None
         finally:
             await reconciler.close()
 
 
-async def test_a_second_cluster_on_one_disk_is_not_accepted(
+async def test_second_cluster_using_same_host_directory_is_rejected(
     kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also across namespaces; without a path the two do not meet. etcd's claims need no class."""
+    """This also holds across namespaces. Clusters with default paths do not conflict."""
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     await asyncio.to_thread(kubernetes.kubectl, "create", "namespace", "other")
     etcd = {"volumeClaim": {"size": "1Gi"}}

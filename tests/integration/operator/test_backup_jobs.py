@@ -1,4 +1,4 @@
-"""The CronJobs of `spec.etcd.backup` at a real API server and its controllers."""
+"""Test the CronJobs for `spec.etcd.backup` against a real API server and its controllers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ pytestmark = [
 S3 = {"bucket": "b", "endpoint": "https://s3.example.com", "secretRef": {"name": "keys"}}
 
 
-async def test_they_are_made_changed_and_removed(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backup_cronjobs_are_created_updated_and_deleted(
+    kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def run(*arguments: str, text: str | None = None) -> str:
         done = kubernetes.kubectl(*arguments, text=text)
         assert not done.returncode and "PodSecurity" not in done.stderr, done.stderr

@@ -1,4 +1,4 @@
-"""The commands of a chunkserver's pod on real devices: changed after its init container ran, or named twice."""
+"""Test a chunkserver pod's disk setup on real devices, including swapped devices and multiple paths to one disk."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SIZE = 16 << 20
 
 
 class Disk:
-    """A file with loop devices on it."""
+    """A disk image and the loop devices attached to it."""
 
     def __init__(self, folder: Path) -> None:
         self.image, self.owner, self.data = folder / "image", folder / "owner.json", folder / "data"
@@ -53,7 +53,7 @@ class Disk:
         return self.command("serve", "--device", device, "--mount", str(self.data), "--", *run)
 
     def serve(self, device: str) -> str:
-        """The marker that the daemon would find, or the refusal."""
+        """Run the `serve` command and return the disk's owner marker, or the error if it is refused."""
         return said(self.serving(device, "cat", str(self.data / main.MARKER)))
 
 
@@ -75,7 +75,7 @@ def test_a_blank_device_is_prepared(drive: Disk) -> None:
 
 
 @pytest.mark.parametrize("content", ["raw", "file system"])
-def test_a_strangers_device_behind_the_name_is_not_touched(drive: Disk, content: str) -> None:
+def test_device_with_foreign_data_is_refused_and_not_modified(drive: Disk, content: str) -> None:
     drive.image.write_bytes(b"photos".ljust(SIZE, b"\0"))
     if content == "file system":
         subprocess.run(["mkfs.ext4", "-q", "-F", drive.image], check=True)
@@ -84,22 +84,22 @@ def test_a_strangers_device_behind_the_name_is_not_touched(drive: Disk, content:
     assert drive.image.read_bytes() == before
 
 
-def test_nor_is_that_of_another_cluster_served(drive: Disk) -> None:
+def test_device_of_another_cluster_is_refused(drive: Disk) -> None:
     device = drive.attach()
     drive.serve(device)
     drive.belongs_to("second")
     assert "belongs to another CurveCluster, ns/demo" in drive.serve(device)
 
 
-def test_a_device_that_gives_no_bytes_is_not_blank(drive: Disk) -> None:
-    """As one of a storage network that is not connected yet, and may be a moment later."""
+def test_zero_size_device_is_not_treated_as_blank(drive: Disk) -> None:
+    """A SAN device that is not yet connected looks like this, and may hold data a moment later."""
     drive.image.write_bytes(b"")
     with pytest.raises(main.Refused, match="cannot be examined"):
         main.probe(Path(drive.attach()))
 
 
 def test_one_disk_is_not_mounted_through_two_devices(drive: Disk) -> None:
-    """As with two paths to it: two instances of ext4 would destroy it, and see no lock of each other."""
+    """With multipath, two ext4 instances would not see each other's locks and would destroy the file system."""
     command = drive.serving(drive.attach(), "sh", "-c", "sync -f $0; echo runs; exec cat", str(drive.data))
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as first:
         assert first.stdout is not None and first.stdout.readline() == b"runs\n"
@@ -116,8 +116,8 @@ def test_a_wiped_device_is_blank_for_the_next_cluster(drive: Disk) -> None:
 
 
 @pytest.mark.parametrize("served", [False, True])
-def test_wipe_devices_is_for_the_first_disk_of_a_name_only(drive: Disk, served: bool) -> None:
-    """After a reboot the name may lead to any other disk of the node."""
+def test_wipe_option_applies_only_to_device_name_that_never_served(drive: Disk, served: bool) -> None:
+    """After a reboot the device name may refer to any other disk of the node."""
     subprocess.run(["mkfs.ext4", "-q", "-F", drive.image], check=True)
     drive.belongs_to("demo", served=served)
     command = drive.command(
@@ -127,13 +127,14 @@ def test_wipe_devices_is_for_the_first_disk_of_a_name_only(drive: Disk, served: 
 
 
 @pytest.mark.parametrize("content", [b"", b"photos"])
-def test_a_partition_is_blank_as_a_disk_is(drive: Disk, content: bytes) -> None:
+def test_blank_check_rejects_partitioned_disk_and_accepts_empty_partition(drive: Disk, content: bytes) -> None:
     start, sectors = 2048, 16384
     table = (bytes(446) + struct.pack("<4xB3xII", 0x83, start, sectors)).ljust(510, b"\0") + b"\x55\xaa"
     drive.image.write_bytes((table.ljust(start * 512, b"\0") + content).ljust(SIZE, b"\0"))
     device = drive.attach("--partscan")
     numbers = Path(f"/sys/class/block/{Path(device).name}p1/dev")
-    if not numbers.exists():  # a kernel that reads no tables
+    # This kernel does not parse partition tables, so add the partition manually.
+    if not numbers.exists():
         subprocess.run(["addpart", device, "1", str(start), str(sectors)], check=True)
     partition = drive.image.with_name("partition")
     os.mknod(partition, stat.S_IFBLK | 0o600, os.makedev(*map(int, numbers.read_text().split(":"))))

@@ -1,4 +1,4 @@
-"""Releases of the chart curve-cluster on a real API server: a second one, and changes that cannot work."""
+"""Test Helm releases of the curve-cluster chart on a real API server: second releases and invalid changes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-cluster"
 
 @pytest.fixture
 def install(kubernetes: ControlPlane) -> Iterator[Callable[..., str]]:
-    """Installs or upgrades the release of this name; why that has failed, or nothing."""
+    """Return a function that installs or upgrades a release and returns Helm's error, or "" on success."""
     helm, made = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}"], set()
 
     def one(name: str, *settings: str, chart: Path = CHART) -> str:
@@ -45,7 +45,7 @@ def names(kubernetes: ControlPlane, kind: str) -> set[str]:
     return set(kubernetes.kubectl("get", kind, *query).stdout.split())
 
 
-def test_a_second_release_needs_no_name_for_its_class_of_files(
+def test_second_release_derives_unique_storage_class_names(
     kubernetes: ControlPlane, install: Callable[..., str]
 ) -> None:
     assert install("first") == ""
@@ -58,7 +58,7 @@ def test_a_second_release_needs_no_name_for_its_class_of_files(
     }  # fmt: skip
 
 
-def test_an_upgrade_leaves_a_class_with_xfs_that_somebody_has_made(
+def test_upgrade_does_not_take_over_user_created_xfs_storage_class(
     kubernetes: ControlPlane, install: Callable[..., str], tmp_path: Path
 ) -> None:
     assert install("first", "xfsClass.enabled=false") == ""
@@ -75,7 +75,7 @@ def test_an_upgrade_leaves_a_class_with_xfs_that_somebody_has_made(
         assert "curve-block-xfs" in names(kubernetes, "storageclasses")
 
 
-def test_what_cannot_change_is_refused_before_anything_has(
+def test_upgrade_changing_immutable_values_fails_before_applying_anything(
     kubernetes: ControlPlane, install: Callable[..., str]
 ) -> None:
     assert install("first") == install("first", "filesystem.storageClass.mountOptions={noexec}") == ""
@@ -88,17 +88,17 @@ def test_what_cannot_change_is_refused_before_anything_has(
     assert install("first", "filesystem.name=renamed") == ""
 
 
-def test_a_file_system_stays_on_the_claim_that_it_was_made_on(
+def test_upgrade_keeps_storage_class_of_existing_file_system(
     kubernetes: ControlPlane, install: Callable[..., str]
 ) -> None:
-    """The chart once gave it the first of its classes."""
+    """Earlier charts defaulted to the first of their StorageClasses."""
     first = ("first", "storageClasses[0].name=fast")
     assert install(*first, "filesystem.spec.objectServer.storageClassName=fast") == install(*first) == ""
     query = "--output=jsonpath={.spec.objectServer.storageClassName}"
     assert kubernetes.kubectl("get", "curvefilesystem/shared", query).stdout == "fast"
 
 
-def test_a_rollback_to_the_release_before_is_refused_once_the_level_has_risen(
+def test_helm_rollback_is_rejected_after_feature_level_is_raised(
     kubernetes: ControlPlane, install: Callable[..., str], tmp_path: Path
 ) -> None:
     def helm(*arguments: object) -> subprocess.CompletedProcess[str]:
@@ -113,7 +113,7 @@ def test_a_rollback_to_the_release_before_is_refused_once_the_level_has_risen(
     }
 
     def rise_to(level: int) -> None:
-        """Until the API server goes by it: it refuses the older definition, or takes it."""
+        """Set the feature level and wait until the admission policy rejects or accepts the older CRD accordingly."""
         patch = json.dumps({"status": {"featureLevel": level}})
         kubernetes.kubectl("patch", "curvecluster/curve", "--subresource=status", "--type=merge", f"--patch={patch}")
         trial = ("apply", "--server-side", "--force-conflicts", "--dry-run=server", "-f", "-")

@@ -1,4 +1,4 @@
-"""Evictions as `kubectl drain` asks for them, judged by the API server with the operator's budget."""
+"""Test the operator's PodDisruptionBudget with the evictions that `kubectl drain` requests."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
 TWO_DISKS = {"storage": {"nodes": ["n0", "n1", "n2"], "directories": [{"path": "/d0"}, {"path": "/d1"}]}}
 
 
-async def test_a_node_with_two_disks_is_drained_and_no_other_meanwhile(
+async def test_disruption_budget_allows_draining_only_one_node_at_a_time(
     kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def evict(node: str, path: str = "") -> bool:
-        """Without a path: its member of etcd."""
+        """Try to evict the node's chunkserver for `path`, or its etcd member if no path is given."""
         pod = f"{names.chunkserver_name('drained', node, path)}-0"
         if not path:
             pod = f"drained-etcd-{names.member_suffix(int(node[1:]))}-0"

@@ -1,4 +1,4 @@
-"""Two releases of the chart curve-csi on a real API server never share a directory on the nodes."""
+"""Test on a real API server that two releases of the curve-csi chart never share a host directory."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300), pytest.mark.turns(3, "
 CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-csi"
 
 
-def test_a_release_keeps_its_directory_and_no_other_gets_it(kubernetes: ControlPlane) -> None:
+def test_csi_release_keeps_its_data_directory_and_others_cannot_use_it(kubernetes: ControlPlane) -> None:
     helm = [program("helm"), f"--kubeconfig={kubernetes.kubeconfig}"]
 
     def install(namespace: str, *settings: str) -> str:

@@ -1,5 +1,8 @@
-"""The life of etcd's members on a real control plane: real etcd with the operator's flags and certificates, and a real
-MDS that must follow them without a restart."""
+"""Test the operator's management of etcd members on a real control plane.
+
+Real etcd processes run with the operator's flags and certificates, and a real MDS must follow membership changes
+without a restart.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,8 @@ NAMESPACE, NODES = "members", ["e0", "e1", "e2"]
 
 
 class Site:
+    """A cluster whose pods run as local processes and whose reconciles are driven by the test."""
+
     def __init__(self, kube: Kube, pods: RunningPods) -> None:
         self.kube, self.pods = kube, pods
         self.operator = Reconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
@@ -71,6 +76,8 @@ class Site:
             raise WaitTimeout(f"it stays so: {json.dumps(shown, indent=1)}") from None
 
     async def whole(self, count: int, without: str = "") -> None:
+        """Reconcile until the cluster is healthy with `count` ready etcd members, none of them named `without`."""
+
         def done() -> bool:
             counted, members = self.status["daemons"]["etcd"], self.members()
             return counted["ready"] == counted["desired"] == len(members) == count and without not in members
@@ -78,13 +85,14 @@ class Site:
         await self.until(lambda: done() and self.status["health"] == "Healthy")
 
     async def client(self, role: str) -> EtcdClient:
-        """With the certificate of a role; it trusts etcd in any case."""
+        """Return an etcd client that presents the role's certificate and trusts etcd's CA."""
         folder = self.pods.folder / f"as-{role}"
         folder.mkdir(exist_ok=True)
         secrets = {each["metadata"]["name"]: each for each in await self.kube.list("v1", "Secret", NAMESPACE)}
         held = secrets.get(f"demo-{role}-tls")
         pair = tls.KeyPair(data(held, "tls.crt"), data(held, "tls.key"))
-        if not pair.key:  # this cluster has no such daemon, and nodes keep their keys
+        # No Secret holds this key (the daemon is absent, or nodes keep their own keys), so issue a certificate.
+        if not pair.key:
             authority = parse_authority(secrets["demo-ca"])
             assert authority is not None
             pair = tls.issue(authority, f"demo-{role}", names_of([]), datetime.now(UTC))
@@ -125,7 +133,8 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     async with connect() as kube:
         pods = RunningPods(kube, NAMESPACE, tmp_path)
-        members: dict[str, str] = {}  # in place of the cluster's DNS
+        # This mapping replaces cluster DNS.
+        members: dict[str, str] = {}
 
         def host(self: Settings, member: str) -> str:
             members[pods.address(f"{member}-0")] = member
@@ -147,7 +156,9 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
             kubernetes.kubectl("delete", "statefulsets", "--all", "-n", NAMESPACE)
 
 
-async def test_members_come_and_go_and_the_metadata_stay(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await site.whole(1)
     client = await site.client(names.ETCD_CLIENT)
     await client.put(b"witness", b"kept")
@@ -164,7 +175,8 @@ async def test_members_come_and_go_and_the_metadata_stay(site: Site, monkeypatch
         await site.whole(count)
         assert set(site.members().values()) == set(NODES)
 
-    site.pods.empty("demo-etcd-a")  # the only one that the MDS was started with
+    # This is the only member that the MDS was configured with at startup.
+    site.pods.empty("demo-etcd-a")
     await site.edit(etcd={"replaceAfter": 3600})
     await site.whole(3, without="demo-etcd-a")
 
@@ -188,7 +200,7 @@ async def test_members_come_and_go_and_the_metadata_stay(site: Site, monkeypatch
     databases = [site.pods.folder / f"{name}-0-data/member/member/snap/db" for name in site.members()]
     await site.until(lambda: all(each.stat().st_size > 6 << 20 for each in databases))
     await client.call(lambda stubs: stubs.kv.Compact, rpc.CompactionRequest(revision=revision, physical=True))
-    # Each member compacts in its own time, and counts the pages of its last batch as free only after a later write.
+    # Members compact independently, and count the pages of the last batch as free only after a later write.
     await site.until(
         lambda: all(each.stat().st_size < 2 << 20 for each in databases), between=lambda: client.put(b"ballast", b"")
     )

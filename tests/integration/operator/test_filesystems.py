@@ -1,4 +1,4 @@
-"""File systems from resource to end on a real control plane, with real daemons that read what the operator wrote."""
+"""Test the file system lifecycle on a real control plane, with real daemons that use the operator's configuration."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ ON_CLAIM = {"clusterName": "files", "objectServer": {"storageClassName": "curve-
 
 
 class Site:
-    """A namespace with the cluster `files`; rounds are asked for by the test."""
+    """A namespace with the cluster `files`, whose reconciles are driven by the test."""
 
     def __init__(self, kube: Kube, namespace: str, pods: RunningPods, kind: str) -> None:
         self.kube, self.namespace, self.pods, self.kind = kube, namespace, pods, kind
@@ -71,7 +71,7 @@ class Site:
         await self.kube.delete(names.API, kind, name, self.namespace)
 
     async def until(self, kind: str, name: str, done: Callable[[Any], Any]) -> Any:
-        """Rounds until it is so of the resource's status, which is None when the resource is gone."""
+        """Reconcile until `done` accepts the resource's status, which is None once the resource is deleted."""
         status = None
         try:
             async with asyncio.timeout(180):
@@ -94,7 +94,7 @@ class Site:
         return await connect_cluster(self.kube, self._mds, interpret(found, default_image=""))
 
     async def mount_as_node(self, administrator: Cluster, name: str, mount: pb.Mount) -> None:
-        """With a node's certificate, which MDS and object server take; it stays mounted."""
+        """Open a mount with a node certificate, before and after publishing to the node. The MDS keeps its record."""
         authority = parse_authority(await self.kube.get("v1", "Secret", "files-ca", self.namespace) or {})
         assert authority is not None and administrator.config.tls is not None
         pair, folder = tls.issue(authority, "node", [f"curve:node:{mount.node}"], datetime.now(UTC)), self.pods.folder
@@ -108,7 +108,7 @@ class Site:
         await node.close()
 
     async def grow(self) -> None:
-        """The store of `shared`, whose claim is bound as by a driver."""
+        """Mark the PVC of `shared` as bound, as a CSI driver would, and check that it can be expanded."""
         claim = ("v1", "PersistentVolumeClaim", "curve-objects-shared", self.namespace)
         await self.kube.patch(*claim, {"status": {"phase": "Bound"}}, subresource="status")
         larger = {"spec": {"objectServer": {"size": "20Gi"}}}
@@ -126,7 +126,7 @@ class Site:
 async def site(
     kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> AsyncIterator[Site]:
-    """Without volumes, unless the test gives `spec.storage` as its parameter."""
+    """Create a cluster without block storage, unless the test passes `spec.storage` as the parameter."""
     storage = {"storage": request.param} if hasattr(request, "param") else {}
     namespace = f"site-{names.short_hash(str(tmp_path))}"
     kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
@@ -137,7 +137,7 @@ async def site(
     with EtcdCluster(tmp_path / "etcd") as etcd:
         async with connect() as kube:
             pods = RunningPods(kube, namespace, tmp_path)
-            # in place of the cluster's DNS; gRPC has a resolver of its own
+            # Replace cluster DNS. gRPC has its own resolver, so MDS host names are patched separately.
             resolve, suffix = socket.getaddrinfo, f".{namespace}.svc"
 
             def resolved(host: Any, *more: Any, **named: Any) -> Any:
@@ -169,7 +169,7 @@ def gone(status: Any) -> bool:
 
 
 @pytest.mark.turns(3)
-async def test_a_node_taken_out_is_drained_and_released(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metaserver_of_removed_node_is_drained_and_retired(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scale_in, "GRACE", timedelta(0))
 
     async def nodes(*wanted: str) -> None:
@@ -223,7 +223,9 @@ DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
     indirect=True,
     ids=["three-directories"],
 )
-async def test_one_node_grows_to_three(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_growing_from_one_node_to_three_spreads_replicas_across_nodes(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(replica_server, "CATCH_UP", timedelta(seconds=2))
     await site.apply(FILESYSTEM, "shared", spec=ON_CLAIM)
     await site.until(FILESYSTEM, "shared", ready)
@@ -245,8 +247,8 @@ async def test_one_node_grows_to_three(site: Site, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.turns(3, "operator/curve_operator/controllers/filesystem")
-async def test_every_edit_of_a_file_system_that_is_accepted_ends_ready(site: Site, kubernetes: ControlPlane) -> None:
-    """All at once, and back. Those of `s3`: `test_credentials_of_s3…`."""
+async def test_file_system_becomes_ready_after_every_accepted_spec_edit(site: Site, kubernetes: ControlPlane) -> None:
+    """Applies all edits together, then reverts them. Edits of `s3` are covered by the S3 credentials test."""
     kubernetes.make(
         {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "high"}, "value": 1}
     )
@@ -272,7 +274,7 @@ def _has_ended(generation: int, status: Any) -> bool:
     )
 
 
-async def test_a_file_system_on_a_claim_from_nothing_to_nothing(site: Site) -> None:
+async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: Site) -> None:
     await site.apply(FILESYSTEM, "shared", spec={**ON_CLAIM, "quota": {"size": "2Gi"}})
     await site.apply(FILESYSTEM, "empty", spec=ON_CLAIM)
     status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
@@ -322,7 +324,7 @@ async def test_a_file_system_on_a_claim_from_nothing_to_nothing(site: Site) -> N
     indirect=True,
     ids=["one-directory"],
 )
-async def test_a_file_system_on_a_volume_from_nothing_to_nothing(site: Site) -> None:
+async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(site: Site) -> None:
     reference = mds_pb2.VolumeRef(path="/object-stores/shared")
 
     async def sized(size: str) -> None:
@@ -336,7 +338,7 @@ async def test_a_file_system_on_a_volume_from_nothing_to_nothing(site: Site) -> 
     cluster = await site.cluster()
     volumes = cluster.mds.namespace
 
-    # as a restore leaves one that it has found, and its adoption
+    # Simulate a volume that a metadata restore has rediscovered, followed by its adoption.
     labels = {"object-store": "", "filesystem-id": ""}
     await volumes.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=reference, labels=labels))
     await volumes.RenameVolume(mds_pb2.RenameVolumeRequest(volume=reference, target_path="/away"))
@@ -351,7 +353,8 @@ async def test_a_file_system_on_a_volume_from_nothing_to_nothing(site: Site) -> 
 
     await site.until(site.kind, "files", lambda status: (status["volumes"], status["storeVolumes"]) == (1, 1))
     await site.delete(site.kind, "files")
-    await site.until(FILESYSTEM, "shared", gone)  # its servers are killed: the volume is still held
+    # The object servers are killed, so the volume is still attached when it is deleted.
+    await site.until(FILESYSTEM, "shared", gone)
     (recycled,) = (await volumes.ListRecycleBin(mds_pb2.ListRecycleBinRequest())).entries
     assert recycled.id == volume.id
     await site.until(site.kind, "files", gone)
@@ -360,14 +363,17 @@ async def test_a_file_system_on_a_volume_from_nothing_to_nothing(site: Site) -> 
 
 
 @pytest.mark.turns(2, "operator/curve_operator/controllers/filesystem")
-async def test_deletions_without_a_record_and_without_metaservers(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_deleted(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     confirmed = {name: {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: name}}} for name in ("lost", "stuck")}
     for name in confirmed:
         await site.apply(FILESYSTEM, name, spec=ON_CLAIM)
     for name in confirmed:
         await site.until(FILESYSTEM, name, ready)
     cluster = await site.cluster()
-    await lifecycle.delete(cluster, "lost", leave_objects=True, leave_metadata=True)  # all that an old etcd does
+    # This has the same effect as restoring an older etcd backup.
+    await lifecycle.delete(cluster, "lost", leave_objects=True, leave_metadata=True)
     await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, {"status": None}, subresource="status")
     await site.delete(FILESYSTEM, "lost")
     status = await site.until(FILESYSTEM, "lost", lambda status: not status or condition(status, "DeletionBlocked"))
@@ -402,7 +408,7 @@ def s3_server(folder: Path, port: int, secret: str) -> Iterator[None]:
 
 
 @pytest.mark.turns(2, "operator/curve_operator/controllers/filesystem")
-async def test_credentials_of_s3_come_from_a_secret_and_follow_it(site: Site, tmp_path: Path) -> None:
+async def test_s3_credentials_are_read_from_secret_and_follow_its_updates(site: Site, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     bucket = tmp_path / "s3" / "bucket"
     bucket.mkdir(parents=True)
@@ -429,11 +435,13 @@ async def test_credentials_of_s3_come_from_a_secret_and_follow_it(site: Site, tm
         access = await cluster.mds.filesystems.Administer(request)
         await lifecycle.create(cluster, "dedicated", store="s3://bucket", options=access.store_options)
         grant = FileGrant(access, lambda: cluster.mds.filesystems.Administer(request))
-        opened = grant.store(cluster)  # as a mount has it
+        # Hold the object store open, as a mount does.
+        opened = grant.store(cluster)
         await opened.put("object", b"data")
         await keys("wrong-secret")
         await site.until(FILESYSTEM, "far", says("change the object store options of file system"))
-        await lifecycle.check(cluster, "far")  # those that work are kept
+        # The working credentials must be kept.
+        await lifecycle.check(cluster, "far")
     with s3_server(bucket.parent, port, "second-secret"):
         await site.until(FILESYSTEM, "far", lambda status: status["phase"] == "Unavailable")
         await keys("second-secret")

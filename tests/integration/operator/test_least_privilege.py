@@ -1,5 +1,4 @@
-"""Releases of the charts on a real API server that limits priority classes as GKE does: what operators, pods and people
-may do there, and what they may not."""
+"""Test the permissions that the charts grant, on an API server that limits priority classes as GKE does."""
 
 from __future__ import annotations
 
@@ -45,7 +44,7 @@ LIMITED = {
 
 @pytest.fixture(scope="module")
 def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    """One of its own, with a release of the operator in namespace `first`, as the chart is by default."""
+    """Run a separate control plane with a default operator release in the namespace `first`."""
     folder = tmp_path_factory.mktemp("limited-plane")
     plugins = [{"name": "ResourceQuota", "configuration": LIMITED}]
     admission = {"apiVersion": LIMITED["apiVersion"], "kind": "AdmissionConfiguration", "plugins": plugins}
@@ -68,7 +67,7 @@ def cluster(place: str, name: str, kind: str = names.KIND, spec: Any = BASE, **m
 
 
 def helm(plane: ControlPlane, *arguments: Any) -> str:
-    """Why it has failed, or nothing."""
+    """Run Helm and return its error output, or "" on success."""
     command = [program("helm"), f"--kubeconfig={plane.kubeconfig}", *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
     return done.stderr if done.returncode else ""
@@ -94,7 +93,7 @@ def until(what: str, done: Callable[[], Any]) -> None:
         time.sleep(0.5)
 
 
-def test_by_default_the_operator_has_nothing_of_other_namespaces(kubernetes: ControlPlane) -> None:
+def test_operator_has_minimal_permissions_outside_its_namespace_by_default(kubernetes: ControlPlane) -> None:
     def rights(account: str, place: str) -> set[tuple[str, str]]:
         review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview"}
         ask = ("create", "--validate=false", "-f", "-", "-o", "json", f"--as=system:serviceaccount:first:{account}")
@@ -116,15 +115,16 @@ def test_by_default_the_operator_has_nothing_of_other_namespaces(kubernetes: Con
     run(kubernetes, *read, "first")
 
 
-def test_a_cluster_that_nobody_serves_says_so_and_is_waited_for(kubernetes: ControlPlane) -> None:
+def test_cluster_in_unwatched_namespace_reports_it_and_helm_wait_times_out(kubernetes: ControlPlane) -> None:
     install = ("install", "c", CHARTS / "curve-cluster", "--namespace=unserved", "--set=filesystem.enabled=false")
     assert "InProgress" in helm(kubernetes, *install, "--wait", "--timeout=4s")
     assert "add it to value watchNamespaces" in run(kubernetes, "get", "curvecluster", "-n", "unserved", "-o", "wide")
     assert helm(kubernetes, "uninstall", "c", "--namespace=unserved") == ""
 
 
-def test_no_upgrade_leaves_a_cluster_without_its_operator(kubernetes: ControlPlane) -> None:
-    assert release(kubernetes, "second", "currentNamespaceOnly=false") == ""  # as 0.1.0 was
+def test_operator_upgrade_that_would_orphan_a_cluster_is_rejected(kubernetes: ControlPlane) -> None:
+    # This was the behavior of release 0.1.0.
+    assert release(kubernetes, "second", "currentNamespaceOnly=false") == ""
     kubernetes.make(cluster("team", "older"))
     refusal = release(kubernetes, "second")
     assert "leave CurveCluster team/older without an operator. Add --set 'watchNamespaces={team}'" in refusal
@@ -138,7 +138,7 @@ def test_no_upgrade_leaves_a_cluster_without_its_operator(kubernetes: ControlPla
 
 @contextmanager
 def operator(plane: ControlPlane, place: str, folder: Path) -> Iterator[None]:
-    """The program, with the account and the options of its Deployment, and daemons of the image `curve:<place>`."""
+    """Run the operator with its Deployment's service account and arguments, and the daemon image `curve:<place>`."""
     pod = json.loads(run(plane, "get", "deployment", "curve-operator", "-n", place, "-o", "json"))["spec"]["template"]
     config = yaml.safe_load(plane.kubeconfig.read_text())
     config["users"][0]["user"] = {"token": run(plane, "create", "token", "curve-operator", "-n", place).strip()}
@@ -153,8 +153,8 @@ def operator(plane: ControlPlane, place: str, folder: Path) -> Iterator[None]:
             process.kill()
 
 
-def test_two_operators_do_not_fight(kubernetes: ControlPlane, tmp_path: Path) -> None:
-    """The second has also lost a namespace with its rights there, and a cluster in another one."""
+def test_only_one_of_two_operators_manages_a_cluster_until_handover(kubernetes: ControlPlane, tmp_path: Path) -> None:
+    """The second operator has also lost its permissions in one namespace, and no longer watches one of its clusters."""
     kubernetes.make(namespace("gone"))
     assert release(kubernetes, "first", "watchNamespaces={team}") == ""
     assert release(kubernetes, "second", "watchNamespaces={team,gone}") == ""
@@ -164,7 +164,7 @@ def test_two_operators_do_not_fight(kubernetes: ControlPlane, tmp_path: Path) ->
     kubernetes.make(cluster("team", "wanted"), cluster("unserved", "forgotten", spec=elsewhere, **marks))
 
     def chunkservers() -> set[str]:
-        """Image and generation. None runs here, so that each takes new settings at once."""
+        """Return the chunkservers' images and generations. None is running, so updates apply immediately."""
         query = "jsonpath={range .items[*]}{.spec.template.spec.containers[0].image},{.metadata.generation} {end}"
         selector = f"{names.LABEL_COMPONENT}=chunkserver"
         return set(run(kubernetes, "get", "statefulsets", "-n", "team", "-l", selector, "-o", query).split())
@@ -192,8 +192,8 @@ def test_two_operators_do_not_fight(kubernetes: ControlPlane, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("kind", "count"), [(names.KIND, "volumes"), (names.CURVEFS_KIND, "filesystemsInUse")])
-def test_a_namespace_with_data_is_not_deleted_unconfirmed(kubernetes: ControlPlane, kind: str, count: str) -> None:
-    """Here with a release for all namespaces, and with the one for its own."""
+def test_deleting_namespace_with_data_requires_confirmation(kubernetes: ControlPlane, kind: str, count: str) -> None:
+    """Covers both a release that watches all namespaces and one that watches only its own."""
     everywhere = ("--set=watchNamespaces={*}", "--show-only=templates/protection.yaml")
     policies = [each for each in rendered("curve-operator", "all", None, *everywhere) if kind == names.CURVEFS_KIND]
     place = "unserved" if policies else "first"
@@ -220,7 +220,7 @@ def test_a_namespace_with_data_is_not_deleted_unconfirmed(kubernetes: ControlPla
 
 
 def refused(plane: ControlPlane, pods: list[dict[str, Any]], why: str) -> set[str]:
-    """Roles of the pods that the API server does not admit, all for this reason."""
+    """Return the roles of the pods that the API server rejects, asserting that `why` is the reason for each."""
     text = json.dumps({"apiVersion": "v1", "kind": "List", "items": pods})
     done = plane.kubectl("create", "--dry-run=server", "-o", "name", "-f", "-", text=text)
     found = [pod for pod in pods if f"pod/{pod['metadata']['name']}" not in done.stdout.split()]
@@ -228,7 +228,9 @@ def refused(plane: ControlPlane, pods: list[dict[str, Any]], why: str) -> set[st
     return set(map(role_of, found))
 
 
-def test_all_that_needs_no_node_is_restricted_and_may_have_its_priority(kubernetes: ControlPlane) -> None:
+def test_pods_without_host_access_meet_restricted_policy_and_quota_admits_their_priority(
+    kubernetes: ControlPlane,
+) -> None:
     def pods(spec: Any) -> list[dict[str, Any]]:
         return [pod_of(each) for each in (*charts, *workloads(spec, "strict")) if "template" in each.get("spec", {})]
 
@@ -249,8 +251,8 @@ def test_all_that_needs_no_node_is_restricted_and_may_have_its_priority(kubernet
     assert refused(kubernetes, pods({**BASE, "metaserver": {}}), "violates PodSecurity") == {*on_nodes, "etcd"}
 
 
-def test_every_value_of_the_charts_makes_objects_that_are_accepted(kubernetes: ControlPlane) -> None:
-    """But for PodMonitors, whose definition comes with Prometheus."""
+def test_api_server_accepts_objects_rendered_for_every_chart_value(kubernetes: ControlPlane) -> None:
+    """PodMonitors are skipped, because their CRD is installed with Prometheus."""
     found = {
         json.dumps(item): item
         for chart in chart_values.NAMES

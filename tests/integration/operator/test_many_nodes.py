@@ -1,4 +1,4 @@
-"""The operator's program with many nodes, on a control plane of its own. With -s it prints what that costs."""
+"""Test the operator's resource use with many nodes, on a separate control plane. Run with -s to see the figures."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def nothing_left() -> None:
-    """In the place of the folder's, which would start a second control plane."""
+    """Override the package's cleanup fixture, which would start a second control plane."""
 
 
 def node(index: int) -> dict[str, Any]:
-    """As large as a kubelet makes it, with its list of 50 images."""
+    """Return a Node of realistic size, including a list of 50 images."""
     images = [{"names": [f"registry.example/team/image{n}@sha256:{n:064x}", f"registry.example/team/image{n}:1"],
                "sizeBytes": n} for n in range(50)]  # fmt: skip
     metadata = {"name": f"node-{index:04}", "labels": {"topology.kubernetes.io/zone": f"z{index % 3}"}}
@@ -54,7 +54,9 @@ async def figures(operator: Operator) -> dict[str, float]:
     return {name: float(value) for name, value in found.items()}
 
 
-async def test_many_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_many_nodes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with ControlPlane(tmp_path) as plane:
         plane.make(*map(crd.render, kinds.ALL))
         assert plane.kubectl("wait", "--for=condition=Established", "crd", "--all").returncode == 0
@@ -68,11 +70,11 @@ async def test_many_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
                 status = await cluster.until(settled, first.goes_on, seconds=1200)
                 assert status["ready"] == f"{NODES + 6}/{NODES + 6}"
                 made, most = time.monotonic() - began, (await figures(first))["memory"]
-            # one that takes over reads everything at once
+            # An operator that takes over an existing cluster reads all of its objects at once.
             async with cluster.operator("second", "curve:1") as second:
 
                 async def after(rounds: float) -> dict[str, float]:
-                    """Woken until it has ended so many, and rests."""
+                    """Wait until the operator has completed this many reconciles and is idle, and return its metrics."""
                     last: dict[str, float] = {}
                     while True:
                         await second.goes_on()

@@ -1,4 +1,4 @@
-"""Nodes' certificates and file systems at a real API server, each party with the rights that its chart gives it."""
+"""Test node certificates and file system publishing on a real API server, with the RBAC of the charts."""
 
 from __future__ import annotations
 
@@ -52,6 +52,8 @@ def pod(name: str, node: str, account: str = "default", **spec: Any) -> dict[str
 
 
 class Site:
+    """A namespace with the charts' RBAC objects, CA Secrets and pods to which tokens can be bound."""
+
     def __init__(self, plane: ControlPlane, folder: Path) -> None:
         self.plane, self.folder = plane, folder
         self.config = yaml.safe_load(plane.kubeconfig.read_text())
@@ -114,7 +116,7 @@ async def until(done: Callable[[], Any]) -> None:
 
 
 async def asked(site: Site, *signers: str) -> list[Any]:
-    """The requests to these, once each has one."""
+    """Wait until each signer has a CertificateSigningRequest, and return the requests."""
     async with asyncio.timeout(60):
         while True:
             listed = await asyncio.to_thread(site.plane.kubectl, "get", "csr", "-o", "json")
@@ -160,7 +162,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
         of_etcd = asyncio.create_task(site.plugin(second, "n1", f"{SIGNER}-etcd").look())
         foreign = asyncio.create_task(site.plugin(second, "n1", "example.com/other").look())
         await asked(site, f"{SIGNER}-etcd", "example.com/other")
-        # the operator takes requests in their order
+        # The operator handles requests in order, so by the time it signs this one it has skipped the two above.
         await asyncio.wait_for(site.plugin(first, "n0", days=31).look(), 60)
         assert not any(each.get("status") for each in await asked(site, f"{SIGNER}-etcd", "example.com/other"))
         assert node_certificate.read(site.folder / "n0") not in (held, (b"", b"")), "it was due"
@@ -172,7 +174,8 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
         serving.cancel()
 
     nowhere = Api(of_account("https://127.0.0.1:1", site.folder), seldom=True)
-    await site.plugin(nowhere, "n0").look()  # a restart needs nobody
+    # A restarted plugin with a valid certificate does not need the API server.
+    await site.plugin(nowhere, "n0").look()
     late = site.plugin(nowhere, "n0", days=85)
     with pytest.raises(Unavailable):
         await late.look()
@@ -188,7 +191,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
         await first.read(f"/api/v1/namespaces/{NAMESPACE}/secrets/curve-ca")
 
 
-async def test_the_node_plugin_as_its_chart_starts_it_is_ready_with_a_certificate(
+async def test_node_plugin_with_chart_arguments_becomes_ready_once_it_has_certificate(
     site: Site, operator: Kube, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (node,) = (each for each in site.objects if each["kind"] == "DaemonSet" and "csi-node" in each["metadata"]["name"])
@@ -245,7 +248,8 @@ async def test_file_systems_are_published_to_the_nodes_of_their_pods(
     blind = asyncio.create_task(
         mount_access.Publisher(Api(of_account("https://127.0.0.1:1", site.folder), seldom=True), mds, "fs").run()
     )
-    await until(lambda: len(looks) >= 3)  # the second would take it back
+    # By the second poll, the publisher would have revoked the access.
+    await until(lambda: len(looks) >= 3)
     blind.cancel()
     assert nodes["shared"] == {"n2"}, "who cannot see the pods takes nothing back"
 

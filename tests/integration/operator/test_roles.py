@@ -1,4 +1,4 @@
-"""Who may make and change clusters, as a real API server decides it from the roles of the operator's chart."""
+"""Test on a real API server who may create and change clusters under the roles of the operator's chart."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ def test_only_storage_administrators_change_clusters(kubernetes: ControlPlane) -
     command = [program("helm"), "template", "operator", CHART, "--namespace=team", "--show-only=templates/rbac.yaml"]
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "team"}}
     kubernetes.make(namespace, subprocess.check_output(command, text=True))
-    for role in ("admin", "edit", "team-curve-admin"):  # each user is called as its role
+    # Each user is named after its role.
+    for role in ("admin", "edit", "team-curve-admin"):
         done = kubernetes.kubectl(
             "create", "rolebinding", role, "-n", "team", f"--clusterrole={role}", f"--user={role}"
         )

@@ -1,4 +1,4 @@
-"""Changes of a cluster that serves, by the real operator on the control plane without nodes."""
+"""Test rollouts of a running cluster with the real operator and simulated daemons."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def plane(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> ControlP
 
 
 def one_at_a_time(cluster: PretendedCluster) -> list[tuple[str, str]]:
-    """What has restarted, in order."""
+    """Assert that the groups of daemons restarted one at a time, and return them in order."""
     assert all(len(away) == 1 for away in cluster.restarts), f"away together: {cluster.restarts}"
     return [each for each, _ in groupby(min(away) for away in cluster.restarts)]
 
@@ -49,8 +49,10 @@ async def images(cluster: PretendedCluster) -> set[str]:
 
 
 @pytest.mark.turns(3, "operator/curve_operator/planning/rollout.py", "operator/curve_operator/kube/leader_election.py")
-async def test_a_rollout_waits_for_health_and_outlives_its_operator(plane: ControlPlane, tmp_path: Path) -> None:
-    """Two replicas; the leader is killed while a node's chunkservers are away."""
+async def test_rollout_waits_for_health_and_continues_after_operator_failover(
+    plane: ControlPlane, tmp_path: Path
+) -> None:
+    """The leading operator replica is killed while one node's chunkservers are down."""
     async with (
         connect() as kube,
         pretended(plane, kube, tmp_path) as cluster,
@@ -74,7 +76,7 @@ async def test_a_rollout_waits_for_health_and_outlives_its_operator(plane: Contr
 
 
 @pytest.mark.turns(3, "operator/curve_operator/templates")
-async def test_the_cluster_of_the_release_before_is_upgraded_and_goes_back(plane: ControlPlane, tmp_path: Path) -> None:
+async def test_cluster_of_previous_release_is_upgraded_and_rolled_back(plane: ControlPlane, tmp_path: Path) -> None:
     async with connect() as kube, pretended(plane, kube, tmp_path) as cluster:
         cluster.mds.level = 1
         await cluster.apply(TWO_DISKS)
@@ -104,7 +106,7 @@ async def test_the_cluster_of_the_release_before_is_upgraded_and_goes_back(plane
 
 
 async def of_etcd(cluster: PretendedCluster) -> tuple[x509.Name, list[x509.Name]]:
-    """Who has signed the members' certificate, and whom they trust."""
+    """Return the issuer of the etcd members' certificate and the CAs that they trust."""
     secret = await cluster.kube.get("v1", "Secret", "curve-etcd-tls", cluster.namespace)
     trusted = x509.load_pem_x509_certificates(data(secret, "ca.crt"))
     return x509.load_pem_x509_certificate(data(secret, "tls.crt")).issuer, [each.subject for each in trusted]
@@ -112,12 +114,14 @@ async def of_etcd(cluster: PretendedCluster) -> tuple[x509.Name, list[x509.Name]
 
 @pytest.mark.turns(PARTS, "tests/support/cluster_edits.py")
 @pytest.mark.parametrize("part", range(PARTS))
-async def test_every_edit_that_is_accepted_ends_healthy(
+async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
     plane: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: int
 ) -> None:
-    """Each takes the one before back. Those that the API server refuses: `test_operator_validation`.
+    """Each edit also reverts the previous one.
 
-    `etcd.count` needs members that really run: `test_operator_etcd`."""
+    test_validation.py covers edits that the API server rejects. test_etcd.py covers `etcd.count`, which needs running
+    members.
+    """
     monkeypatch.setattr(scale_in, "GRACE", timedelta(0))
     async with connect() as kube, pretended(plane, kube, tmp_path) as cluster:
         monkeypatch.setattr(Settings, "mds_host", lambda self, index: cluster.host)
@@ -153,5 +157,5 @@ async def test_every_edit_that_is_accepted_ends_healthy(
 
 
 def leaving(status: Any) -> bool:
-    """A drain is under way; one that is held says why, and what is held serves on."""
+    """Return whether a drain is in progress. A blocked drain has another reason, and its daemons keep serving."""
     return any(item["reason"] == "Draining" for item in status["conditions"])

@@ -1,4 +1,4 @@
-"""Which resources, and which edits of them, a real API server accepts."""
+"""Test which resources and edits a real API server accepts under the CRDs' validation rules."""
 
 from __future__ import annotations
 
@@ -40,13 +40,15 @@ def test_an_upstream_sample_applies_unchanged(kubernetes: ControlPlane) -> None:
         ("a" * 31, {}, "at most 30 characters"),
     ],
 )
-def test_bad_resources_are_refused_with_what_to_do(kubernetes: ControlPlane, name: str, spec: Any, words: str) -> None:
+def test_invalid_cluster_is_rejected_with_actionable_message(
+    kubernetes: ControlPlane, name: str, spec: Any, words: str
+) -> None:
     done = kubernetes.kubectl("apply", "--dry-run=server", "-f", "-", text=resource(name, spec))
     assert done.returncode != 0 and words in done.stderr, done.stderr
 
 
 def healthy(plane: ControlPlane, specs: dict[str, Any], *, pool: bool = True) -> None:
-    """Clusters by name, as they are once a pool was made, or before."""
+    """Create the clusters, with a status that says whether their pools exist."""
     plane.make(*(resource(name, spec) for name, spec in specs.items()))
     made = {"poolCreated": pool, "metaPoolCreated": pool}
     status = [json.loads(resource(name, spec)) | {"status": made} for name, spec in specs.items()]
@@ -55,7 +57,7 @@ def healthy(plane: ControlPlane, specs: dict[str, Any], *, pool: bool = True) ->
 
 
 def refusals(plane: ControlPlane, specs: dict[str, Any], kind: str = "CurveCluster") -> dict[str, str]:
-    """What the API server says when these clusters get these specs; nothing is changed."""
+    """Replace the specs in a dry run, and return the API server's error for each rejected resource."""
     text = "\n---\n".join(resource(name, spec, kind) for name, spec in specs.items())
     done = plane.kubectl("replace", "--dry-run=server", "-f", "-", text=text)
     found = dict(re.findall(r'Curve\S* "(.+?)" is invalid: (.*)', done.stderr))
@@ -83,14 +85,14 @@ def with_endpoints(*endpoints: str) -> dict[str, Any]:
     return {**BASE, "etcd": {"endpoints": list(endpoints)}}
 
 
-def test_what_may_still_be_corrected_before_there_is_a_pool(kubernetes: ControlPlane) -> None:
+def test_pool_and_etcd_settings_can_change_before_pool_is_created(kubernetes: ControlPlane) -> None:
     smaller = {**BASE, "storage": {**BASE["storage"], "pool": {"replicas": 2, "zones": 2, "copysets": 8}}}
     before = {"early-pool": BASE, "early-etcd": with_endpoints("wrong:1")}
     healthy(kubernetes, before, pool=False)
     assert refusals(kubernetes, {"early-pool": smaller, "early-etcd": with_endpoints("right:1")}) == {}
 
 
-def test_an_existing_etcd_changes_its_addresses_but_is_not_exchanged(kubernetes: ControlPlane) -> None:
+def test_external_etcd_endpoints_may_change_only_if_one_is_kept(kubernetes: ControlPlane) -> None:
     healthy(kubernetes, {name: with_endpoints("a:1", "b:1") for name in ("moved", "other", "own")})
     found = refusals(
         kubernetes, {"moved": with_endpoints("b:1", "c:1"), "other": with_endpoints("c:1"), "own": with_endpoints()}
@@ -99,12 +101,12 @@ def test_an_existing_etcd_changes_its_addresses_but_is_not_exchanged(kubernetes:
     assert "must keep one of the current addresses" in found["other"] and "cannot move" in found["own"]
 
 
-def test_another_spelling_is_no_change(kubernetes: ControlPlane) -> None:
+def test_switching_to_field_alias_is_not_treated_as_change(kubernetes: ControlPlane) -> None:
     healthy(kubernetes, {"spelling": {**BASE, "hostDataDir": "/a", "etcd": {"port": 2390}}})
     assert refusals(kubernetes, {"spelling": {**BASE, "dataDir": "/a", "etcd": {"peerPort": 2390}}}) == {}
 
 
-def test_metaservers_may_come_and_not_go(kubernetes: ControlPlane) -> None:
+def test_metaservers_can_be_added_but_not_removed_once_pool_exists(kubernetes: ControlPlane) -> None:
     some = {**BASE, "metaserver": {}}
     healthy(kubernetes, {"come": BASE, "go": some})
     healthy(kubernetes, {"early": some}, pool=False)
@@ -112,7 +114,7 @@ def test_metaservers_may_come_and_not_go(kubernetes: ControlPlane) -> None:
     assert set(found) == {"go"} and "Keep at least `metaserver: {}`" in found["go"]
 
 
-def test_edits_of_a_file_system_that_would_leave_its_data_behind(kubernetes: ControlPlane) -> None:
+def test_file_system_edits_that_would_orphan_data_are_rejected(kubernetes: ControlPlane) -> None:
     edits = {names.slug(field): edit for field, edit in FILESYSTEM_EDITS.items()}
     kubernetes.make(*(resource(name, edit[0], names.FILESYSTEM_KIND) for name, edit in edits.items()))
     found = refusals(kubernetes, {name: edit[1] for name, edit in edits.items()}, names.FILESYSTEM_KIND)

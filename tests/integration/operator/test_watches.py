@@ -1,4 +1,4 @@
-"""What a real API server sends to the operator's watches."""
+"""Test what a real API server sends to the operator's watches."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ from tests.support.control_plane import ControlPlane
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
 
 
-async def test_secrets_of_others_are_never_sent(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those of Helm alone can be more than the operator's memory. Neither when it lists, nor while it watches."""
+async def test_watches_receive_only_secrets_and_configmaps_with_operator_labels(
+    kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This holds for both list and watch. Helm's Secrets alone can exceed the operator's memory limit."""
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "watched"}})
     sent: set[tuple[str, str]] = set()

@@ -1,8 +1,8 @@
-"""Load with a shadow copy: what every 4 KiB block may hold, given which writes were acknowledged.
+"""A block workload that tracks which versions each 4 KiB block may hold, given the acknowledged writes.
 
-A block's content names the block, the version and a seed, so a block that was never asked for, a torn block or one
-from another place is recognised. While a write is under way its block may hold the old or the new version; once a read
-has seen one of them, that is the state from then on.
+A block's content encodes its number, version and a seed, so unwritten, torn and misplaced data is detected. While a
+write is in flight, its block may hold the old or the new version. Once `Checker.verify` has read one of them, only that
+version is valid.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def content(block: int, version: int) -> bytes:
 
 
 def version_of(block: int, data: bytes) -> int:
-    """Raises AssertionError when the data is no version of this block."""
+    """Return the version that the data encodes. Raise AssertionError if it is not a version of this block."""
     if not any(data):
         return ZERO
     _found, version, _seed = _HEAD.unpack_from(data)
@@ -38,7 +38,7 @@ def version_of(block: int, data: bytes) -> int:
 
 @dataclass
 class Stalls:
-    """Completion times of requests, for the longest time without any and the slowest single one."""
+    """Latency statistics in seconds: the longest gap between completions and the slowest request."""
 
     last: float = field(default_factory=time.monotonic)
     gap: float = 0.0
@@ -54,7 +54,10 @@ class Stalls:
 
 
 class Checker:
-    """runs: first block and number of blocks of each area; areas are far apart, to lie in different copysets."""
+    """Runs random reads, writes and discards on a volume and verifies every read.
+
+    `areas` lists (first block, block count) pairs. They should be far apart, so that they fall into different copysets.
+    """
 
     def __init__(self, areas: list[tuple[int, int]], seed: int) -> None:
         self.blocks = [first + n for first, count in areas for n in range(count)]
@@ -73,7 +76,7 @@ class Checker:
         self.task = asyncio.ensure_future(self._load(volume, self._stop))
 
     async def progress(self, count: int, seconds: float) -> None:
-        """Until `count` more requests are done; raises what ended the load, TimeoutError when it stalls that long."""
+        """Wait for `count` more requests. Raise the workload's error if it fails, or TimeoutError after `seconds`."""
         goal = self.stalls.count + count
         async with asyncio.timeout(seconds):
             while self.stalls.count < goal:
@@ -83,13 +86,13 @@ class Checker:
                 await asyncio.sleep(0.02)
 
     async def stop(self, seconds: float) -> None:
-        """Lets what is under way finish."""
+        """Stop the workload after the in-flight requests have completed."""
         self._stop.set()
         async with asyncio.timeout(seconds):
             await self.task
 
     async def abandon(self) -> None:
-        """Cancels what is under way: it stays noted as possible."""
+        """Cancel the in-flight requests. Their versions remain possible contents of the blocks."""
         self.task.cancel()
         await asyncio.gather(self.task, return_exceptions=True)
 
@@ -104,7 +107,7 @@ class Checker:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _pick(self) -> list[int]:
-        """Adjacent blocks that no other worker uses at the moment."""
+        """Return a random run of adjacent blocks that no other worker is using."""
         while True:
             first, count = self.rng.choice(self._areas)
             length = self.rng.choice((1, 1, 1, 2, 8, 16))
@@ -146,7 +149,7 @@ class Checker:
             assert found in allowed, f"block {block} holds version {found}, not one of {sorted(allowed)}"
 
     async def verify(self, volume: BlockVolume) -> int:
-        """Reads everything, no load beside it; returns how many blocks were compared."""
+        """Read and check all blocks while the workload is stopped, and return their number."""
         for first, count in self._areas:
             for start in range(first, first + count, 64):
                 blocks = list(range(start, min(start + 64, first + count)))

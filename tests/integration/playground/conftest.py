@@ -1,4 +1,4 @@
-"""A playground per test module, and its complete removal."""
+"""Fixtures that run one playground per test module and check that it is removed completely."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def log_tails(directory: Path) -> str:
 
 @pytest.fixture(scope="session", autouse=True)
 def own_mounts() -> None:
-    """A mount namespace of its own: a namespace that others on this machine make would hold our mounts after umount."""
+    """Enter a private mount namespace, so that namespaces created by others cannot keep our mounts alive."""
     libc = ctypes.CDLL(None, use_errno=True)
     new_namespace, recursive, private = 0x20000, 0x4000, 0x40000
     if os.geteuid() == 0 and (
@@ -43,8 +43,10 @@ def own_mounts() -> None:
 
 @pytest.fixture(scope="module")
 def playground(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Playground]:
-    """Running when the test begins (one without root has no volume host), gone without a trace afterwards.
-    POOL_SIZE of the module: bytes per chunkserver."""
+    """Run a playground for the module, and assert that it leaves nothing behind.
+
+    Without root it has no volume host. The module's POOL_SIZE sets the bytes per chunkserver.
+    """
     directory = tmp_path_factory.mktemp("pg", numbered=True)
     shared = Playground(directory, lambda text: print(text, flush=True))
     options = PlaygroundOptions(pool_size=getattr(request.module, "POOL_SIZE", 5 * GiB))
@@ -63,7 +65,7 @@ def playground(tmp_path_factory: pytest.TempPathFactory, request: pytest.Fixture
 
 @pytest.fixture(scope="module")
 def curve(playground: Playground) -> CurveCommand:
-    """Runs the command against the module's playground: curve("volume", "list") → CompletedProcess."""
+    """Return a function that runs the `curve` CLI against the module's playground, as in curve("volume", "list")."""
     environment = {
         **os.environ,
         "CURVE_CLIENT_CONFIG": str(playground.directory / "client.yaml"),

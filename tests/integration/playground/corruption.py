@@ -1,4 +1,4 @@
-"""Flips bits in the files of one chunkserver, one kind of structure at a time."""
+"""Flip bits in the files of one chunkserver, one kind of on-disk structure at a time."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ from curve_storage.units import BLOCK_SIZE
 
 @dataclass(frozen=True)
 class Flip:
+    """The location of a flipped bit and the kind of structure that it hit."""
+
     kind: str
     path: Path
     offset: int
@@ -34,7 +36,7 @@ def flip(kind: str, path: Path, offset: int, rng: random.Random) -> Flip:
 
 
 class Rot:
-    """Knows the files below `data`. Every method flips one bit of one structure and says where."""
+    """Corrupts the chunkserver directory `data`. Each flip method changes one bit and returns its location."""
 
     def __init__(self, data: Path, rng: random.Random) -> None:
         self.data = data
@@ -42,11 +44,11 @@ class Rot:
         self._records: list[tuple[Path, int, Record]] = []
 
     def look(self) -> None:
-        """Before a round of flips: reads where the log's records are, which headers that rot hide."""
+        """Locate the log records before a round of flips, because corrupt headers would hide them."""
         self._records = self.records()
 
     def chunks(self) -> list[Path]:
-        """With content, the fullest tables first."""
+        """Return the chunk files, those with the most written blocks first."""
         found = list((self.data / "copysets").glob(f"*/{PREFIX}*"))
         return sorted(found, key=lambda path: len(self._written(path)), reverse=True)
 
@@ -57,7 +59,7 @@ class Rot:
         return [number for number, entry in enumerate(table) if entry]
 
     def records(self) -> list[tuple[Path, int, Record]]:
-        """Also those behind a header that an earlier round has hit."""
+        """Return all log records, including those behind a header that an earlier round corrupted."""
         found = []
         earlier = {(file, offset): record for file, offset, record in self._records}
         for file in sorted((self.data / "log").glob("segment-*.log")):
@@ -137,8 +139,10 @@ class Rot:
         return flip("pool file", path, self.rng.randrange(chunk_file.DATA_START), self.rng)
 
     def stopped(self) -> list[list[Callable[[], Flip]]]:
-        """Rounds of flips for a process that does not run; one start has to cope with a whole round. The last one
-        needs the chunk files of a checkpoint."""
+        """Return rounds of flips to apply while the chunkserver is stopped.
+
+        One restart must cope with a whole round. The last round needs chunk files written by a checkpoint.
+        """
         return [
             [self.log_payload, self.hard_state, self.identity_copy, self.addresses, self.pool],
             [self.log_header, self.log_segment, self.log_tail, self.identity, self.incarnation],
@@ -149,4 +153,5 @@ class Rot:
         return len(self.chunks()) >= 4 and bool(self._written(self.chunks()[3]))
 
     def running(self) -> list[Callable[[], Flip]]:
+        """Return the flips to apply while the chunkserver is running."""
         return [self.chunk_header, self.chunk_table, self.chunk_block, self.log_payload, self.identity, self.pool]

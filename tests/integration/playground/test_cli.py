@@ -1,4 +1,4 @@
-"""The path of the manual: create, attach, make a file system, use it, extend, detach; and what goes wrong on it."""
+"""Test the documented CLI workflow (create, attach, format, extend, detach), its errors and the playground."""
 
 from __future__ import annotations
 
@@ -44,14 +44,16 @@ def sh(*argv: str, timeout: float = 120) -> str:
         (["chunkserver", "drain", "999"], 3, "999"),
     ],
 )
-def test_mistakes_are_answered_with_what_to_do(curve: Any, arguments: list[str], status: int, words: str) -> None:
+def test_invalid_command_prints_error_with_hint_and_exit_status(
+    curve: Any, arguments: list[str], status: int, words: str
+) -> None:
     done = curve(*arguments, check=False)
     assert done.returncode == status, done.stderr
     assert done.stderr.startswith("error: ") and words in done.stderr and "→" in done.stderr
     assert done.stdout == ""
 
 
-def test_status_names_everything(playground: Playground, curve: Any) -> None:
+def test_status_and_list_commands_report_all_components(playground: Playground, curve: Any) -> None:
     text = curve("status", "--wait", "60").stdout
     assert text.startswith("healthy")
     data = json.loads(curve("status", "-o", "json").stdout)
@@ -69,7 +71,7 @@ def test_status_names_everything(playground: Playground, curve: Any) -> None:
     assert all(row["running"] for row in rows)
 
 
-def test_life_of_a_volume(curve: Any) -> None:
+def test_volume_cli_creates_renames_extends_deletes_and_recovers(curve: Any) -> None:
     curve("volume", "mkdir", "/team")
     made = json.loads(curve("volume", "create", "/team/a", "--size", "1Gi", "--owner", "me", "-o", "json").stdout)
     assert made["size"] == GiB
@@ -92,7 +94,9 @@ def test_life_of_a_volume(curve: Any) -> None:
 
 @needs_root
 @pytest.mark.root
-def test_a_file_system_on_a_volume(playground: Playground, curve: Any, tmp_path: Path) -> None:
+def test_ext4_on_attached_volume_survives_crash_resize_and_reattach(
+    playground: Playground, curve: Any, tmp_path: Path
+) -> None:
     curve("volume", "create", "/fs", "--size", "1Gi")
     device = curve("volume", "attach", "/fs").stdout.strip()
     assert device.startswith("/dev/loop")
@@ -112,7 +116,7 @@ def test_a_file_system_on_a_volume(playground: Playground, curve: Any, tmp_path:
         shown = json.loads(curve("volume", "show", "/fs", "-o", "json").stdout)
         assert shown["attached_node"] == "playground" and shown["allocated"] == GiB
         assert curve("volume", "delete", "/fs", check=False).returncode == 5
-        # The process that serves it dies: nobody notices.
+        # Killing the data process must not affect the file system.
         os.kill(row["pid"], signal.SIGKILL)
         assert (mounted / "file").read_bytes() == data
         (mounted / "second").write_bytes(data[::-1])
@@ -128,7 +132,7 @@ def test_a_file_system_on_a_volume(playground: Playground, curve: Any, tmp_path:
     sh("e2fsck", "-fn", device)
     curve("volume", "detach", "/fs")
     assert curve("volume", "detach", "/fs", check=False).returncode == 3
-    # Elsewhere, that is attached again: the same files.
+    # Attach the volume again, as another node would, and expect the same files.
     device = curve("volume", "attach", "/fs", "--read-only").stdout.strip()
     sh("mount", "-o", "ro", device, str(mounted))
     try:
@@ -140,8 +144,8 @@ def test_a_file_system_on_a_volume(playground: Playground, curve: Any, tmp_path:
     curve("volume", "delete", "/fs", "--force")
 
 
-def test_up_again_is_quick_and_harmless(playground: Playground) -> None:
-    # By name: what the volume host starts for a moment (a probe, a spare) comes and goes without `up`.
+def test_playground_up_does_not_restart_running_processes(playground: Playground) -> None:
+    # Compare by name, because the volume host's probes and warm spares come and go independently of `up`.
     before = {row.name: playground.identity(row.name) for row in playground.status()}
     started = time.monotonic()
     asyncio.run(playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT))
@@ -150,7 +154,7 @@ def test_up_again_is_quick_and_harmless(playground: Playground) -> None:
     assert {row.name: playground.identity(row.name) for row in playground.status()} == before
 
 
-def test_up_replaces_what_died(playground: Playground) -> None:
+def test_playground_up_restarts_dead_processes(playground: Playground) -> None:
     for name in ("chunkserver2", "mds1"):
         known = playground.identity(name)
         assert known is not None and send(known, signal.SIGKILL)
@@ -160,7 +164,7 @@ def test_up_replaces_what_died(playground: Playground) -> None:
 
 @needs_root
 @pytest.mark.root
-def test_down_after_a_crash_leaves_nothing(playground: Playground, curve: Any, tmp_path: Path) -> None:
+def test_playground_down_cleans_up_after_crash(playground: Playground, curve: Any, tmp_path: Path) -> None:
     curve("volume", "create", "/crashed", "--size", "1Gi")
     device = curve("volume", "attach", "/crashed").stdout.strip()
     sh("mkfs.ext4", "-q", device)
@@ -179,7 +183,7 @@ def test_down_after_a_crash_leaves_nothing(playground: Playground, curve: Any, t
     assert not os.path.ismount(mounted)
     assert not cleanup.loops_under(playground.directory) and not cleanup.fuse_mounts(playground.directory)
     assert not (playground.directory / "client.yaml").exists()
-    # The same data come back.
+    # The data is still there after the next start.
     asyncio.run(playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT))
     device = curve("volume", "attach", "/crashed").stdout.strip()
     sh("e2fsck", "-fp", device)
@@ -187,7 +191,7 @@ def test_down_after_a_crash_leaves_nothing(playground: Playground, curve: Any, t
     curve("volume", "delete", "/crashed", "--force")
 
 
-def test_up_after_an_interrupted_up(playground: Playground) -> None:
+def test_playground_up_succeeds_after_interrupted_start(playground: Playground) -> None:
     asyncio.run(playground.down())
     layout = playground.layout()
     with pytest.MonkeyPatch.context() as patch:
@@ -200,7 +204,7 @@ def test_up_after_an_interrupted_up(playground: Playground) -> None:
 
 
 def _fail_at(count: int) -> Any:
-    """An interruption between the start of a process and the note of it."""
+    """Return a `save` function that raises on call number `count`, after a process started but before it is recorded."""
     from curve_storage.playground.state import save
 
     left = [count]

@@ -1,4 +1,4 @@
-"""Bits flip in every kind of file of one chunkserver, between rounds of verified load: the cluster heals by itself."""
+"""Flip bits in every kind of chunkserver file under a verified workload, and test that the cluster repairs itself."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ pytestmark = [pytest.mark.etcd, pytest.mark.turns(4), pytest.mark.timeout(900)]
 POOL_SIZE = 2 * GiB
 VICTIM = "chunkserver2"
 LONGEST = 90.0
-STEADY = 3.5  # seconds; heartbeats come every second
+# Seconds for which the cluster must stay healthy. Heartbeats are sent every second.
+STEADY = 3.5
 MET_AT_START = ("log", "hard", "checkpoint meta", "identity", "incarnation")
 PER_CHUNK = CHUNK_SIZE // BLOCK_SIZE
 AREAS = [(n * PER_CHUNK + 50, 64) for n in range(0, 60, 5)]
@@ -41,8 +42,7 @@ async def end(playground: Playground, name: str, number: signal.Signals) -> None
 
 
 async def restart(playground: Playground, cluster: Cluster, name: str) -> float:
-    """Starts it, and waits until it serves and the cluster has been healthy for several of its heartbeats; how long
-    that took."""
+    """Restart the process and wait until the cluster stays healthy. Return the seconds until it became healthy."""
     log = playground.layout().logs / f"{name}.log"
     served = log.read_text(errors="replace").count('"event": "serving"')
     started = time.monotonic()
@@ -64,7 +64,7 @@ async def restart(playground: Playground, cluster: Cluster, name: str) -> float:
 
 
 def named(told: str, found: Flip) -> bool:
-    """What the victim has logged since its start tells of the file, or of the replica whose checkpoint it is."""
+    """Return whether the log output names the corrupted file, or the replica in the case of a checkpoint."""
     return (found.path.parent.name if found.kind == "checkpoint meta" else found.path.name) in told
 
 
@@ -74,7 +74,7 @@ async def checkpointed(rot: Rot) -> None:
             await asyncio.sleep(0.5)
 
 
-async def test_flipped_bits_in_every_structure_heal(playground: Playground) -> None:
+async def test_bit_flips_in_every_chunkserver_structure_are_repaired(playground: Playground) -> None:
     seed = random.randrange(1 << 30)
     print("seed", seed)
     rng = random.Random(seed)
@@ -105,7 +105,8 @@ async def test_flipped_bits_in_every_structure_heal(playground: Playground) -> N
                 print(f"healthy after {seconds:.1f} s", flush=True)
                 checker.start(volume)
                 await checker.progress(200, LONGEST)
-            await checkpointed(rot)  # the replica may just have been rebuilt
+            # The replica may just have been rebuilt, so wait for a new checkpoint.
+            await checkpointed(rot)
             rot.look()
             for one_more in rot.running():
                 found = one_more()
@@ -118,7 +119,7 @@ async def test_flipped_bits_in_every_structure_heal(playground: Playground) -> N
             checker.start(volume)
             await checker.progress(100, LONGEST)
             await checker.stop(LONGEST)
-            # The healed replica is needed for every quorum now, and must have what it answers with.
+            # With another chunkserver down, every quorum needs the repaired replica, so its data must be correct.
             await end(playground, "chunkserver1", signal.SIGKILL)
             await checker.verify(volume)
             await restart(playground, cluster, "chunkserver1")

@@ -1,4 +1,4 @@
-"""All processes killed at random moments, again and again: every acknowledged write is there."""
+"""Repeatedly kill all processes at random moments, and check that no acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ UP_TIMEOUT = 180.0
 @pytest.mark.turns(4)
 @pytest.mark.etcd
 @pytest.mark.timeout(1200)
-async def test_acknowledged_writes_survive_the_death_of_everything(playground: Playground) -> None:
+async def test_acknowledged_writes_survive_sigkill_of_all_processes(playground: Playground) -> None:
     seed = int(os.environ.get("CURVE_TEST_SEED", str(random.randrange(2**32))))
     print(f"seed {seed}")
     rng = random.Random(seed)
     per_chunk = CHUNK_SIZE // BLOCK_SIZE
-    # Eight chunks, one of them crossing into the next, in both segments.
+    # Eight areas across both segments, one of which crosses a chunk boundary.
     areas = [(n * per_chunk + 100, 256) for n in (0, 1, 2, 7, 20, 40, 70)] + [(65 * per_chunk - 128, 256)]
     checker = Checker(areas, seed)
     config = load_client_config(playground.directory / "client.yaml")
@@ -47,7 +47,7 @@ async def test_acknowledged_writes_survive_the_death_of_everything(playground: P
         started = time.monotonic()
         keep_client = rng.random() < 0.5
         if not keep_client:
-            # The client dies too: what it had under way may be there or not.
+            # The client crashes too, so its in-flight writes may or may not have been applied.
             await checker.abandon()
             await volume.close()
             await cluster.close()

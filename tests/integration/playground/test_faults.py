@@ -1,4 +1,4 @@
-"""One process after the other is killed or stopped under a verified load; the longest stall is printed."""
+"""Kill or pause individual processes under a verified workload, and print the longest I/O stall."""
 
 from __future__ import annotations
 
@@ -23,14 +23,15 @@ from tests.integration.playground.checker import Checker
 pytestmark = [pytest.mark.etcd, pytest.mark.turns(3), pytest.mark.timeout(400)]
 
 UP_TIMEOUT = 180.0
-LONGEST = 60.0  # far above what is aimed at: this is no measurement, the machine may be busy with anything
+# Far above the latency target, because this is not a benchmark and the machine may be busy.
+LONGEST = 60.0
 PER_CHUNK = CHUNK_SIZE // BLOCK_SIZE
 AREAS = [(n * PER_CHUNK + 50, 128) for n in range(0, 60, 4)]
 
 
 @asynccontextmanager
 async def loaded(playground: Playground, path: str) -> AsyncIterator[tuple[Cluster, BlockVolume, Checker]]:
-    """A volume under load; on leaving, everything is verified."""
+    """Create a volume and run a workload on it. Verify all of its data on exit."""
     cluster = Cluster(load_client_config(playground.directory / "client.yaml"))
     try:
         await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=path, size=GiB), timeout=30)
@@ -73,7 +74,7 @@ async def busiest_chunkserver(cluster: Cluster, playground: Playground) -> str:
     return f"chunkserver{most.server.removeprefix('server')}"
 
 
-async def test_kill_of_a_leading_chunkserver(playground: Playground) -> None:
+async def test_io_continues_after_leader_chunkserver_is_killed(playground: Playground) -> None:
     async with loaded(playground, "/kill-leader") as (cluster, _volume, checker):
         victim = await busiest_chunkserver(cluster, playground)
         known = playground.identity(victim)
@@ -84,7 +85,7 @@ async def test_kill_of_a_leading_chunkserver(playground: Playground) -> None:
         await healthy(cluster)
 
 
-async def test_stop_of_a_leading_chunkserver(playground: Playground) -> None:
+async def test_io_continues_while_leader_chunkserver_is_paused(playground: Playground) -> None:
     async with loaded(playground, "/stop-leader") as (cluster, volume, checker):
         victim = await busiest_chunkserver(cluster, playground)
         known = playground.identity(victim)
@@ -100,15 +101,15 @@ async def test_stop_of_a_leading_chunkserver(playground: Playground) -> None:
         await healthy(cluster)
 
 
-async def test_kill_of_the_leading_mds(playground: Playground) -> None:
+async def test_io_continues_after_mds_leader_is_killed(playground: Playground) -> None:
     async with loaded(playground, "/kill-mds") as (cluster, _volume, checker):
         leader = (await cluster.mds.admin.GetLeader(mds_pb2.Empty(), timeout=10)).name
         known = playground.identity(leader)
         assert known is not None and send(known, signal.SIGKILL)
-        # Known segments are read and written as if nothing had happened.
+        # I/O to segments that the client already knows does not need the MDS.
         await checker.progress(500, LONGEST)
         print(f"kill -9 of the leading MDS {leader}: longest stall of known segments {checker.stalls.gap:.2f} s")
-        # What needs the MDS goes on after the election.
+        # Requests to the MDS succeed again after the election.
         async with asyncio.timeout(LONGEST):
             await cluster.mds.namespace.GetVolume(
                 mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path="/kill-mds")), timeout=LONGEST
@@ -117,7 +118,7 @@ async def test_kill_of_the_leading_mds(playground: Playground) -> None:
         await healthy(cluster)
 
 
-async def test_no_mds_and_no_etcd_at_all(playground: Playground) -> None:
+async def test_io_to_allocated_segments_continues_without_mds_and_etcd(playground: Playground) -> None:
     async with loaded(playground, "/no-mds") as (cluster, volume, checker):
         for name in ("etcd", "mds1", "mds2", "mds3"):
             known = playground.identity(name)

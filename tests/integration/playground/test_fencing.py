@@ -1,5 +1,4 @@
-"""A volume that moved to another node: late writes of the old node are refused by the chunkservers, and only the new
-epoch makes the difference."""
+"""Test that chunkservers reject late writes from a volume's previous node, based on the attachment epoch."""
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ async def attach(cluster: Cluster, path: str, node: str, *, force: bool = False)
 
 
 async def everywhere(volume: BlockVolume, data: bytes) -> None:
-    """One block in each of the first chunks, so that several copysets are concerned."""
+    """Write one block in each of the first chunks, so that several copysets are involved."""
     await asyncio.gather(*(volume.write(n * CHUNK_SIZE, data) for n in range(CHUNKS)))
 
 
@@ -55,7 +54,7 @@ async def test_late_writes_of_the_old_node_are_refused(cluster: Cluster) -> None
     old = await BlockVolume.open(cluster, path=path, epoch=first, patience=PATIENCE)
     await everywhere(old, OLD)
 
-    # Without a new epoch the same late write lands: the old node is merely silent, not refused.
+    # Control case: without a new epoch, the same late write succeeds.
     await everywhere(old, LATE)
     assert await held(old) == {LATE}
     await everywhere(old, OLD)
@@ -83,8 +82,8 @@ async def test_late_writes_of_the_old_node_are_refused(cluster: Cluster) -> None
     )
 
 
-async def test_a_first_write_to_a_new_segment_is_refused_too(cluster: Cluster) -> None:
-    """The old node holds no segment yet: it may neither allocate one, nor write to the one its successor has."""
+async def test_fenced_node_cannot_write_to_segment_it_has_not_used_before(cluster: Cluster) -> None:
+    """The old node knows no segment yet. It may neither allocate one nor write to its successor's."""
     path = "/moved-empty"
     await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=path, size=GiB), timeout=30)
     first = await attach(cluster, path, "node-a")

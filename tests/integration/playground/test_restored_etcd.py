@@ -1,4 +1,4 @@
-"""etcd is restored from a backup: the MDS refuses to serve, and with the newest data everything is there again."""
+"""Test that the MDS refuses to serve from an outdated etcd backup, and recovers with the current data."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def fill(cluster: Cluster, path: str, chunk: int) -> bytes:
     return data
 
 
-async def test_a_restored_etcd_is_not_served(playground: Playground) -> None:
+async def test_mds_refuses_to_serve_metadata_older_than_chunkserver_data(playground: Playground) -> None:
     etcd, backup, newest = (playground.directory / name for name in ("etcd", "etcd-backup", "etcd-newest"))
     cluster = Cluster(load_client_config(playground.directory / "client.yaml"))
     before = await fill(cluster, "/before", 1)

@@ -1,5 +1,7 @@
-"""A cluster that is upgraded from the release before, taken back and upgraded again, under load. Each process runs the
-code of its version."""
+"""Upgrade a cluster from the previous release, roll it back and upgrade it again, under load.
+
+Each process runs the actual code of its release.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +38,12 @@ OLD = releases()[-1]
 NEW = ""
 CHUNKS = 2
 LONGEST = 20.0
-"""Seconds that one request may take while daemons are exchanged, on a busy machine."""
+"""Seconds that one request may take during a rolling restart, on a busy machine."""
 
 
 class Daemon:
+    """An MDS or chunkserver process that can be started from any release."""
+
     def __init__(self, root: Path, kind: str, config: dict[str, Any]) -> None:
         self.kind = kind
         self.name = config["name"]
@@ -59,7 +63,7 @@ class Daemon:
             )  # fmt: skip
 
     def ready(self, patience: float = 60.0) -> None:
-        """Waits until it says that it serves."""
+        """Wait until the readiness probe succeeds."""
         deadline = time.monotonic() + patience
         while True:
             try:
@@ -71,7 +75,7 @@ class Daemon:
             time.sleep(0.1)
 
     async def ended(self, number: int = 0) -> int:
-        """Its exit status, once it has ended by itself or by the signal."""
+        """Send the signal, if one is given, and return the exit status once the process has exited."""
         process, self._process = self._process, None
         if process is None:
             return 0
@@ -85,7 +89,7 @@ class Daemon:
 
 
 class Load:
-    """Writes blocks of a volume and reads them back, without a pause, against what it has written."""
+    """A workload that continuously writes blocks of a volume and verifies them by reading them back."""
 
     def __init__(self, volume: BlockVolume) -> None:
         self._volume = volume
@@ -116,6 +120,8 @@ class Load:
 
 
 class Versions:
+    """Two MDS processes and three chunkservers, each of which may run a different release."""
+
     def __init__(self, root: Path, etcd: EtcdCluster) -> None:
         keyring = root / "keyring.json"
         Keyring.generate().save(keyring)
@@ -148,7 +154,7 @@ class Versions:
         return await self.cluster.mds.admin.GetStatus(pb.Empty(), timeout=5)
 
     async def whole(self, patience: float = 60.0) -> pb.StatusReply:
-        """Waits until all copysets have all their members and a leader."""
+        """Wait until the cluster is healthy, with all members and a leader in every copyset."""
         deadline = time.monotonic() + patience
         found: Any = None
         while time.monotonic() < deadline:
@@ -162,7 +168,7 @@ class Versions:
         raise WaitTimeout(f"not healthy after {patience:.0f} s: {found}")
 
     async def exchange(self, release: str, *daemons: Daemon) -> pb.StatusReply:
-        """These now run another release. One after the other, as a rollout does."""
+        """Restart the daemons with the given release, one at a time as in a rollout."""
         for daemon in daemons:
             await daemon.ended(signal.SIGTERM)
             daemon.start(release)
@@ -189,7 +195,7 @@ async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[Versions]
     "storage_daemon/curve_storage/consensus/wal/record.py", "storage_daemon/curve_storage/consensus/host/codec.py",
 )  # fmt: skip
 @pytest.mark.timeout(400)
-async def test_upgrade_way_back_and_upgrade_under_load(versions: Versions) -> None:
+async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions: Versions) -> None:
     mds, disks = versions.mds, versions.disks
     for daemon in (*mds, *disks):
         daemon.start(OLD)
@@ -201,14 +207,14 @@ async def test_upgrade_way_back_and_upgrade_under_load(versions: Versions) -> No
     load = Load(volume)
     running = asyncio.create_task(load.run())
     try:
-        # Forward: the MDSs first, then chunkservers, with a stop half-way.
+        # Upgrade the MDS processes first and then the chunkservers, checking the feature level midway.
         status = await versions.exchange(NEW, *mds, disks[0])
         assert status.feature_level.level == 1
         assert "(s2)" in status.feature_level.note and "(s3)" in status.feature_level.note
         await versions.exchange(NEW, disks[1], disks[2])
         status = await versions.status()
         assert (status.feature_level.level, status.feature_level.next) == (1, LEVEL), "the way back is open for a day"
-        # Back, and forward once more, chunkservers first.
+        # Roll back, then upgrade again, this time chunkservers first.
         await versions.exchange(OLD, disks[0], *mds, disks[1], disks[2])
         await versions.exchange(NEW, *disks, *mds)
         assert not running.done(), running.exception()
@@ -227,7 +233,7 @@ async def test_upgrade_way_back_and_upgrade_under_load(versions: Versions) -> No
         raise WaitTimeout(f"a request waited {load.longest:.1f} s")
     await volume.close()
 
-    # Now the release before is kept out, and says why.
+    # After the feature level is raised, the previous release must refuse to run and log the reason.
     await disks[0].ended(signal.SIGTERM)
     disks[0].start(OLD)
     assert await disks[0].ended() != 0

@@ -1,4 +1,4 @@
-"""A node of its own for a test: keeper, volume host, data processes over local files; everything is undone after it."""
+"""Fixtures for a test node: a descriptor keeper, a volume host and data processes backed by local files."""
 
 from __future__ import annotations
 
@@ -51,9 +51,15 @@ def run(*command: str | Path, check: bool = True, timeout: float = 60) -> str:
 
 
 class Node:
-    """root: as in the host's configuration; volumes are the files of `devices`."""
+    """A node's volume host and descriptor keeper.
 
-    until = staticmethod(until)  # for tests, which cannot import this module
+    Attributes:
+        root: The volume host's root directory.
+        devices: Directory with one backing file per volume.
+    """
+
+    # These are exposed here because tests cannot import this module.
+    until = staticmethod(until)
     run = staticmethod(run)
 
     def __init__(self, folder: Path, delay: float) -> None:
@@ -96,7 +102,7 @@ class Node:
         return self._start("main.log", command, file_volume_process.environment(devices or self.devices, self.delay))
 
     def contain_host(self) -> None:
-        """From now on the host runs as in a pod: a mount namespace of its own, mounts shared both ways."""
+        """Run future volume hosts as in a pod: in their own mount namespace, with bidirectional propagation."""
         self.shared = self.root.parent.parent
         run("mount", "--bind", self.shared, self.shared)
         run("mount", "--make-shared", self.shared)
@@ -126,7 +132,7 @@ class Node:
         self.host.wait(30)
 
     def data_processes(self, spares: bool = False) -> list[int]:
-        """Alive, of this node only; a spare is one as soon as it serves a volume."""
+        """Return the PIDs of this node's live data processes. Idle warm spares count only if `spares` is true."""
         found = []
         for entry in Path("/proc").iterdir():
             if entry.name.isdecimal():
@@ -140,7 +146,7 @@ class Node:
         return found
 
     def http_addresses(self) -> list[str]:
-        """host:port that the host listens on."""
+        """Return the host:port addresses on which the volume host listens."""
         assert self.host is not None
         inodes = set()
         for entry in Path(f"/proc/{self.host.pid}/fd").iterdir():
@@ -156,7 +162,7 @@ class Node:
     # -- calls
 
     def call(self, method: str, request: Any, timeout: float = PATIENCE) -> Any:
-        """Raises the CurveError of the host."""
+        """Call a gRPC method of the volume host, raising its error as a CurveError."""
         if self._channel is None:
             self._channel = grpc.insecure_channel(
                 f"unix:{self.root / 'host.sock'}", options=(("grpc.use_local_subchannel_pool", 1),)
@@ -179,7 +185,8 @@ class Node:
         ).attachment
         self.devices_used.add(attachment.device)
         assert self.host is not None
-        table = mountinfo.mounts(self.host.pid)  # it may have mounts of its own
+        # The volume host may be in its own mount namespace.
+        table = mountinfo.mounts(self.host.pid)
         mounted = mountinfo.visible(self.root / "volumes" / str(volume_id) / "mount", table)
         for device in loop.bound_devices():
             if mounted is not None and str(device.path) == attachment.device:
@@ -199,7 +206,7 @@ class Node:
 
         return until(check, "the volume is healthy")
 
-    # -- what a user does
+    # -- user actions
 
     def format_and_mount(self, device: str, folder: Path) -> None:
         run("mkfs.ext4", "-q", "-F", device)
@@ -212,7 +219,7 @@ class Node:
         self.mounted.remove(folder)
 
     def fio(self, folder: Path, seconds: int) -> subprocess.Popen[str]:
-        """A verifying random writer, well under way when this returns."""
+        """Start a verifying random-write fio job and wait until it has written for a while."""
         command = [
             "fio", "--name=v", f"--directory={folder}", "--size=48m", "--rw=randwrite", "--bsrange=4k-64k",
             "--blockalign=4k", "--iodepth=16", "--ioengine=libaio", "--direct=1", "--time_based",
@@ -220,7 +227,8 @@ class Node:
             "--output-format=json",
         ]  # fmt: skip
         run(*command, "--create_only=1")
-        run("sync", "-f", folder)  # so that only fio's own writes are counted below
+        # Sync first, so that only fio's own writes are counted below.
+        run("sync", "-f", folder)
         before = self.call("Stats", pb.StatsRequest(volume_id=1)).writes
         process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         self.background.append(process)
@@ -228,7 +236,7 @@ class Node:
         return process
 
     def fio_result(self, process: subprocess.Popen[str], patience: float = 120) -> float:
-        """The longest request in seconds; fails on any error fio saw."""
+        """Wait for fio, assert that it saw no error and return its slowest request in seconds."""
         out, err = process.communicate(timeout=patience)
         assert process.returncode == 0, out[-3000:] + err[-3000:]
         job = json.loads(out[out.index("{") :])["jobs"][0]
@@ -237,7 +245,7 @@ class Node:
         return float(max(job[kind]["lat_ns"]["max"] for kind in ("read", "write"))) / 1e9
 
     def loop_devices(self) -> list[loop.LoopDevice]:
-        """Of this node; those whose path was lost are known by their number."""
+        """Return this node's loop devices. Those that have lost their backing path are matched by device name."""
         prefix = str(self.root) + "/"
         return [
             device
@@ -246,7 +254,7 @@ class Node:
             or (device.backing == "/volume" and str(device.path) in self.devices_used)
         ]
 
-    # -- the end
+    # -- teardown
 
     def undo(self) -> None:
         daemons = [process for process in (self.host, self.keeper) if process is not None]
@@ -256,7 +264,7 @@ class Node:
         for pid in self.data_processes(spares=True):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        # Before anything is waited for: a device without a server holds up those processes and every sync(2).
+        # Abort the FUSE connections before waiting: a device without a server blocks these processes and every sync(2).
         for device, connection in self.connections.items():
             if loop.known(device.number, device.sequence) is not None:
                 fuse_abort.abort(connection)
@@ -280,7 +288,7 @@ class Node:
 
 @pytest.fixture(scope="session", autouse=True)
 def own_mounts() -> None:
-    """A mount namespace of its own: a namespace that others on this machine make would hold our mounts after umount."""
+    """Enter a private mount namespace, so that namespaces created by others cannot keep our mounts alive."""
     libc = ctypes.CDLL(None, use_errno=True)
     new_namespace, recursive, private = 0x20000, 0x4000, 0x40000
     if os.geteuid() == 0 and (
@@ -303,7 +311,7 @@ def _missing() -> str | None:
 
 @contextlib.contextmanager
 def nodes_in(parent: Path) -> Iterator[Callable[..., Node]]:
-    """Makes nodes with their files below `parent`; all are undone at the end."""
+    """Yield a factory for nodes with their files below `parent`, and tear all of them down on exit."""
     reason = _missing()
     if reason is not None:
         pytest.fail(reason)
@@ -326,7 +334,7 @@ def nodes_in(parent: Path) -> Iterator[Callable[..., Node]]:
 
 @pytest.fixture
 def make_node(tmp_path: Path) -> Iterator[Callable[..., Node]]:
-    """For tests that end its processes, or need other settings."""
+    """Return a node factory, for tests that kill processes or need other settings."""
     with nodes_in(tmp_path) as make:
         yield make
 
@@ -339,8 +347,7 @@ def _untouched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Calla
 
 @pytest.fixture
 def node(_untouched: tuple[Callable[..., Node], list[Node]]) -> Iterator[Node]:
-    """One that runs and has no volume, for tests that leave it so: they share it. After one that did not the next test
-    has another node."""
+    """Return a running node without volumes. Tests share it; it is replaced if a test leaves it dirty."""
     make, running = _untouched
     if not running:
         running.append(make())

@@ -1,8 +1,8 @@
-"""A file system on a volume whose last mount goes with the container of the volume host.
+"""Test a file system on a volume whose last mount disappears with the volume host's container.
 
-The container's last process, the data process, flushes that file system while it ends: to a device that it served
-itself. It waits in state D, and every sync(2) of the machine with it, until another process serves the connection or
-somebody aborts it.
+The data process is the container's last process. While it exits, it flushes that file system to the device that it
+served itself. It then hangs in state D, and so does every sync(2) on the machine, until another process serves the FUSE
+connection or the connection is aborted.
 """
 
 from __future__ import annotations
@@ -29,8 +29,11 @@ DATA = b"written, not yet on the volume\n" * 1000
 def contained(
     request: pytest.FixtureRequest, make_node: Callable[..., Any], tmp_path_factory: pytest.TempPathFactory
 ) -> tuple[Any, pb.Attachment]:
-    """A node whose host has ended; its data process alone is left in the container, with a file system that nobody
-    else has mounted and that is not flushed. private: the next host does not see the volume's own mount either."""
+    """Return a node whose volume host is dead, leaving only the data process in the container.
+
+    The container holds the only mount of a file system with unflushed data. With the parameter "private", the next
+    volume host cannot see the volume's FUSE mount either.
+    """
     node = make_node(start=False)
     if request.param == "shared":
         node.contain_host()
@@ -41,7 +44,8 @@ def contained(
     node.create(1, 64 * MiB)
     attachment = node.attach(1)
     node.run("mkfs.ext4", "-q", "-F", attachment.device)
-    folder = tmp_path_factory.mktemp("inside")  # not below the folder whose mounts are shared
+    # This directory is outside the shared mount, so mounts on it do not propagate.
+    folder = tmp_path_factory.mktemp("inside")
     inside = ("nsenter", f"--mount=/proc/{node.host.pid}/ns/mnt")
     node.run(*inside, "mount", "-o", "commit=600", attachment.device, folder)
     (node.logs / "data").write_bytes(DATA)
@@ -53,7 +57,7 @@ def contained(
 
 
 def states(pid: int) -> set[str]:
-    """Of all threads, as ps has them: it is the last one that ends the mounts."""
+    """Return the states of all threads of the process. The last thread to exit tears down the mounts."""
     found = set()
     for stat in Path(f"/proc/{pid}/task").glob("*/stat"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
@@ -69,7 +73,7 @@ def bound(attachment: pb.Attachment) -> bool:
     return attachment.device in [str(device.path) for device in loop.bound_devices()]
 
 
-def test_forced_detach(contained: tuple[Any, pb.Attachment]) -> None:
+def test_forced_detach_frees_data_process_that_holds_last_mount(contained: tuple[Any, pb.Attachment]) -> None:
     node, attachment = contained
     node.start_host()
     assert node.healthy(1).pid == attachment.pid
@@ -79,7 +83,7 @@ def test_forced_detach(contained: tuple[Any, pb.Attachment]) -> None:
 
 
 @pytest.mark.parametrize("contained", ["shared"], indirect=True)
-def test_no_owner_is_left(contained: tuple[Any, pb.Attachment]) -> None:
+def test_volume_host_aborts_deadlocked_connection_of_unknown_volume(contained: tuple[Any, pb.Attachment]) -> None:
     node, attachment = contained
     for name in ("state.json", "state.json.copy"):
         (node.root / "volumes" / "1" / name).unlink()
@@ -90,8 +94,10 @@ def test_no_owner_is_left(contained: tuple[Any, pb.Attachment]) -> None:
     node.until(lambda: not bound(attachment), "the loop device is free")
 
 
-def test_a_successor_loses_nothing(contained: tuple[Any, pb.Attachment], tmp_path: Path) -> None:
-    """The volume stays attached: its connection is served again, never aborted, and the flush arrives."""
+def test_new_data_process_completes_flush_of_deadlocked_predecessor(
+    contained: tuple[Any, pb.Attachment], tmp_path: Path
+) -> None:
+    """The volume stays attached, so its connection must be served again rather than aborted."""
     node, attachment = contained
     os.kill(attachment.pid, signal.SIGKILL)
     node.until(lambda: "D" in states(attachment.pid), "the data process waits for itself")

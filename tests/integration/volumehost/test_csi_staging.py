@@ -1,4 +1,4 @@
-"""The CSI node service over a volume host whose volumes are local files: stage, unstage, and what a failure leaves."""
+"""Test staging, unstaging and cleanup after failures in the CSI node service, with file-backed volumes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(240)]
 
 
 class Staging:
-    """Volumes 1, 2, … of `node`, staged below `folder`."""
+    """Stages the volumes of `node` below `folder` through the CSI node service."""
 
     def __init__(self, node: Any, service: NodeService, folder: Path) -> None:
         self.node = node
@@ -88,7 +88,7 @@ async def staging(make_node: Callable[..., Any], tmp_path: Path) -> AsyncIterato
 
 @pytest.fixture
 def copied() -> Iterator[Callable[[], None]]:
-    """Starts a process whose private mount namespace has a copy of every mount, like a pod with the host's root."""
+    """Return a function that copies all mounts into a private namespace, like a pod that mounts the host's root."""
     holders: list[subprocess.Popen[bytes]] = []
 
     def hold() -> None:
@@ -103,7 +103,7 @@ def copied() -> Iterator[Callable[[], None]]:
         holder.wait()
 
 
-async def test_a_copy_of_the_mount_elsewhere_does_not_keep_the_volume(
+async def test_unstage_detaches_volume_despite_mount_copy_in_other_namespace(
     staging: Staging, copied: Callable[[], None]
 ) -> None:
     await staging.stage(1)
@@ -116,8 +116,8 @@ async def test_a_copy_of_the_mount_elsewhere_does_not_keep_the_volume(
     await staging.unstage(1)
 
 
-async def test_a_new_pod_never_gets_the_mount_of_an_epoch_that_is_over(staging: Staging) -> None:
-    """The kubelet does not stage again for a pod that comes before the last one has gone."""
+async def test_publish_never_reuses_staging_mount_of_stale_epoch(staging: Staging) -> None:
+    """The kubelet does not stage again for a pod that starts before the previous one has gone."""
     old, new = staging.folder / "old", staging.folder / "new"
     await staging.stage(1)
     try:
@@ -134,7 +134,7 @@ async def test_a_new_pod_never_gets_the_mount_of_an_epoch_that_is_over(staging: 
     await staging.unstage(1)
 
 
-async def test_a_staging_that_fails_gives_the_volume_back(staging: Staging) -> None:
+async def test_failed_stage_detaches_volume(staging: Staging) -> None:
     in_the_way = staging.folder / "file"
     in_the_way.touch()
     with pytest.raises(NotADirectoryError):
@@ -145,7 +145,9 @@ async def test_a_staging_that_fails_gives_the_volume_back(staging: Staging) -> N
     assert staging.attached() == []
 
 
-async def test_a_staging_that_leaves_a_mount_is_not_given_up(staging: Staging, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_stage_that_cannot_unmount_returns_retryable_error(
+    staging: Staging, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def refuse(*_: object) -> None:
         raise FailedPrecondition("not now")
 
@@ -158,13 +160,13 @@ async def test_a_staging_that_leaves_a_mount_is_not_given_up(staging: Staging, m
     assert staging.attached() == []
 
 
-async def test_the_first_reason_is_told_when_giving_back_fails_too(staging: Staging) -> None:
+async def test_stage_reports_original_error_when_detach_also_fails(staging: Staging) -> None:
     await staging.stage(1)
     device = staging.node.one(1).device
     await mounts.unmount(str(staging.path(1)))
     held = os.open(device, os.O_RDWR | os.O_EXCL)
     try:
-        # UNAVAILABLE: for the kubelet any other code is final, and it would never unstage the volume
+        # The code must be UNAVAILABLE. The kubelet treats other codes as final and would never unstage the volume.
         with pytest.raises(Unavailable, match=r"e2fsck cannot check .* in use.* still attached"):
             await staging.stage(1)
     finally:
@@ -174,7 +176,7 @@ async def test_the_first_reason_is_told_when_giving_back_fails_too(staging: Stag
 
 
 @pytest.mark.parametrize(("kind", "option"), [("ext4", "noload"), ("xfs", "norecovery")])
-async def test_a_volume_whose_node_died_is_not_shown_without_its_latest_files(
+async def test_read_only_stage_of_dirty_file_system_requires_explicit_mount_option(
     staging: Staging, kind: str, option: str
 ) -> None:
     await staging.stage(1, kind)
@@ -182,7 +184,8 @@ async def test_a_volume_whose_node_died_is_not_shown_without_its_latest_files(
         file.write("synced")
         file.flush()
         os.fsync(file.fileno())
-    shutil.copyfile(staging.node.devices / "1", staging.node.devices / "2")  # as a power cut leaves it
+    # Copying the mounted volume gives the state after a power loss.
+    shutil.copyfile(staging.node.devices / "1", staging.node.devices / "2")
     await staging.unstage(1)
     with pytest.raises(FailedPrecondition, match=f"not unmounted cleanly.*{option}"):
         await staging.stage(2, kind, read_only=True)
@@ -196,7 +199,9 @@ async def test_a_volume_whose_node_died_is_not_shown_without_its_latest_files(
 
 
 @pytest.mark.parametrize(("kind", "flags"), [("ext4", ""), ("ext4", "ro"), ("xfs", ""), ("xfs", "ro")])
-async def test_a_volume_that_grew_while_nobody_had_it(staging: Staging, kind: str, flags: str) -> None:
+async def test_stage_grows_file_system_of_expanded_volume_unless_read_only(
+    staging: Staging, kind: str, flags: str
+) -> None:
     await staging.stage(1, kind)
     before = os.statvfs(staging.path(1)).f_blocks
     await staging.unstage(1)
@@ -208,12 +213,13 @@ async def test_a_volume_that_grew_while_nobody_had_it(staging: Staging, kind: st
 
 
 @pytest.mark.turns(3, "csi/curve_csi/block/filesystem.py")
-async def test_fast_commits_are_replayed_by_the_kernel_and_the_check_follows(staging: Staging) -> None:
+async def test_ext4_fast_commits_are_replayed_by_kernel_before_fsck(staging: Staging) -> None:
     run, image = staging.node.run, staging.node.devices / "1"
     run("mkfs.ext4", "-q", "-b4096", "-e", "continue", "-O", "fast_commit", image)
     await staging.stage(1)
     Path(f"/sys/fs/ext4/{Path(staging.node.one(1).device).name}/trigger_fs_error").write_text("by a test")
-    run("fsfreeze", "-f", staging.path(1))  # the superblock is written
+    # Freezing writes the superblock.
+    run("fsfreeze", "-f", staging.path(1))
     run("fsfreeze", "-u", staging.path(1))
     with (staging.path(1) / "log").open("wb", buffering=0) as file:
         for _ in range(20):

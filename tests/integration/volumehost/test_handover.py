@@ -1,4 +1,4 @@
-"""Two volume hosts on a node, as while a pod is replaced: the data processes move to the new one, and none dies."""
+"""Test the handover of volumes between two volume hosts on a node, as during a pod replacement."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Host = subprocess.Popen[bytes]
 
 
 class Pods:
-    """The hosts of a node, with a volume under a verifying load."""
+    """The volume hosts of one node, with a volume under a verifying fio workload."""
 
     def __init__(self, node: Any, folder: Path, hand_over: float = 60.0) -> None:
         self.node = node
@@ -45,7 +45,7 @@ class Pods:
         return host
 
     def readiness(self, host: Host) -> str:
-        """Empty when it is ready."""
+        """Return why the volume host is not ready, or "" if it is."""
         self.node.host = host
         try:
             (address,) = self.node.http_addresses()
@@ -78,7 +78,9 @@ class Pods:
         assert json.loads(out[out.index("{") :])["jobs"][0]["error"] == 0
 
 
-def test_a_rollout_a_deleted_pod_and_a_rollback(make_node: Callable[..., Any], tmp_path: Path) -> None:
+def test_volumes_are_handed_over_on_rollout_pod_deletion_and_rollback(
+    make_node: Callable[..., Any], tmp_path: Path
+) -> None:
     pods = Pods(make_node(start=False), tmp_path)
     second = pods.start()
     pods.await_ready(second)
@@ -87,20 +89,24 @@ def test_a_rollout_a_deleted_pod_and_a_rollback(make_node: Callable[..., Any], t
     pods.first.terminate()
     assert pods.first.wait(20) == 0
 
-    second.terminate()  # deleted: its successor comes later
+    # Simulate a deleted pod, whose replacement starts only after the SIGTERM.
+    second.terminate()
     third = pods.start()
     pods.served_by(third)
     assert second.wait(20) == 0
 
     fourth = pods.start()
     pods.served_by(fourth)
-    fourth.terminate()  # taken back while the third is still there
+    # Simulate a rollback while the third volume host is still running.
+    fourth.terminate()
     assert pods.served_by(third).takeovers == 0
     assert fourth.wait(20) == 0
     pods.finish()
 
 
-def test_a_host_that_cannot_serve_is_not_ready_and_harms_nothing(make_node: Callable[..., Any], tmp_path: Path) -> None:
+def test_broken_new_volume_host_stays_unready_and_old_one_keeps_serving(
+    make_node: Callable[..., Any], tmp_path: Path
+) -> None:
     pods = Pods(make_node(start=False), tmp_path)
     before = pods.served_by(pods.first)
     broken = pods.start(devices=tmp_path / "nothing", open_timeout=3.0)
@@ -110,13 +116,16 @@ def test_a_host_that_cannot_serve_is_not_ready_and_harms_nothing(make_node: Call
     assert "1 data process(es) of the previous volume host" in pods.readiness(broken)
     assert pods.served_by(pods.first).pid == before.pid
     broken.kill()
-    os.kill(before.pid, signal.SIGKILL)  # only a host that acts again replaces it
+    # The data process is replaced only if the first volume host has become active again.
+    os.kill(before.pid, signal.SIGKILL)
     pods.node.until(lambda: pods.served_by(pods.first).pid != before.pid, "the first host acts again")
     pods.finish()
 
 
-def test_a_host_that_never_makes_way_is_waited_for_as_ready(make_node: Callable[..., Any], tmp_path: Path) -> None:
-    """As one of an earlier version: Kubernetes ends it only then."""
+def test_new_volume_host_reports_ready_if_old_one_does_not_hand_over(
+    make_node: Callable[..., Any], tmp_path: Path
+) -> None:
+    """Earlier releases never hand over, and Kubernetes terminates the old pod only once the new one is ready."""
     pods = Pods(make_node(start=False), tmp_path, hand_over=0.0)
     before = pods.served_by(pods.first)
     second = pods.start(hand_over=1.0)

@@ -1,5 +1,8 @@
-"""The classic danger of a block device served from user space: short of memory, the kernel writes dirty pages to it and
-waits for the process that serves it. A group with little memory fills itself with dirty pages; they must drain."""
+"""Test that writeback to a userspace block device does not deadlock under memory pressure.
+
+When memory is short, the kernel writes dirty pages to the device and waits for the process that serves it. These tests
+fill a small memory cgroup with dirty pages, which must drain.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ CAP_SYS_RESOURCE = 24
 
 @pytest.fixture
 def make_group() -> Iterator[Callable[[int], Path]]:
-    """Makes memory cgroups with a limit in bytes; version 1 or 2."""
+    """Return a factory for memory cgroups (v1 or v2) with a limit in bytes."""
     base = Path("/sys/fs/cgroup")
     if (base / "memory" / "memory.limit_in_bytes").exists():
         base, limit_name = base / "memory", "memory.limit_in_bytes"
@@ -45,7 +48,7 @@ def make_group() -> Iterator[Callable[[int], Path]]:
 
     yield make
     for group in groups:
-        # What still lives there goes on elsewhere.
+        # Move the remaining processes to the parent cgroup.
         for pid in (group / "cgroup.procs").read_text().split():
             with contextlib.suppress(OSError):
                 (group.parent / "cgroup.procs").write_text(pid)
@@ -61,7 +64,7 @@ def held(pid: int, field: str) -> str:
     return next(line for line in lines if line.startswith(field)).split()[1]
 
 
-def test_what_cannot_be_had_is_said_in_log_and_status(make_node: Callable[..., Any]) -> None:
+def test_missing_capabilities_are_reported_in_log_and_status(make_node: Callable[..., Any]) -> None:
     node = make_node()
     node.create(1, 64 * MiB)
     attachment = node.attach(1)
@@ -78,7 +81,7 @@ def test_what_cannot_be_had_is_said_in_log_and_status(make_node: Callable[..., A
 
 
 def attached(make_node: Callable[..., Any], folder: Path) -> tuple[Any, pb.Attachment]:
-    """A node with volume 1, mounted at `folder`."""
+    """Return a node whose volume 1 is mounted at `folder`, and the attachment."""
     node = make_node()
     node.create(1, 256 * MiB)
     attachment = node.attach(1)
@@ -87,7 +90,7 @@ def attached(make_node: Callable[..., Any], folder: Path) -> tuple[Any, pb.Attac
 
 
 def write_from(group: Path, node: Any, folder: Path, source: Path) -> None:
-    """SIZE bytes, ten times `source`, written by a process of this group and synced. Fails on any error it saw."""
+    """Write and sync SIZE bytes (ten copies of `source`) from a process in the cgroup. Fail on any error."""
     source.write_bytes(os.urandom(SIZE // 10))
     script = (
         f"echo $$ > {group}/cgroup.procs && exec "
@@ -102,7 +105,7 @@ def write_from(group: Path, node: Any, folder: Path, source: Path) -> None:
 
 
 def compare(node: Any, device: str, folder: Path, source: Path) -> None:
-    """What the device holds, with an empty cache, is what was written."""
+    """Remount to empty the page cache, and assert that the device holds what was written."""
     assert (folder / "big").stat().st_size == SIZE
     node.unmount(folder)
     subprocess.run(["mount", device, str(folder)], check=True)
@@ -112,7 +115,7 @@ def compare(node: Any, device: str, folder: Path, source: Path) -> None:
     node.unmount(folder)
 
 
-def test_dirty_pages_of_a_small_group_drain(
+def test_dirty_pages_of_small_cgroup_are_written_back(
     make_node: Callable[..., Any], tmp_path: Path, make_group: Callable[[int], Path]
 ) -> None:
     folder = tmp_path / "fs"
@@ -124,13 +127,14 @@ def test_dirty_pages_of_a_small_group_drain(
     assert (after.takeovers, after.pid) == (0, attachment.pid), "it was killed on the way"
 
 
-def test_they_drain_also_when_the_data_process_has_hardly_any_memory(
+def test_dirty_pages_are_written_back_when_data_process_is_memory_limited(
     make_node: Callable[..., Any], tmp_path: Path, make_group: Callable[[int], Path]
 ) -> None:
-    """It may be killed for want of memory, again and again: what it had in hand is its successor's, not lost."""
+    """The data process may be OOM-killed repeatedly. Its in-flight requests then pass to its successor."""
     folder = tmp_path / "fs"
     node, attachment = attached(make_node, folder)
-    tight = make_group(TIGHT)  # for what it takes from now on: what it has stays with its former group
+    # The limit applies only to new allocations; existing memory stays charged to the previous cgroup.
+    tight = make_group(TIGHT)
     (tight / "cgroup.procs").write_text(str(attachment.pid))
     write_from(make_group(LIMIT), node, folder, tmp_path / "source")
     compare(node, attachment.device, folder, tmp_path / "source")

@@ -1,4 +1,4 @@
-"""The node side over a real cluster (a playground): crash, upgrade, fencing, a second writer, growth, discard."""
+"""Test the volume host against a playground: crashes, upgrades, fencing, a second writer, expansion and discard."""
 
 from __future__ import annotations
 
@@ -34,6 +34,8 @@ pytestmark = [pytest.mark.root, pytest.mark.etcd, pytest.mark.timeout(400)]
 
 
 class Node:
+    """A client for the playground's volume host and MDS."""
+
     def __init__(self, playground: Playground) -> None:
         self.name = "playground"
         self.client = playground.directory / "client.yaml"
@@ -109,7 +111,7 @@ def command(*parts: str | Path) -> str:
 
 
 def direct_write(device: str, offset: int, value: int) -> None:
-    """4 KiB past the page cache; OSError."""
+    """Write 4 KiB with O_DIRECT. Raise OSError if the write fails."""
     page = mmap.mmap(-1, 4096)
     page.write(bytes([value]) * 4096)
     fd = os.open(device, os.O_WRONLY | os.O_DIRECT)
@@ -119,7 +121,7 @@ def direct_write(device: str, offset: int, value: int) -> None:
         os.close(fd)
 
 
-def test_crash_and_upgrade_under_a_verifying_writer(node: Node, tmp_path: Path) -> None:
+def test_fio_verifies_data_across_data_process_crashes_and_upgrade(node: Node, tmp_path: Path) -> None:
     attachment = node.attach("/survives")
     folder = tmp_path / "fs"
     folder.mkdir()
@@ -156,8 +158,8 @@ def test_crash_and_upgrade_under_a_verifying_writer(node: Node, tmp_path: Path) 
     node.detach(attachment.volume_id)
 
 
-def test_a_second_writer_at_the_same_epoch_is_no_error(node: Node) -> None:
-    """Somebody on this cluster opens the attached volume for writing: the device pauses and goes on."""
+def test_device_recovers_after_second_writer_opens_volume_at_same_epoch(node: Node) -> None:
+    """The device pauses and then continues without an I/O error."""
     attachment = node.attach("/disputed")
     direct_write(attachment.device, 0, 1)
 
@@ -177,8 +179,8 @@ def test_a_second_writer_at_the_same_epoch_is_no_error(node: Node) -> None:
     node.detach(attachment.volume_id)
 
 
-def test_fenced_by_another_node(node: Node) -> None:
-    """I/O fails at once instead of hanging, the health says why, and the device can be detached."""
+def test_volume_fenced_by_another_node_fails_io_and_can_be_detached(node: Node) -> None:
+    """I/O fails immediately instead of hanging, and the health message gives the reason."""
     attachment = node.attach("/taken")
     direct_write(attachment.device, 0, 1)
     volume = mds_pb2.VolumeRef(id=attachment.volume_id)
@@ -196,8 +198,8 @@ def test_fenced_by_another_node(node: Node) -> None:
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/block/attach", "csi/curve_csi/block")
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_a_file_system_has_synced_is_there_after_a_fence(node: Node, kind: str, tmp_path: Path) -> None:
-    """Although its flushes end in the kernel."""
+def test_synced_file_system_data_survives_fencing(node: Node, kind: str, tmp_path: Path) -> None:
+    """This must hold although the kernel completes flush requests without passing them on."""
     first, log = node.attach(f"/log-{kind}"), Log(kind, tmp_path / "mount")
     volume = mds_pb2.VolumeRef(id=first.volume_id)
 
@@ -216,7 +218,7 @@ def test_what_a_file_system_has_synced_is_there_after_a_fence(node: Node, kind: 
     node.detach(first.volume_id)
 
 
-def test_fenced_by_another_machine_of_the_same_name(node: Node) -> None:
+def test_volume_is_fenced_by_another_machine_with_same_node_name(node: Node) -> None:
     attachment = node.attach("/cloned")
     direct_write(attachment.device, 0, 1)
     volume = mds_pb2.VolumeRef(id=attachment.volume_id)
@@ -237,7 +239,7 @@ def test_fenced_by_another_machine_of_the_same_name(node: Node) -> None:
     node.detach(attachment.volume_id)
 
 
-def test_growth_and_discard(node: Node) -> None:
+def test_volume_supports_discard_and_online_expansion(node: Node) -> None:
     attachment = node.attach("/grows")
     direct_write(attachment.device, 8 * MiB, 7)
     command("blkdiscard", "-o", str(8 * MiB), "-l", str(MiB), attachment.device)

@@ -1,4 +1,7 @@
-"""A successor whose host has ended while it started: it may be the last with the descriptor, or long out of date."""
+"""Test a new data process whose volume host dies while it starts.
+
+Such an orphan may hold the last copy of the FUSE descriptor, or may be long obsolete when it finally runs.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,14 @@ pytestmark = [pytest.mark.root, pytest.mark.turns(4), pytest.mark.timeout(300)]
 
 
 class Orphan:
-    """Of volume 1, stopped before it listens."""
+    """A new data process for volume 1, paused with SIGSTOP before it listens on its control socket."""
 
     def __init__(self, node: Any) -> None:
         node.create(1, 16 << 20)
         attachment = node.attach(1)
         known = node.data_processes(spares=True)
-        for pid in sorted(known, key=lambda pid: pid == attachment.pid):  # the spare first
+        # Kill the warm spare first, so that the successor has to be started from scratch.
+        for pid in sorted(known, key=lambda pid: pid == attachment.pid):
             os.kill(pid, signal.SIGKILL)
             node.until(lambda pid=pid: pid not in node.data_processes(spares=True), "it has ended")
         (self.pid,) = node.until(lambda: set(node.data_processes()) - set(known), "a successor is started")
@@ -58,7 +62,7 @@ def attach_anew(node: Any) -> pb.Attachment:
     return node.attach(1)
 
 
-def test_it_waits_for_a_host_that_comes_late(make_node: Callable[..., Any]) -> None:
+def test_orphaned_data_process_waits_for_late_volume_host(make_node: Callable[..., Any]) -> None:
     orphan = Orphan(node := make_node())
     kill_host_and_keeper(node)
     orphan.wake()
@@ -68,7 +72,7 @@ def test_it_waits_for_a_host_that_comes_late(make_node: Callable[..., Any]) -> N
     assert_readable(node)
 
 
-def test_a_host_that_comes_early_waits_for_it(make_node: Callable[..., Any]) -> None:
+def test_restarted_volume_host_waits_for_starting_orphan(make_node: Callable[..., Any]) -> None:
     orphan = Orphan(node := make_node())
     kill_host_and_keeper(node)
     node.start_keeper()
@@ -77,7 +81,7 @@ def test_a_host_that_comes_early_waits_for_it(make_node: Callable[..., Any]) -> 
     assert_readable(node)
 
 
-def test_it_is_not_killed_while_the_keeper_is_away(make_node: Callable[..., Any]) -> None:
+def test_orphan_is_not_killed_while_descriptor_keeper_is_down(make_node: Callable[..., Any]) -> None:
     orphan = Orphan(node := make_node())
     kill_host_and_keeper(node)
     orphan.wake()
@@ -94,7 +98,7 @@ def test_it_is_not_killed_while_the_keeper_is_away(make_node: Callable[..., Any]
     assert_readable(node)
 
 
-def test_it_does_not_remove_the_socket_of_a_later_attachment(make_node: Callable[..., Any]) -> None:
+def test_obsolete_orphan_does_not_remove_socket_of_later_attachment(make_node: Callable[..., Any]) -> None:
     orphan = Orphan(node := make_node())
     node.kill_host()
     node.start_host()
@@ -110,7 +114,7 @@ def test_it_does_not_remove_the_socket_of_a_later_attachment(make_node: Callable
     assert node.data_processes() == [node.healthy(1).pid] == [upgraded.new_pid]
 
 
-def test_its_dead_connection_does_not_reach_the_keeper(make_node: Callable[..., Any]) -> None:
+def test_obsolete_orphan_does_not_pass_dead_connection_to_descriptor_keeper(make_node: Callable[..., Any]) -> None:
     orphan = Orphan(node := make_node())
     node.kill_host()
     node.start_host()

@@ -1,4 +1,4 @@
-"""Whatever of the node side dies, the file system on the volume sees a pause, never an error."""
+"""Test that a file system on a volume sees only a pause, never an error, when node processes die."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def replaced(node: Any, old: int) -> pb.Attachment:
     raise WaitTimeout("the data process was not replaced: " + (node.logs / "main.log").read_text()[-3000:])
 
 
-def test_data_process_killed_under_io(make_node: Callable[..., Any], tmp_path: Path) -> None:
+def test_io_continues_when_data_process_is_killed(make_node: Callable[..., Any], tmp_path: Path) -> None:
     node = make_node()
     attachment, folder = prepare(node, tmp_path)
     fio = node.fio(folder, 12)
@@ -67,8 +67,8 @@ def test_data_process_killed_under_io(make_node: Callable[..., Any], tmp_path: P
     finish(node, attachment, folder)
 
 
-def test_host_killed_and_restarted(make_node: Callable[..., Any], tmp_path: Path) -> None:
-    """On a plain host the data process outlives its host; the next host finds it."""
+def test_restarted_volume_host_adopts_running_data_process(make_node: Callable[..., Any], tmp_path: Path) -> None:
+    """Outside a container, the data process outlives its volume host."""
     node = make_node()
     attachment, folder = prepare(node, tmp_path)
     fio = node.fio(folder, 8)
@@ -85,8 +85,10 @@ def test_host_killed_and_restarted(make_node: Callable[..., Any], tmp_path: Path
     finish(node, attachment, folder)
 
 
-def test_host_and_data_process_killed(make_node: Callable[..., Any], tmp_path: Path) -> None:
-    """In a container the data processes die with the host; the next host has them replaced."""
+def test_io_continues_when_volume_host_and_data_process_are_killed(
+    make_node: Callable[..., Any], tmp_path: Path
+) -> None:
+    """In a container, the data processes die with the volume host, and the next volume host replaces them."""
     node = make_node()
     attachment, folder = prepare(node, tmp_path)
     fio = node.fio(folder, 10)
@@ -102,7 +104,7 @@ def test_host_and_data_process_killed(make_node: Callable[..., Any], tmp_path: P
     finish(node, attachment, folder)
 
 
-def test_live_upgrade_under_io(make_node: Callable[..., Any], tmp_path: Path) -> None:
+def test_io_continues_during_live_upgrade_of_data_process(make_node: Callable[..., Any], tmp_path: Path) -> None:
     node = make_node()
     attachment, folder = prepare(node, tmp_path)
     fio = node.fio(folder, 8)
@@ -122,8 +124,10 @@ def test_live_upgrade_under_io(make_node: Callable[..., Any], tmp_path: Path) ->
     finish(node, attachment, folder)
 
 
-def test_host_killed_during_an_upgrade(make_node: Callable[..., Any], tmp_path: Path) -> None:
-    """The next host finds two data processes, and goes on with the one that serves."""
+def test_volume_host_killed_during_upgrade_leaves_one_data_process(
+    make_node: Callable[..., Any], tmp_path: Path
+) -> None:
+    """The next volume host finds two data processes and keeps the one that is serving."""
     node = make_node()
     attachment, folder = prepare(node, tmp_path)
     fio = node.fio(folder, 6)
@@ -138,30 +142,32 @@ def test_host_killed_during_an_upgrade(make_node: Callable[..., Any], tmp_path: 
 
 
 def starting_successor(node: Any) -> int:
-    """The pid of one that has no spare to be made from."""
+    """Kill the data process and the warm spare, and return the PID of the successor while it is starting."""
     node.create(1, 16 * MiB)
     node.attach(1)
     known = node.data_processes(spares=True)
-    for pid in sorted(known, key=lambda pid: pid == node.one(1).pid):  # the spare first
+    # Kill the warm spare first, so that the successor has to be started from scratch.
+    for pid in sorted(known, key=lambda pid: pid == node.one(1).pid):
         os.kill(pid, signal.SIGKILL)
     (found,) = node.until(lambda: set(node.data_processes()) - set(known), "a successor is started")
     return int(found)
 
 
-def test_a_successor_that_is_slower_than_the_next_host_serves_nothing(make_node: Callable[..., Any]) -> None:
-    """Nobody would watch it, and what it had read when it ended would never be answered."""
+def test_data_process_that_starts_after_being_replaced_exits(make_node: Callable[..., Any]) -> None:
+    """It would be unsupervised, so requests that it had read when it exited would never be answered."""
     node = make_node()
     slow = starting_successor(node)
     os.kill(slow, signal.SIGSTOP)
     node.kill_host()
     node.start_host()
     serving = node.healthy(1).pid
-    with contextlib.suppress(ProcessLookupError):  # it was listening already, and has been replaced
+    # The process is gone if it was already listening and has been replaced.
+    with contextlib.suppress(ProcessLookupError):
         os.kill(slow, signal.SIGCONT)
     node.until(lambda: node.data_processes() == [serving], "one data process is left")
 
 
-def test_a_successor_whose_host_and_keeper_die_saves_the_volume(make_node: Callable[..., Any]) -> None:
+def test_starting_data_process_keeps_volume_alive_when_host_and_keeper_die(make_node: Callable[..., Any]) -> None:
     node = make_node()
     starting_successor(node)
     node.kill_host()
@@ -173,8 +179,8 @@ def test_a_successor_whose_host_and_keeper_die_saves_the_volume(make_node: Calla
     node.run("dd", f"if={node.healthy(1).device}", "of=/dev/null", "bs=4k", "count=1", "iflag=direct")
 
 
-def test_keeper_restarted(make_node: Callable[..., Any], tmp_path: Path) -> None:
-    """A new keeper gets the descriptor from the data process, and the next crash is survived again."""
+def test_restarted_keeper_regains_descriptor_from_data_process(make_node: Callable[..., Any], tmp_path: Path) -> None:
+    """The volume then survives the next crash of its data process."""
     node = make_node()
     attachment, folder = prepare(node, tmp_path)
     fio = node.fio(folder, 8)
@@ -217,8 +223,10 @@ def test_stopped_data_process_is_replaced(make_node: Callable[..., Any], tmp_pat
     finish(node, attachment, folder)
 
 
-def test_container_of_the_host_replaced(make_node: Callable[..., Any], tmp_path: Path) -> None:
-    """The mount namespace the loop device was made in is gone, and with it the path the kernel shows for it."""
+def test_loop_device_is_kept_when_volume_host_container_is_replaced(
+    make_node: Callable[..., Any], tmp_path: Path
+) -> None:
+    """The mount namespace in which the loop device was created is gone, and so is its backing file's path."""
     from curve_storage.block.attach import loop
 
     node = make_node(start=False)

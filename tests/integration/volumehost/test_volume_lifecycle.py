@@ -1,4 +1,4 @@
-"""Attach, detach, resize, discard, NBD: what a node does with a volume while nothing goes wrong, and misuse of it."""
+"""Test the volume host's attach, detach, resize, discard and NBD operations, including invalid requests."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def command(*parts: str | Path, check: bool = True) -> subprocess.CompletedProce
 
 
 def remains(node: Any) -> list[str]:
-    """What is left of any volume on the node."""
+    """Return the loop devices, mounts, processes and directories that volumes have left on the node."""
     prefix = str(node.root) + "/volumes/"
     return (
         [device.backing for device in loop.bound_devices() if device.backing.startswith(prefix)]
@@ -45,7 +45,7 @@ def remains(node: Any) -> list[str]:
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/block/attach")
-def test_sectors_of_512_bytes_for_those_who_need_them(make_node: MakeNode) -> None:
+def test_loop_block_size_512_allows_512_byte_direct_writes(make_node: MakeNode) -> None:
     node = make_node(start=False)
     node.config.write_text(json.dumps({**json.loads(node.config.read_text()), "loop_block_size": 512}))
     node.start_keeper()
@@ -75,8 +75,8 @@ def test_attach_and_detach_are_idempotent(node: Any, tmp_path: Path) -> None:
         node.call("Stats", pb.StatsRequest(volume_id=1))
 
 
-def test_newer_epoch_attaches_anew(node: Any, tmp_path: Path) -> None:
-    """The volume was on another node meanwhile: what is attached here is of no use, and never while it is mounted."""
+def test_attach_with_newer_epoch_replaces_attachment_unless_mounted(node: Any, tmp_path: Path) -> None:
+    """A newer epoch means that the volume was on another node in between, so the old attachment is stale."""
     node.create(1, 64 * MiB)
     first = node.attach(1, epoch=1)
     node.format_and_mount(first.device, tmp_path / "fs")
@@ -99,7 +99,8 @@ def test_detach_refuses_while_in_use(node: Any, tmp_path: Path) -> None:
     (folder / "still").write_text("works")
     command("sync", "-f", folder)
     node.unmount(folder)
-    holder = os.open(device, os.O_RDWR)  # as a pod with a raw block volume
+    # Hold the device open, like a pod with a raw block volume.
+    holder = os.open(device, os.O_RDWR)
     try:
         with pytest.raises(InUse):
             node.call("Detach", pb.DetachRequest(volume_id=1))
@@ -111,8 +112,7 @@ def test_detach_refuses_while_in_use(node: Any, tmp_path: Path) -> None:
     assert remains(node) == []
 
 
-def test_forced_detach_while_open(node: Any, tmp_path: Path) -> None:
-    """The holder's later I/O fails; nothing hangs."""
+def test_forced_detach_of_open_device_fails_later_io_without_hanging(node: Any, tmp_path: Path) -> None:
     node.create(1, 64 * MiB)
     attachment = node.attach(1)
     holder = os.open(attachment.device, os.O_RDWR | os.O_DIRECT)
@@ -130,8 +130,8 @@ def test_forced_detach_while_open(node: Any, tmp_path: Path) -> None:
     assert remains(node) == []
 
 
-def test_resize_online(node: Any, tmp_path: Path) -> None:
-    """With xfs: ext4 grows online only for a process with CAP_SYS_RESOURCE, which not every container has."""
+def test_mounted_volume_can_be_resized_online(node: Any, tmp_path: Path) -> None:
+    """Uses XFS, because growing ext4 online needs CAP_SYS_RESOURCE, which some containers lack."""
     path = node.create(1, 320 * MiB)
     device = node.attach(1).device
     folder = tmp_path / "fs"
@@ -150,7 +150,8 @@ def test_resize_online(node: Any, tmp_path: Path) -> None:
     assert node.call("FilesystemStats", pb.FilesystemStatsRequest(path=str(folder))).total_bytes > 500 * MiB
     data = os.urandom(MiB)
     with open(folder / "after", "wb") as file:
-        for _ in range(330):  # more than the whole volume could hold before
+        # Write more than the volume could hold before.
+        for _ in range(330):
             file.write(data)
         os.fsync(file.fileno())
     node.unmount(folder)
@@ -173,7 +174,7 @@ def test_discard_reaches_the_volume(node: Any, tmp_path: Path) -> None:
     node.call("Detach", pb.DetachRequest(volume_id=1))
 
 
-def test_read_only(node: Any) -> None:
+def test_read_only_attachment_rejects_writes(node: Any) -> None:
     node.create(1, 64 * MiB)
     attachment = node.attach(1, read_only=True)
     assert command("blockdev", "--getro", attachment.device).stdout.strip() == "1"
@@ -184,11 +185,12 @@ def test_read_only(node: Any) -> None:
 
 def test_failed_attach_leaves_nothing(node: Any) -> None:
     with pytest.raises(FailedPrecondition, match="cannot open the volume"):
-        node.attach(9)  # there is no such file
+        # Volume 9 has no backing file.
+        node.attach(9)
     assert remains(node) == []
 
 
-def test_nbd_after_a_crash_and_an_upgrade(make_node: MakeNode) -> None:
+def test_nbd_export_keeps_data_after_crash_and_upgrade(make_node: MakeNode) -> None:
     node = make_node(delay=0.0)
     node.create(1, 64 * MiB)
     attachment = node.attach(1, backend=pb.BACKEND_NBD)
@@ -210,15 +212,16 @@ def test_nbd_after_a_crash_and_an_upgrade(make_node: MakeNode) -> None:
     assert remains(node) == []
 
 
-def test_nbd_detach_asks_who_is_connected_now(node: Any) -> None:
-    """Refused while a client is there; the moment it has gone, at once, whatever was reported before."""
+def test_nbd_detach_is_refused_only_while_client_is_connected(node: Any) -> None:
+    """Detach must check the current connections, not the last periodic report."""
     node.create(1, 64 * MiB)
     attachment = node.attach(1, backend=pb.BACKEND_NBD)
     client = socket.socket(socket.AF_UNIX)
     client.connect(attachment.nbd_socket)
     assert client.recv(8) == b"NBDMAGIC"
     end = time.monotonic() + 3
-    while time.monotonic() < end:  # until the host's regular report has the connection in it, too
+    # Keep trying until the periodic report also includes the connection.
+    while time.monotonic() < end:
         with pytest.raises(InUse, match="connected"):
             node.call("Detach", pb.DetachRequest(volume_id=1))
     client.close()
@@ -226,8 +229,10 @@ def test_nbd_detach_asks_who_is_connected_now(node: Any) -> None:
     assert remains(node) == []
 
 
-def test_leftovers_are_cleaned_at_start(make_node: MakeNode, tmp_path: Path) -> None:
-    """The state of a volume is lost: its loop device, mount and descriptor go; one that is in use is only reported."""
+def test_volume_host_start_removes_unused_orphaned_devices_and_reports_used_ones(
+    make_node: MakeNode, tmp_path: Path
+) -> None:
+    """A volume is orphaned when its state files are lost. Its loop device, mount and descriptor are then removed."""
     node = make_node()
     for volume_id in (1, 2):
         node.create(volume_id, 64 * MiB)
@@ -240,7 +245,8 @@ def test_leftovers_are_cleaned_at_start(make_node: MakeNode, tmp_path: Path) -> 
             (node.root / "volumes" / str(volume_id) / name).unlink()
     for entry in (node.root / "volumes" / "2").iterdir():
         if not entry.is_dir():
-            entry.unlink()  # its sockets, too: what it serves must be seen in another way
+            # Remove the sockets too, so that the volume host has to detect the device's use in another way.
+            entry.unlink()
     node.start_host()
     assert unused.backing_file not in [device.backing for device in loop.bound_devices()]
     targets = [str(entry.target) for entry in mountinfo.mounts()]
@@ -255,7 +261,7 @@ def test_leftovers_are_cleaned_at_start(make_node: MakeNode, tmp_path: Path) -> 
     assert remains(node) == []
 
 
-def test_statistics_and_metrics(node: Any, tmp_path: Path) -> None:
+def test_volume_host_reports_statistics_and_metrics(node: Any, tmp_path: Path) -> None:
     node.create(1, 64 * MiB)
     device = node.attach(1).device
     command("dd", "if=/dev/urandom", f"of={device}", "bs=1M", "count=8", "oflag=direct")
@@ -274,11 +280,13 @@ def test_statistics_and_metrics(node: Any, tmp_path: Path) -> None:
     node.call("Detach", pb.DetachRequest(volume_id=1))
 
 
-def test_same_path_of_another_node_is_left_alone(make_node: MakeNode, tmp_path: Path) -> None:
-    """Nodes sharing a kernel (and a volume that moved between nodes) have loop devices with equal paths."""
+def test_loop_device_of_another_node_with_same_backing_path_is_not_detached(
+    make_node: MakeNode, tmp_path: Path
+) -> None:
+    """Nodes that share a kernel can have loop devices with identical backing paths, for example after a volume moved."""
     node = make_node()
     node.create(1, 64 * MiB)
-    # The other node: the same path in a mount namespace of its own, another file.
+    # Simulate the other node: the same path in a separate mount namespace, backed by a different file.
     other = tmp_path / "other"
     other.mkdir()
     (other / "volume").write_bytes(bytes(32 * MiB))
