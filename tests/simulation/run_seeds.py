@@ -32,7 +32,7 @@ Failure = tuple[str, str]
 
 
 def run(kind: str, seed: int) -> Failure | None:
-    """What was wrong and the trace of the last 100 events, or None."""
+    """Run one seed, and return the failure with its last 100 events, or None if it passed."""
     try:
         KINDS[kind](seed)
     except Exception as error:
@@ -46,7 +46,7 @@ def run(kind: str, seed: int) -> Failure | None:
 
 
 class State:
-    """How far a run of --seeds has come: per kind and base, the next seed, and those that failed."""
+    """The saved progress of --seeds for one kind and base: the next seed and the failed ones."""
 
     def __init__(self, path: Path, kind: str, base: int) -> None:
         self._path = path
@@ -66,14 +66,15 @@ class State:
         return dict(found)
 
     def done(self, seed: int) -> None:
-        """Seeds end in any order: `next` stops before the first that has not."""
+        """Record a finished seed. Seeds finish in any order, so `next` stops at the first unfinished one."""
         self._done.add(seed)
         while self.next in self._done:
             self._done.discard(self.next)
             self.next += 1
 
     def save(self) -> None:
-        everything = self._load()  # now: the runs of other kinds write it too
+        # Reload the file first, because runs of other kinds also write it.
+        everything = self._load()
         everything[self._key] = {"next": self.next, "failed": self.failed}
         self._path.parent.mkdir(exist_ok=True)
         fresh = self._path.with_suffix(".new")
@@ -145,7 +146,7 @@ class Runner:
 
 
 def fresh(kinds: list[str], base: int, until: float = math.inf, most: int | None = None) -> Iterator[tuple[str, int]]:
-    """New seeds, the kinds in turn: `most` of each, or fewer when the monotonic time `until` comes first."""
+    """Yield random seeds for each kind in turn, up to `most` of each or until the monotonic time `until`."""
     rng = random.Random(base)
     for _ in itertools.count() if most is None else range(most):
         if time.monotonic() >= until:

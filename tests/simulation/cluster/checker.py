@@ -29,6 +29,8 @@ Unit = tuple[str, int, int]
 
 @dataclass(eq=False, slots=True)
 class Operation:
+    """One read, write or discard by a client."""
+
     number: int
     what: str
     writer: Writer
@@ -47,7 +49,7 @@ def pattern(number: int, unit: Unit) -> bytes:
 
 
 class Broken(Exception):
-    """upto: the line of the trace at which it shows."""
+    """A history that is not linearizable. `upto` is the trace line at which this becomes apparent."""
 
     def __init__(self, what: str, upto: int) -> None:
         super().__init__(what)
@@ -55,18 +57,20 @@ class Broken(Exception):
 
 
 class History:
+    """The record of all client operations and fences in a run."""
+
     def __init__(self, world: Any) -> None:
         self.world = world
         self.operations = 0
         self.acknowledged = 0
         self.reads = 0
         self.fences: dict[str, int] = {}
-        """Volume → the epoch that its last attachment has made certain."""
+        """For each volume, the epoch of its last confirmed attachment."""
         self._fenced_at: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
         self._events: dict[Unit, list[tuple[str, Any, int]]] = {}
         self._open: dict[int, Operation] = {}
         self._waits: list[tuple[float, float, Operation]] = []
-        """(end, seconds, what) of those that took more than a second."""
+        """The (end time, duration in seconds, operation) of each operation that took more than a second."""
 
     def _line(self) -> int:
         return len(self.world.trace)
@@ -75,8 +79,11 @@ class History:
         return float(self.world.scheduler.time)
 
     def longest_wait(self, since: float, counts: Callable[[Operation], bool] = lambda _: True) -> tuple[float, str]:
-        """Seconds, and what waited, from that time on; of the present holder's operations those without an answer, too.
-        Others may have been refused. Only operations for which `counts` is true are considered."""
+        """Return the longest wait in seconds after `since`, and a description of the operation that waited.
+
+        Unanswered operations count only for a volume's current writer, because others may have been fenced. Only
+        operations for which `counts` is true are considered.
+        """
         now = self._time()
         waits = [(min(seconds, end - since), operation) for end, seconds, operation in self._waits if end > since]
         waits += [
@@ -118,13 +125,13 @@ class History:
                 self.world.fail(f"a fenced writer's write was acknowledged: #{operation.number} {operation.what}")
 
     def refused(self, writer: Writer, volume: str) -> None:
-        """This writer's operations have ended with an error: they no longer wait."""
+        """Stop counting a writer's open operations as waiting, because they have failed."""
         mine = [one.number for one in self._open.values() if one.writer == writer and one.units[0][0] == volume]
         for number in mine:
             del self._open[number]
 
     def fence(self, volume: str, epoch: int) -> None:
-        """An attachment was answered: from here on nothing of an older epoch takes effect."""
+        """Record a confirmed attachment, after which no write of an older epoch may take effect."""
         self.world.note("-", f"{volume} is attached at epoch {epoch}")
         if epoch > self.fences.get(volume, 0):
             self._fenced_at[volume].append((epoch, self._line()))
@@ -134,7 +141,7 @@ class History:
                 events.append(("fence", epoch, self._line()))
 
     def decode(self, operation: Operation, data: bytes, first: int) -> None:
-        """Takes what a read of `operation.units` returned, from block `first`."""
+        """Record which writes a read observed. `data` starts at block `first`."""
         for unit in operation.units:
             start = (unit[1] - first) * BLOCK + max(0, unit[2]) * SECTOR
             size = BLOCK if unit[2] < 0 else SECTOR
@@ -169,7 +176,7 @@ class History:
 
 
 _Config = tuple[int, Writer, frozenset[int]]
-"""Value, newest writer that took effect, pending operations that took effect already."""
+"""A search state: the value, the newest writer that took effect, and the pending operations already applied."""
 
 
 def _check_unit(unit: Unit, events: list[tuple[str, Any, int]]) -> bool:
@@ -184,7 +191,7 @@ def _check_unit(unit: Unit, events: list[tuple[str, Any, int]]) -> bool:
         return (value, newest, taken | frozenset(reads)) if reads else config
 
     def reachable(start: set[_Config], target: int | None) -> set[_Config]:
-        """Every state that follows by letting pending operations take effect; with `target`, where it first has."""
+        """Return the states reachable by applying pending operations; with `target`, stop once that one is applied."""
         found: set[_Config] = set()
         visited: set[_Config] = set()
         stack = [absorb(config) for config in start]
@@ -217,7 +224,8 @@ def _check_unit(unit: Unit, events: list[tuple[str, Any, int]]) -> bool:
                 continue
             value = op.values.get(unit, 0)
             if not op.reading and op.done < 0 and value and value not in seen:
-                continue  # nobody has ever seen it
+                # No read observed this unanswered write, so it can be ignored.
+                continue
             pending[op.number] = (op.reading, value, op.writer)
             log.append(f"#{op.number} {op.what} by {op.writer}{f' gets {value}' if op.reading else f' puts {value}'}")
             continue
@@ -225,7 +233,8 @@ def _check_unit(unit: Unit, events: list[tuple[str, Any, int]]) -> bool:
         try:
             configs = {(value, newest, taken - {op.number}) for value, newest, taken in reachable(configs, op.number)}
         except OverflowError:
-            return False  # too many orders to try: this unit stays unchecked from here on
+            # There are too many orders to try, so the rest of this unit stays unchecked.
+            return False
         del pending[op.number]
         if not configs:
             raise Broken(

@@ -19,12 +19,14 @@ from tests.simulation.runtime.disk import PAGE
 from tests.simulation.runtime.loop import Process
 
 _EXCHANGE = 1.0
-"""Seconds without etcd while somebody exchanges its data: shorter than the MDS's lease, so that it may lead on."""
+"""Seconds of etcd downtime while its data is swapped. The MDS's lease is longer, so it may remain the leader."""
 
 _MOST_OF_ALL = 15
 
 
 class Faults:
+    """Injects randomly chosen faults, one after another."""
+
     def __init__(self, world: World, director: Director, focus: str = "") -> None:
         self.world = world
         self.director = director
@@ -40,10 +42,10 @@ class Faults:
         self._backup: Any = None
         self._backup_stamp = 0
         self._restores = focus == "restores" or (focus != "older metadata" and world.seed % 2 == 0)
-        """Backups are restored, and not only tried behind the MDS's back."""
+        """Whether this run performs proper restores, rather than only rolling etcd back without notifying the MDS."""
         focus = "older metadata" if focus == "restores" else focus
         self.gentle = rng.random() < 0.15
-        """Few crashes: long stretches in which everything else is under load."""
+        """Whether crashes are rare, which leaves long stretches under load."""
         everything: dict[str, tuple[int, Callable[[], None]]] = {
             "crash": (6, self.crash),
             "crash in the middle": (5, self.crash_in_the_middle),
@@ -89,7 +91,7 @@ class Faults:
         return [*self.world.processes(), *(node.process for node in self.director.nodes)]
 
     def _victim(self) -> Process:
-        """Chunkservers more often than others: there are more of their states."""
+        """Choose a process, preferring chunkservers because they have the most states."""
         if self.rng.random() < 0.6:
             return self.rng.choice(self.world.chunkservers).process
         return self.rng.choice(self.processes())
@@ -104,7 +106,7 @@ class Faults:
             self._restart_later(process)
 
     def crash_in_the_middle(self) -> None:
-        """After some callbacks or file operations, wherever that is."""
+        """Kill a process after a random number of callbacks or file operations."""
         process = self._victim()
         if not process.alive or process.crash_after:
             return
@@ -125,7 +127,7 @@ class Faults:
         look()
 
     def power(self) -> None:
-        """Everything at once."""
+        """Cut the power of etcd and all daemons simultaneously."""
         self.world.note("fault", "loss of power everywhere")
         for process in self.world.processes():
             if process.alive:
@@ -138,7 +140,8 @@ class Faults:
 
     def restart(self, process: Process) -> None:
         if not process.alive:
-            if process.told < process.lives:  # it has died in the middle of its work, a moment ago
+            # The process has just crashed mid-operation, and its peers and disk do not reflect that yet.
+            if process.told < process.lives:
                 self.world.fell(process, power=True)
             self.world.note("fault", f"{process.name} starts again")
             if self.world.releases and self.rng.random() < 0.3:
@@ -146,7 +149,7 @@ class Faults:
             process.start()
 
     def _change_release(self, process: Process) -> None:
-        """An upgrade, or the way back."""
+        """Upgrade or roll back the process to a randomly chosen release."""
         for machine in (*self.world.mds, *self.world.chunkservers):
             if machine.process is process:
                 machine.release = self.rng.choice(("", *self.world.releases))
@@ -162,13 +165,17 @@ class Faults:
     # --- metadata ----------------------------------------------------------------------------------------------------
 
     def older_metadata(self) -> None:
-        """etcd is set back to a backup that lacks changes. Nothing may be changed on it, and nothing is lost when the
-        newest data are put back. Or they are lost, and the backup is restored."""
+        """Roll etcd back to an outdated backup.
+
+        Either the newest data is put back later, in which case the MDS must have changed nothing meanwhile, or it is
+        lost and the backup is restored.
+        """
         world, etcd = self.world, self.world.etcd
         if self.lull_until > world.scheduler.time or not etcd.process.alive or self.director.wanted is not None:
             return
         if any(machine.release for machine in world.mds):
-            return  # an MDS of 0.1.0 that goes on leading does not notice
+            # An MDS of release 0.1.0 that remains the leader does not detect the rollback.
+            return
         term = world.term()
         if self._backup is None:
             if term is not None:
@@ -182,7 +189,8 @@ class Faults:
             return
         marks = [machine.mark for machine in world.chunkservers if machine.serving]
         if len(marks) < len(world.chunkservers) or min(marks) <= self._backup_stamp:
-            return  # not everybody has heard of changes since
+            # Some chunkserver has not yet seen any change newer than the backup.
+            return
         world.note("fault", "etcd is set back to the backup")
         world.counts["etcd set back"] += 1
         self.heal()
@@ -212,7 +220,7 @@ class Faults:
         return [*(process.name for process in self.processes()), "director"]
 
     def partition(self) -> None:
-        """Some machines on each side; clients may see both."""
+        """Split the machines into two partitions. Some machines may still reach both."""
         names = self._names()
         side = {name for name in names if self.rng.random() < 0.35}
         both = {name for name in names if self.rng.random() < 0.3}
@@ -269,7 +277,7 @@ class Faults:
         self.world.scheduler.later(self.rng.uniform(0.2, 4.0), fast)
 
     def hang(self) -> None:
-        """A disk answers nothing for a while."""
+        """Make a disk stop responding for a while."""
         process = self.rng.choice(self.world.chunkservers).process
         if process.hangs:
             return
@@ -278,7 +286,7 @@ class Faults:
         self.world.scheduler.later(self.rng.choice((0.5, 3.0, 20.0)), lambda: process.hang(False))
 
     def disk_error(self) -> None:
-        """Some of what is written does not reach the disk: the process ends, is started again and goes on."""
+        """Fail some disk writes, which makes the process exit and restart."""
         machine = self.rotten
         if machine.disk.refuses:
             return
@@ -290,7 +298,7 @@ class Faults:
             self._cut_power(machine)
 
     def fill(self) -> None:
-        """Another program takes the file system's space for a while: all of it, or all but enough for small files."""
+        """Fill a file system for a while, either completely or leaving space for small files only."""
         machine = self.rng.choice(self.world.chunkservers)
         disk = machine.disk
         if disk.room is not None or not machine.serving:
@@ -305,7 +313,7 @@ class Faults:
         self.world.scheduler.later(self.rng.choice((0.5, 3.0, 20.0)), free)
 
     def _cut_power(self, machine: StorageMachine) -> None:
-        """When the writes were refused: what only the page cache has is gone then."""
+        """Cut the power after the failed writes, which discards data that exists only in the page cache."""
         world, process = self.world, machine.process
         if not world.storm:
             return
@@ -317,7 +325,7 @@ class Faults:
         self._restart_later(process)
 
     def flip(self) -> None:
-        """One bit of a chunk file: data mostly, header or table at times."""
+        """Flip one bit of a chunk file, usually in its data and sometimes in its header or checksum table."""
         machine = self.rotten
         files = [(name, file) for name, file in machine.disk.files(machine.disk.root) if "/copysets/" in f"/{name}"]
         chunks = sorted(name for name, _ in files if "/chunk_" in name and ".incoming" not in name)
@@ -334,8 +342,10 @@ class Faults:
         self.world.note("fault", f"a bit of {machine.process.name} {name} at {position} flips")
 
     def damage(self) -> None:
-        """One bit of a checkpoint or of the log, by which replicas are lost. Not in the log's last write: nothing tells
-        that from one that a crash has cut."""
+        """Flip one bit of a checkpoint or of the WAL, which destroys replicas.
+
+        The WAL's last write is spared, because corruption there is indistinguishable from a torn write.
+        """
         machine = self.rotten
         if not machine.serving or machine.host.syncing:
             return
@@ -349,8 +359,11 @@ class Faults:
             self.world.note("fault", f"a bit of {machine.process.name} {name} at {position} flips")
 
     def lose_disk(self) -> None:
-        """A chunkserver's disk is gone for good; a new, empty one takes its place after a while. Before that, other
-        faults pause until all copies are there: the loss of one is survived, not of two."""
+        """Destroy a chunkserver's disk and later replace it with an empty one.
+
+        Other faults first pause until redundancy is complete, because the cluster survives the loss of one replica, not
+        two.
+        """
         if self.lull_until > self.world.scheduler.time:
             return
         self.lull_until = self.world.scheduler.time + 15.0
@@ -376,12 +389,13 @@ class Faults:
 
 
 def replicas_are_whole(world: World) -> bool:
-    """Every group has all its voters running, each with what is committed: the next loss meets full redundancy."""
+    """Return whether every group has all its voters running and up to date."""
     hosts = {machine.host.node_id: machine.host for machine in world.chunkservers if machine.serving}
     groups = {group for host in hosts.values() for group in host.engine.groups}
     counts = world.copysets()
     if counts is None or len(groups) < counts.total:
-        return False  # nobody who runs knows of some
+        # Some groups exist on no running chunkserver.
+        return False
     for group in groups:
         leaders = [
             status

@@ -11,7 +11,7 @@ from typing import Any
 from curve_storage.units import KiB, MiB
 
 NOT_DRAWN: frozenset[str] = frozenset()
-"""Names of faults: those of cluster_faults and cluster_lasting, "load while mending" and "releases"."""
+"""Disabled faults: names from `faults` or `persistent_faults`, "load while mending" or "releases"."""
 
 LASTING = (
     "wrong clock", "broken link", "one-way link", "hanging disk", "slow disk for good", "failing disk", "machine away",
@@ -25,8 +25,12 @@ def drawn(kind: str) -> bool:
 
 
 class Draw:
-    """Follows from the seed alone. lasting: one fault stays from its beginning to the end of the load, and is the only
-    one; otherwise there is one after the other. focus: a kind of fault that comes first, for tests that ask for it."""
+    """The parameters of one run, determined by its seed and focus.
+
+    Attributes:
+        lasting: Whether a single fault persists until the load ends, instead of a sequence of faults.
+        focus: The kind of fault that a test wants to occur most, if any.
+    """
 
     def __init__(self, seed: int, focus: str = "") -> None:
         rng = random.Random(f"draw {seed}")
@@ -52,11 +56,11 @@ class Draw:
         if focus == "full file system":
             self.log_segments, self.bulk = (4,), 0.3
         self.load_while_mending = drawn("load while mending") and rng.random() < 0.4
-        """Clients go on while the members become whole."""
+        """Whether clients keep running while the replicas recover."""
         mixed = drawn("releases") and not self.lasting and (rng.random() < 0.15 or focus == "releases")
         self.releases = RELEASES if mixed else ()
         self.newest_level = not mixed and rng.random() < 0.7
-        """What the feature level allows is in use soon, and not only read."""
+        """Whether the feature level is raised early, so that the newest formats are written."""
 
     def apply(self, world: Any) -> None:
         world.pool_files, world.spare_files = self.pool_files, self.spare_files

@@ -16,13 +16,13 @@ LONGEST = 10.0
 LONGEST_ATTACHMENT = 20.0
 """Seconds until a volume has moved to another node."""
 AT_LEAST, AT_MOST = 30.0, 45.0
-"""Seconds for which the fault lasts."""
+"""The minimum and maximum duration of the fault, in seconds."""
 MINUTES = (130.0, 200.0)
-"""Seconds, in one life of twenty: beyond everything that daemons and clients remember of one another."""
+"""The fault's duration in one of twenty runs, in seconds: longer than daemons and clients cache peer state."""
 
 
 class LastingFault:
-    """`begin` when the cluster is ready, `judge` before anything is put right."""
+    """One persistent fault. Call `begin` when the cluster is ready, and `judge` before repairing anything."""
 
     def __init__(self, world: World, director: Director, history: History, events: int) -> None:
         self.world = world
@@ -54,12 +54,12 @@ class LastingFault:
         self.kinds[self.name]()
 
     def lasted(self, events: int) -> bool:
-        """Long enough; events: how many there were."""
+        """Return whether the fault has lasted long enough, given the number of events so far."""
         age = self.world.scheduler.time - self.began
         return age >= self.least and (age >= AT_MOST or events >= self.events)
 
     def judge(self) -> None:
-        """And ends it, but for a wrong clock."""
+        """Stop injecting the fault, and fail the run if I/O or an attachment waited too long."""
         self.over = True
         lost_majority = self.name == "lost majority"
         waited, operation = self.history.longest_wait(self.began, self._is_healthy if lost_majority else lambda _: True)
@@ -106,7 +106,7 @@ class LastingFault:
         self.world.note("fault", f"for good: {what}")
 
     def clock(self) -> None:
-        """Stays wrong to the end of this life."""
+        """Set a daemon's wall clock wrong for the rest of the run."""
         process = self.rng.choice(self.world.daemons())
         offset = self.rng.choice((-1, 1)) * self.rng.choice((5000.0, 7200.0, 86400.0, 3e7))
         self._note(f"the time of day of {process.name} is {offset:g} s off")
@@ -116,7 +116,7 @@ class LastingFault:
             self.world.scheduler.later(1.0, process.start)
 
     def _pair(self) -> tuple[str, str]:
-        """Clients and servers, servers among each other, and either with an MDS."""
+        """Choose two machines: a client and a chunkserver, two chunkservers, or a chunkserver and an MDS."""
         clients = [node.process.name for node in self.director.nodes]
         servers = [machine.process.name for machine in self.world.chunkservers]
         mds = [machine.process.name for machine in self.world.mds]
@@ -145,7 +145,7 @@ class LastingFault:
         process.slow = 10.0
 
     def failing_disk(self) -> None:
-        """Now and then something cannot be written: each time the process ends, and is started again."""
+        """Fail a disk write periodically. Each time, the process exits and is restarted."""
         machine = self.rng.choice(self.world.chunkservers)
         self._note(f"the disk of {machine.process.name} fails now and then")
 
@@ -157,7 +157,7 @@ class LastingFault:
         fail()
 
     def lost_majority(self) -> None:
-        """Two machines are away: some copysets wait for them, and must not be in the way of the others."""
+        """Stop two chunkservers. Copysets that lose their majority must not block the others."""
         awaited = self._awaited()
         if not awaited and self.world.scheduler.time < self.began + 5.0:
             self.world.scheduler.later(0.002, self.lost_majority)
@@ -174,7 +174,7 @@ class LastingFault:
         self._watch_logs({})
 
     def _awaited(self) -> list[StorageMachine]:
-        """Two followers that both lack the last entry of their leader: it will never be committed."""
+        """Return two followers that both lack their leader's last entry, which cannot commit without them."""
         machines = {each.host.node_id: each for each in self.world.chunkservers if each.serving}
         for machine in machines.values():
             for status in machine.host.statuses():

@@ -23,12 +23,12 @@ from tests.simulation.runtime.loop import RUNNING
 
 
 def records(state: tuple[Any, ...]) -> dict[str, bytes]:
-    """Of `Etcd.backup`."""
+    """Return the MDS records in a result of `Etcd.backup`."""
     return {key.decode(): pair.value for key, pair in state[1].items() if key.startswith(PREFIX.encode())}
 
 
 class Restore:
-    """One of the director's changes. backup: `Etcd.backup`; stamp: the one it has."""
+    """A restore that the director runs. `backup` comes from `Etcd.backup`, and `stamp` is its metadata version."""
 
     def __init__(self, director: Director, backup: tuple[Any, ...], stamp: int) -> None:
         self._director = director
@@ -64,7 +64,7 @@ class Restore:
         await self._clear_up(cluster, rng)
 
     async def _write_on(self, session: WriterSession, chunk: int) -> None:
-        """To a chunk of which no copyset knows when it is asked, of a segment that the backup lacks."""
+        """After the restore has queried the copysets, write to a new chunk of a segment that the backup lacks."""
         while not ((term := self._world.term()) and term.recovery._surveyed.is_set()) and self._director.restoring:
             await asyncio.sleep(0.1)
         try:
@@ -124,7 +124,7 @@ class Restore:
             world.fail(f"the restore has lost data: {loud[0]}")
 
     async def _clear_up(self, cluster: Cluster, rng: random.Random) -> None:
-        """As an administrator would: what was deleted goes again, sizes are told, fenced holders are replaced."""
+        """Clean up as an administrator would: delete resurrected volumes, restore sizes and replace fenced writers."""
         director, namespace = self._director, cluster.mds.namespace
         every = pb.ListDirectoryRequest(path="/", recursive=True)
         for entry in (await director.persist(lambda: namespace.ListDirectory(every, timeout=5))).entries:

@@ -18,11 +18,11 @@ from tests.simulation.runtime.patches import simulated
 CHUNKS = 16
 WRITE = 64 * KiB
 PAUSE = 0.5
-"""Seconds between writes: the log is used up in less than half a minute."""
+"""Seconds between writes. At this rate the WAL wraps around in less than half a minute."""
 
 
 class Script(ClientMachine):
-    """Reads what it has written before it writes there again. orders: carried out between two writes."""
+    """A client that verifies each chunk before overwriting it, and runs the calls in `orders` between writes."""
 
     def __init__(self, world: World, copysets: int, replicas: int = 3) -> None:
         super().__init__(world, "program")
@@ -53,18 +53,19 @@ class Script(ClientMachine):
             await asyncio.sleep(PAUSE)
 
     def within(self, seconds: float, condition: Callable[[], object]) -> bool:
-        """Time goes by until the condition holds; False when it does not in time."""
+        """Advance time until the condition holds, and return whether it did so within `seconds`."""
         end = self.world.scheduler.time + seconds
         while not condition() and self.world.scheduler.time < end:
             self.world.step()
         return bool(condition())
 
     def goes_on(self, writes: int = 2 * CHUNKS) -> bool:
+        """Return whether the client completes that many more writes in time."""
         goal = self.writes + writes
         return self.within(20 + writes * PAUSE, lambda: self.writes >= goal)
 
     def members(self) -> set[int]:
-        """Of any copyset, as the MDS knows them."""
+        """Return the members of all copysets, according to the MDS."""
         return {member for record in self.world.term().core.tables.copysets.values() for member in record.members}
 
     def machine(self, node: int) -> StorageMachine:
@@ -78,7 +79,7 @@ def drain(script: Script, node: int) -> None:
 
 @contextmanager
 def scripted(servers: int, copysets: int = 1, replicas: int = 3) -> Iterator[Script]:
-    """The first writes have left the log: a new member needs a copy."""
+    """Start a cluster and write until the WAL is compacted, so that a new member needs a Raft snapshot."""
     world = World(5)
     world.log_segments = (6,)
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(servers)]

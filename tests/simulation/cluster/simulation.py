@@ -26,7 +26,7 @@ from tests.simulation.runtime.loop import RUNNING, Killed, Process
 from tests.simulation.runtime.patches import simulated
 
 EVENTS = 400
-"""Operations of clients, of volumes, and faults, in a life."""
+"""The number of client operations, volume operations and faults in a run."""
 _READY_WITHIN = 60.0
 _CALM_WITHIN = 120.0
 _LOAD_WITHIN = 400.0
@@ -37,6 +37,8 @@ __all__ = ["EVENTS", "Life", "Violation", "lived", "run"]
 
 
 class Life:
+    """One simulation run of a whole cluster."""
+
     def __init__(self, seed: int, events: int, focus: str = "") -> None:
         self.seed = seed
         self.events = events
@@ -56,7 +58,7 @@ class Life:
 
     @property
     def digest(self) -> int:
-        """Of everything that happened: equal for equal seeds."""
+        """A checksum of the whole trace, which is equal for equal seeds."""
         return zlib.crc32("\n".join(self.world.trace).encode())
 
     def clients(self) -> list[Process]:
@@ -126,7 +128,7 @@ class Life:
                 faults.restart(process)
 
     def _settle(self) -> None:
-        """Without faults everything must come to rest, whole and equal."""
+        """Stop all faults, and require every copyset to become healthy with identical replicas."""
         world = self.world
         self._end_faults()
         world.scheduler.later(_CALM_WITHIN / 2, self._make_room_for_a_majority)
@@ -141,8 +143,10 @@ class Life:
         self._until(self._equal, _CALM_WITHIN, "the replicas do not become equal")
 
     def _make_room_for_a_majority(self) -> None:
-        """One replica is damaged, and the copy for another one does not fit on its disk: to go on would be to write
-        to a single disk. Only an administrator can help, as docs/troubleshooting.md says."""
+        """Enlarge a disk if a copyset has a corrupt replica and a Raft snapshot does not fit on another member.
+
+        Continuing would mean writing to a single disk, so an administrator has to add space.
+        """
         serving = [machine for machine in self.world.chunkservers if machine.serving]
         damaged = {group for machine in serving for group in machine.server.copysets.damaged}
         for machine in serving:
@@ -152,7 +156,7 @@ class Life:
                 return
 
     def _complete_upgrade(self) -> None:
-        """Mistakes of an earlier release may keep a cluster from coming to rest as long as it runs somewhere."""
+        """Upgrade all daemons, because bugs of an earlier release may prevent the cluster from converging."""
         for machine in (*self.world.mds, *self.world.chunkservers):
             if machine.release:
                 machine.release = ""
@@ -185,7 +189,7 @@ class Life:
         return True
 
     def _equal(self) -> Any:
-        """True, or what differs."""
+        """Return True if all replicas are identical, or else a description of a difference."""
         term = self.world.term()
         if term is None:
             return "no MDS leads"
@@ -211,7 +215,7 @@ class Life:
 
 
 def _waits_for_room(copyset: Any, machines: list[StorageMachine]) -> bool:
-    """It needs a copy, which has more new chunks than its pool has files."""
+    """Return whether the replica needs a Raft snapshot with more new chunks than its file pool can hold."""
     return any(
         (other := machine.server.copysets.by_group.get(copyset.group)) is not None
         and machine.host.engine.group(copyset.group).log.base_index > copyset.applied
@@ -232,7 +236,7 @@ def _inside(process: Process) -> Iterator[None]:
 
 
 def _replica(machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
-    """What a replica holds, or what is wrong with it."""
+    """Return a digest of a replica's contents, or a string that describes what is wrong with it."""
     server = machine.server
     assert server is not None
     copyset = server.copysets.by_group.get(group)
@@ -263,9 +267,10 @@ def _replica(machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
 
 @contextmanager
 def _rare_collections() -> Iterator[None]:
-    """What was there before is not searched for garbage again and again, nor what lives as long as this."""
+    """Make garbage collection rare during a run, and exclude objects that already exist."""
     if next(_lives) % 16 == 0:
-        gc.collect()  # of the lives before, which would stay for ever
+        # Free the garbage of earlier runs, which would otherwise be frozen permanently.
+        gc.collect()
     gc.freeze()
     before = gc.get_threshold()
     gc.set_threshold(200_000, 20, 100)
@@ -277,12 +282,16 @@ def _rare_collections() -> Iterator[None]:
 
 
 def run(seed: int, events: int = EVENTS, focus: str = "") -> Life:
-    """focus: a kind of fault that comes most. Raises Violation naming the seed, with the last 100 events before it."""
+    """Run the simulation for one seed. `focus` names the kind of fault to inject most often.
+
+    Raises:
+        Violation: A check failed. The error includes the seed and the last 100 events.
+    """
     return lived(lambda: Life(seed, events, focus), simulated)
 
 
 def lived(make: Callable[[], LifeT], patches: Callable[[Any], Any]) -> LifeT:
-    """patches: the context in which the product runs on its world. Raises as `run`."""
+    """Create and execute a run inside the context that `patches` returns for its world. Raises like `run`."""
     with _rare_collections():
         return _live(make(), patches)
 

@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 async def patiently(request: Callable[[], Awaitable[T]]) -> T:
-    """The cluster may still be starting."""
+    """Retry a request until it succeeds, because the cluster may still be starting."""
     while True:
         try:
             return await request()
@@ -33,7 +33,7 @@ async def patiently(request: Callable[[], Awaitable[T]]) -> T:
 
 
 class Writer(ClientMachine):
-    """Writes to each chunk again and again; every write that is not answered counts up to the end."""
+    """A client that writes to each chunk repeatedly. An unanswered write counts as waiting until the load ends."""
 
     def __init__(self, world: World, name: str, path: str, fault: Callable[[], None], seconds: float) -> None:
         super().__init__(world, name)
@@ -41,7 +41,7 @@ class Writer(ClientMachine):
         self._fault = fault
         self._seconds = seconds
         self.longest: list[float] | None = None
-        """Seconds, per chunk, and last of writes to new segments; None until the load has ended."""
+        """The longest wait in seconds for each chunk, then for new segments. None until the load has ended."""
 
     async def work(self, cluster: Cluster) -> None:
         mds, loop = cluster.mds, asyncio.get_running_loop()
@@ -77,7 +77,7 @@ class Writer(ClientMachine):
 def longest_wait(
     what: str, fault: Callable[[World], None], *, seconds: float = 20.0, writers: int = 1, seed: int = 5
 ) -> float:
-    """Seconds that the longest write took in the `seconds` after `fault`, which stays for good. Prints it."""
+    """Inject a persistent fault, then print and return the longest write latency in the next `seconds`."""
     waits = write_waits(fault, seconds=seconds, writers=writers, seed=seed)
     print(f"{what}: the longest write took {max(waits)} s; per chunk: {waits}")
     return max(waits)
@@ -92,7 +92,8 @@ def write_waits(
     left = [fault]
 
     def strike() -> None:
-        while left:  # the first writer that is ready
+        # The first writer that is ready injects the fault.
+        while left:
             left.pop()(world)
 
     programs = [Writer(world, f"program{n or ''}", f"/volume{n}", strike, seconds) for n in range(writers)]

@@ -27,16 +27,18 @@ from tests.simulation.runtime.loop import RUNNING, Process
 PER_CHUNK = CHUNK_SIZE // BLOCK
 BULK = 64
 HOT = (0, 1, 2, 3, BULK)
-"""Blocks of a chunk that are used; the last block of the chunk before is too. Block 3 is written in sectors, and long
-writes begin at BULK."""
+"""The blocks of each chunk that are used, in addition to the last block of the preceding chunk.
+
+Block 3 is written in sectors, and large writes start at BULK.
+"""
 _MOST_LATE = 30
 _PACE_OF_MENDING = 0.2
-"""Seconds between two operations while members become whole: that may take long."""
+"""Seconds between operations while replicas recover, which may take long."""
 T = TypeVar("T")
 
 
 class Volume:
-    """Where writers may write: chunks (numbers in the volume); who holds it."""
+    """A volume of the workload: the chunks that writers may use, and the node that it is attached to."""
 
     def __init__(self, path: str, chunks: tuple[int, ...]) -> None:
         self.path = path
@@ -62,7 +64,7 @@ def units_of(name: str, block: int) -> list[Unit]:
 
 
 class WriterSession:
-    """One opening of a volume: several operations at a time until it is fenced, or the simulation grows calm."""
+    """An open volume that issues concurrent operations until it is fenced or the load ends."""
 
     def __init__(self, world: World, history: History, process: Process, volume: Volume, handle: BlockVolume) -> None:
         volume.writers += 1
@@ -93,7 +95,7 @@ class WriterSession:
             await asyncio.sleep(rng.expovariate(1 / pace))
 
     async def _one_of_many(self) -> None:
-        """Who waits for long goes on elsewhere, as programs do that have many requests under way."""
+        """Run one operation, leaving it in the background if it is slow, like a program with a deep I/O queue."""
         task = asyncio.get_running_loop().create_task(self.once())
         done, _ = await asyncio.wait({task}, timeout=1.0)
         if done:
@@ -144,9 +146,10 @@ class WriterSession:
         return operation
 
     def _answered_unasked(self, operation: Operation, block: int) -> bool:
-        """A segment that was not allocated is read as zeros, and has nothing to discard. A holder who has lost the
-        volume and cannot know it yet goes by that: no chunkserver was asked, so none could refuse. Nothing follows
-        from such an end."""
+        """Return whether a fenced client completed the operation locally, so that it must not be checked.
+
+        Reads and discards of an unallocated segment reach no chunkserver, so nothing can reject a stale writer.
+        """
         absent = self.handle._segments.known_absent(block * BLOCK // SEGMENT_SIZE)
         if not absent or self.history.fences.get(self.volume.name, 0) <= self.handle.epoch:
             return False
@@ -162,20 +165,21 @@ class WriterSession:
         self.history.end(self.name, operation)
 
     async def write_bulk(self, first: int) -> None:
-        """It fills the log; only its first block is read again."""
+        """Issue a large write to fill the WAL. Only its first block is read back."""
         unit = (self.volume.name, first, -1)
         operation = self.history.begin(self.name, f"write {self.volume.name}[{first}+…]", self.writer, [unit])
         await self.handle.write(first * BLOCK, pattern(operation.number, unit) * self.rng.choice((8, 24)))
         self.history.end(self.name, operation)
 
     async def _small(self, offset: int, length: int, data: bytes | None) -> Any:
-        """Half of the requests go the way of small ones, as those of a device do; None when this one cannot."""
+        """Send half of the requests through the fast path that block devices use. Return None if it was not used."""
         if self.rng.random() < 0.5:
             return None
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
         def done(found: Any, error: BaseException | None) -> None:
-            if not future.done():  # else the writer's process has ended
+            # The future is already done if the writer's process has exited.
+            if not future.done():
                 future.set_exception(error) if error is not None else future.set_result(found)
 
         begun = (
@@ -185,7 +189,8 @@ class WriterSession:
         )
         if not begun:
             return None
-        asyncio.get_running_loop().call_soon(self.handle.push)  # with what others begin in this turn
+        # Batch this request with others started in the same iteration of the event loop.
+        asyncio.get_running_loop().call_soon(self.handle.push)
         return await future
 
     async def write_sectors(self, block: int) -> None:
@@ -217,7 +222,7 @@ class WriterSession:
 
 
 class Node(ClientMachine):
-    """A machine with workloads: opens the volumes it holds, again after each crash."""
+    """A client machine that opens the volumes attached to it, and reopens them after each crash."""
 
     def __init__(self, world: World, name: str, history: History, volumes: list[Volume]) -> None:
         super().__init__(world, name)
@@ -226,7 +231,7 @@ class Node(ClientMachine):
         self._news = asyncio.Event()
 
     def tell(self) -> None:
-        """It holds another volume."""
+        """Notify the node that another volume was attached to it."""
         if self.process.loop is not None:
             self.process.loop.later(self.world.rng.uniform(0.0, 0.05), self._news.set)
 
@@ -256,9 +261,10 @@ class Node(ClientMachine):
 
 
 class Director(ClientMachine):
-    """Makes the pool and volumes, and changes them: the machine itself never fails, its requests do.
+    """The administrator, which creates the pool and manages volumes. Its requests can fail, but it never crashes.
 
-    floods: share of changes that are a volume which writes to more chunks than there are files."""
+    `floods` is the share of its actions that create a volume which writes to more chunks than the file pools hold.
+    """
 
     def __init__(self, world: World, history: History, floods: float) -> None:
         super().__init__(world, "director")
@@ -267,13 +273,13 @@ class Director(ClientMachine):
         self.nodes = [Node(world, f"node{number}", history, self.volumes) for number in (1, 2, 3)]
         self.ready = False
         self.attaching: float | None = None
-        """Since when a volume is being attached."""
+        """The start time of the attachment in progress, if any."""
         self.longest_attachment = 0.0
-        """Seconds."""
+        """The duration of the slowest attachment, in seconds."""
         self.mending = False
         """The faults have ended."""
         self.wanted: Callable[[Cluster, random.Random], Awaitable[None]] | None = None
-        """The next change, where a fault needs an administrator."""
+        """The next action to run, set by a fault that needs an administrator."""
         self.restoring = False
         self.idle = False
         self.verified = False
@@ -281,14 +287,14 @@ class Director(ClientMachine):
         self._floods = floods
 
     async def persist(self, call: Callable[[], Awaitable[T]]) -> T:
-        """Repeats what failed for now."""
+        """Retry a call until it no longer fails with a transient error."""
         said = ""
         while True:
             try:
                 return await call()
             except CurveError as error:
                 early = isinstance(error, FailedPrecondition) and not self.ready
-                # The MDS of 0.1.0 passes on what one member says of its disk.
+                # The MDS of release 0.1.0 forwards a single member's disk error to the caller.
                 of_old = isinstance(error, DiskFailed) and bool(self.world.releases)
                 if not (error.retryable or early or of_old or isinstance(error, ResourceExhausted)):
                     raise
@@ -351,14 +357,14 @@ class Director(ClientMachine):
             await self._short_lived(cluster, rng)
 
     async def _administer(self, cluster: Cluster) -> None:
-        """Beside the changes, which may be waiting for just that disk."""
+        """Reactivate disks in the background, because the current action may be waiting for one of them."""
         while True:
             await asyncio.sleep(10.0)
             if self.mending and self.world.counts["ended by disk errors"]:
                 await self._activate_disks(cluster)
 
     async def _activate_disks(self, cluster: Cluster) -> None:
-        """A disk that has failed several times is drained until somebody says that it is good."""
+        """Reactivate the disks that were drained automatically after repeated failures."""
         topology = cluster.mds.topology
         request = pb.ListChunkServersRequest()
         found = await self.persist(lambda: topology.ListChunkServers(request, timeout=5))
@@ -386,7 +392,7 @@ class Director(ClientMachine):
         node.tell()
 
     def _keep_unaware(self, node: Node) -> None:
-        """The old holder cannot hear of it from the MDS for a while: it goes on writing, and must be refused."""
+        """Cut the old writer off from the MDS for a while, so that it keeps writing and must be fenced."""
         network = self.world.network
         name = node.process.name
         links = {link for mds in self.world.mds for link in ((name, mds.process.name), (mds.process.name, name))}
@@ -395,7 +401,7 @@ class Director(ClientMachine):
         self.world.scheduler.later(6.0, lambda: network.set_cut(network.cut - links))
 
     async def _short_lived(self, cluster: Cluster, rng: random.Random) -> None:
-        """A volume is made, must be empty, is written to, and is deleted for good with its chunks."""
+        """Create a volume, check that it is empty, write to it and delete it permanently."""
         self._serial += 1
         volume = Volume("/short", (0, 1))
         volume.name = f"/short.{self._serial}"
@@ -410,8 +416,10 @@ class Director(ClientMachine):
         await self.remove(cluster, identity)
 
     async def _flood(self, cluster: Cluster, rng: random.Random) -> None:
-        """A volume writes to all its chunks at once, more than the pools have files: what is acknowledged can be read,
-        the rest waits, and everybody else goes on when the volume is deleted."""
+        """Write to more chunks concurrently than the file pools hold, then delete the volume.
+
+        Acknowledged writes must be readable. The others wait, and other volumes resume after the deletion.
+        """
         self._serial += 1
         volume = Volume("/flood", tuple(range(GiB // CHUNK_SIZE)))
         volume.name = f"/flood.{self._serial}"
@@ -458,7 +466,7 @@ class Director(ClientMachine):
         self.world.counts["deleted"] += 1
 
     async def _verify(self, cluster: Cluster) -> None:
-        """Every block once more, from a new holder."""
+        """Attach each volume to a new writer and read every used block once more."""
         for volume in self.volumes:
             request = pb.AttachVolumeRequest(volume=pb.VolumeRef(path=volume.path), node="director", force=True)
             reply: Any = await self.persist(

@@ -32,13 +32,13 @@ KEYRING = Path("/keyring")
 _MOMENT = 0.01
 SEGMENT = 256 * KiB
 SMALL_FILES = SEGMENT // 2
-"""Bytes: room for checkpoints, but not for another file of the log."""
+"""Free bytes that suffice for checkpoints but not for another WAL segment."""
 LOG_MARGIN = 4 * SEGMENT
-"""The log may be so much larger than its limit: what is not committed must get in to be settled."""
+"""Bytes by which the WAL may exceed its limit, so that uncommitted entries can be resolved."""
 
 
 class Violation(AssertionError):
-    """what: without the trace; trace: what happened last, one line each."""
+    """A failed check. `what` is the message, and `trace` lists the last events."""
 
     def __init__(self, what: str, trace: list[str] | None = None) -> None:
         self.what = what
@@ -47,7 +47,7 @@ class Violation(AssertionError):
 
 
 class World:
-    """The machines, what connects them, and the record of what happened."""
+    """The simulated machines, their network and the trace of events."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -57,19 +57,19 @@ class World:
         self.calm = False
         """Clients and faults have ended."""
         self.storm = True
-        """There are faults of all kinds; until the clients end, unless they are to see the members become whole."""
+        """Whether random faults are being injected."""
         self.bulk = 0.0
         """Share of clients' operations that are long writes."""
         self.paces: tuple[float, ...] = (0.01, 0.05, 0.2)
-        """Seconds between the operations of a client: one of these numbers."""
+        """The choices for a client's mean interval between operations, in seconds."""
         self.pool_files = 40
         """Chunk files of each disk."""
         self.spare_files: tuple[int, ...] = (1000,)
-        """So many more fit on a disk: one of these numbers."""
+        """The choices for how many more chunk files fit on a disk."""
         self.log_segments: tuple[int, ...] = (6, 12)
-        """The most of a chunkserver's log: one of these numbers."""
+        """The choices for the maximum number of WAL segments of a chunkserver."""
         self.releases: tuple[str, ...] = ()
-        """Earlier ones that some machine runs."""
+        """The earlier releases that machines may run."""
         self.feature_level_delay = 86400.0
         """Seconds until the feature level rises."""
         self.counts: Counter[str] = Counter()
@@ -87,19 +87,19 @@ class World:
         self.trace.append(f"{self.scheduler.time:9.4f} {who}: {what}")
 
     def fail(self, what: str, upto: int | None = None) -> None:
-        """The first violation counts; its trace ends at line `upto`."""
+        """Record a violation whose trace ends at line `upto`. Only the first violation is kept."""
         if self.violation is None:
             end = len(self.trace) if upto is None else upto
             self.violation = Violation(what, self.trace[max(0, end - 100) : end])
 
     def unforeseen(self, process: Process, message: str, error: BaseException | None) -> None:
-        """A callback or a task of a living process raised what nobody caught."""
+        """Fail the run for an unexpected exception in a callback or task of a running process."""
         if error is None or isinstance(error, (asyncio.CancelledError, CurveError)):
             return
         self.fail(f"{process.name}: {message}: {type(error).__name__}: {error}")
 
     def ended(self, process: Process, error: BaseException) -> None:
-        """A daemon gave up with an error that it names, and is started again; nothing else may end by itself."""
+        """Restart a daemon that exited with an expected error. Any other exit fails the run."""
         self.note(process.name, f"ends: {type(error).__name__}: {error}")
         if isinstance(error, (DiskFailed, OSError)) and process.name in MOUNTS and MOUNTS[process.name].errors:
             next(each for each in self.chunkservers if each.process is process).say_last_word(error)
@@ -116,8 +116,7 @@ class World:
         self.scheduler.later(1.0, lambda: None if process.alive else process.start())
 
     def ended_by_its_disk(self, process: Process) -> None:
-        """Started again as kubelet and systemd do: the machine runs on, so nobody repairs anything, and the page cache
-        keeps what it has."""
+        """Restart a process after a disk error, as kubelet or systemd would: without repair, keeping the page cache."""
         self.counts["ended by disk errors"] += 1
         self.kill(process, power=False)
         self.scheduler.later(self.rng.uniform(0.1, 3.0), lambda: None if process.alive else process.start())
@@ -128,13 +127,13 @@ class World:
     # --- time --------------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """A moment goes by. Raises the first Violation."""
+        """Advance virtual time by one short step, and raise the first recorded Violation."""
         self.scheduler.run(_MOMENT)
         if self.violation is not None:
             raise self.violation
 
     def kill(self, process: Process, *, power: bool, silent: float = 0.0) -> None:
-        """power: unsynced writes are lost; silent: seconds until its peers notice."""
+        """Kill a process. With `power`, unsynced writes are lost. Peers notice after `silent` seconds."""
         if not process.alive:
             return
         process.kill()
@@ -153,7 +152,7 @@ class World:
         return [self.etcd.process, *self.daemons()]
 
     def dispose(self, clients: list[Process]) -> None:
-        """Frees everything; what coroutines of killed processes do in their `finally` blocks touches nothing."""
+        """Free all processes, without letting the `finally` blocks of their coroutines have any effect."""
         hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
         try:
             for process in [*self.processes(), *clients]:
@@ -166,10 +165,12 @@ class World:
             sys.unraisablehook = hook
 
     def thin_chunks(self) -> set[tuple[int, int]]:
-        """(group, chunk) of what two running members or more have left to others. Who is about to be a voter counts; a
-        former one does not, though its replica may still be there: the present ones do not rely on it. Nor does what
-        has no file for another reason: after a restart, chunks whose deletion is still to be read from the log. Release
-        0.1.0 gives up more than that."""
+        """Return the (group, chunk) pairs that two or more running members have not stored for lack of space.
+
+        Learners count, but former members do not, because the group does not rely on them. Chunks whose deletion has
+        yet to be replayed after a restart do not count either. The check is skipped in runs with release 0.1.0, which
+        lacks this guarantee.
+        """
         if self.releases:
             return set()
         replicas: dict[int, dict[int, Any]] = {}
@@ -190,14 +191,14 @@ class World:
         return found
 
     def copysets(self) -> Any:
-        """CopysetCounts as the leading MDS sees it; None while none leads."""
+        """Return the MDS leader's CopysetCounts, or None if there is no leader."""
         term = self.term()
         if term is None:
             return None
         return import_module(f"{type(term).__module__.partition('.')[0]}.mds.health").counts(term.core)
 
     def term(self) -> Any:
-        """The MDS's present term of leadership, of its release; None while none leads."""
+        """Return the MDS leader's term object, or None if there is no leader."""
         for machine in self.mds:
             daemon = machine.daemon
             leading = machine.process.alive and daemon is not None and daemon._term is not None
@@ -210,9 +211,9 @@ class MdsMachine:
     def __init__(self, world: World, address: str) -> None:
         self.process = Process(world, address.partition(":")[0], self._boot)
         self.daemon: Any = None
-        """Of its release."""
+        """The MDS daemon, of whichever release is running."""
         self.release = ""
-        """That it runs from its next start on; empty: the present code."""
+        """The release to run from the next start. Empty means the current code."""
         self._address = address
 
     def _boot(self, process: Process) -> Coroutine[Any, Any, None]:
@@ -246,9 +247,9 @@ class StorageMachine:
         self.process = process = Process(world, f"{prefix}{number}", self._boot)
         self.disk = Disk(process)
         self.server: Any = None
-        """ChunkServer of its release."""
+        """The ChunkServer, of whichever release is running."""
         self.release = ""
-        """That it runs from its next start on; empty: the present code."""
+        """The release to run from the next start. Empty means the current code."""
         self._runs = ""
         self._inherited = 0
         self._more_files = 0
@@ -296,7 +297,7 @@ class StorageMachine:
         return run()
 
     def _failed(self, error: CurveError) -> None:
-        """What `main` does: the process ends at once."""
+        """Exit the process immediately after a disk failure, as the real `main` does."""
         if not self.disk.errors:
             self.world.fail(f"{self.process.name} gives up: {error}")
             return
@@ -312,7 +313,7 @@ class StorageMachine:
 
     @property
     def host(self) -> Any:
-        """Of consensus, while it runs."""
+        """The Raft host, or None if the process is not running."""
         if not self.process.alive or self.server is None:
             return None
         return getattr(self.server, "daemon", self.server).host
@@ -325,7 +326,7 @@ class StorageMachine:
 
     @property
     def mark(self) -> int:
-        """The newest stamp of the metadata that this disk knows."""
+        """The newest metadata version that this disk has recorded."""
         return int(getattr(self.server, "daemon", self.server).mark.shown.stamp)
 
     def _log_bytes(self) -> int:
@@ -334,8 +335,11 @@ class StorageMachine:
         return sum(file.size for _, file in files)
 
     def log_excess(self) -> int:
-        """Bytes of the log beyond its limit and the margin. There is no bound for 0.1.0, nor while its format keeps the
-        log from going on: then beyond what that has left."""
+        """Return the bytes by which the WAL exceeds its limit plus LOG_MARGIN.
+
+        There is no bound for release 0.1.0, or while its format prevents relocation. The size left from then is
+        tolerated.
+        """
         if not self._runs and self._held_by_its_format():
             self._inherited = self._log_bytes()
         elif self._log_bytes() <= self._log_size:
@@ -343,11 +347,13 @@ class StorageMachine:
         return 0 if self._runs else max(0, self._log_bytes() - max(self._log_size, self._inherited) - LOG_MARGIN)
 
     def _held_by_its_format(self) -> bool:
-        """At feature level 1, what is not applied yet moves to the log's end only if it fits into one segment."""
+        """Return whether the WAL is pinned by unapplied entries, which feature level 1 relocates only within one
+        segment.
+        """
         return self.serving and not self.host.level.allows(Feature.LOG_COPIES) and self._held_by_much()
 
     def log_is_stuck(self) -> bool:
-        """It is full, but not where it would have to grow for that format, on a file system without room."""
+        """Return whether the WAL is full, except where feature level 1 requires it to grow on a full file system."""
         if not self.serving or not self.host.engine.log.stalled:
             return False
         return self.disk.room is None or not self._held_by_its_format()
@@ -362,7 +368,7 @@ class StorageMachine:
         )
 
     def enlarge(self, files: int) -> None:
-        """The disk and `pool.size`, by so many chunks."""
+        """Enlarge the disk and `pool.size` by that many chunk files, and restart the chunkserver."""
         self.world.note("-", f"{self.process.name} gets room for {files} more chunks")
         self.disk.capacity += files * FILE_SIZE
         self._more_files += files
@@ -370,12 +376,12 @@ class StorageMachine:
         self.process.start()
 
     def format(self) -> None:
-        """A new, empty disk with the mount point's directory."""
+        """Replace the disk with an empty one."""
         self.disk.wipe()
 
 
 class ClientMachine:
-    """A process with a connection to the cluster; `work` runs in each of its lives."""
+    """A process connected to the cluster, which runs `work` after each start."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world

@@ -38,6 +38,8 @@ FATES = 3
 
 @dataclass
 class Point:
+    """A copy of the disk before one operation, with the last (index, term) that the replica had acknowledged."""
+
     root: Any
     journal: Any
     acknowledged: tuple[int, int]
@@ -140,7 +142,7 @@ class Workload:
             self.release()
 
     def another_leader(self) -> None:
-        """It lacks some of what is not committed, and writes something else there."""
+        """Switch to a new leader that overwrites some uncommitted entries."""
         self.term += 1
         keep = self.rng.randrange(self.commit, len(self.entries) + 1)
         del self.entries[keep:]
@@ -160,17 +162,18 @@ class Workload:
         self.release()
 
     def release(self) -> None:
-        """As the host does after every checkpoint of any group."""
+        """Recycle released WAL segments, as the Raft host does after every checkpoint."""
         for file in self.member.engine.collect():
             self.member.log.pool.recycle(file)
 
     async def install(self) -> None:
-        """The leader's log begins after what the member has: a snapshot, from a replica that applied everything."""
+        """Install a Raft snapshot from a replica that has applied all entries."""
         self.more(self.rng.randrange(2, 8))
         index, term = self.position(len(self.entries))
         self.commit = index
         member = self.member
-        while member.pool.step():  # without room some chunks would hold effects of entries that a crash then takes away
+        # Refill the file pool first. Otherwise chunks could hold the effects of entries that a crash then removes.
+        while member.pool.step():
             pass
         sink = await member.machine.restore()
         with self.at(self.peer):
@@ -272,7 +275,7 @@ def differing(copyset_: Copyset, state: State, chunk: int, *, may_be_bad: bool =
 
 
 def rot(disk: Disk, copyset_: Copyset, state: State, rng: random.Random) -> None:
-    """A bit of a chunk, or a sector of its table, changes: what is read is right, or known to be bad."""
+    """Corrupt a bit of a chunk or a sector of its checksum table. Reads must be correct or report the corruption."""
     if not state.blocks:
         return
     chunk, block = rng.choice(sorted(state.blocks))
@@ -305,7 +308,11 @@ def on_simulated_disks(os: SweepOs) -> Iterator[None]:
 
 
 def sweep(seed: int, steps: int = 60, every: int = 1) -> int:
-    """Every `every`-th operation of a workload, FATES losses of power each. Raises Loss; returns the recoveries."""
+    """Simulate several crashes at every `every`-th disk operation, and return the number of recoveries.
+
+    Raises:
+        Loss: A recovery lost or corrupted data.
+    """
     rng = random.Random(seed)
     os = SweepOs(random.Random(seed))
     done = 0

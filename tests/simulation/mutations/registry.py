@@ -33,8 +33,14 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @dataclass(frozen=True)
 class Mutation:
-    """what: the mistake in a sentence; check: what finds it, one of the constants above; focus: the kind of fault that
-    simulated clusters need for it, or the lasting fault."""
+    """A deliberate bug, and the check that must detect it.
+
+    Attributes:
+        what: The bug, in one sentence.
+        check: The check that detects it, one of the constants above.
+        plant: The function that patches the product.
+        focus: The kind of fault that the simulation needs to expose the bug.
+    """
 
     what: str
     check: str
@@ -46,15 +52,18 @@ class Mutation:
         return self.plant.__name__
 
     def files(self) -> list[str]:
-        """Of the product, those whose code it replaces, from the checkout's root. Raises AttributeError when the
-        product no longer has what it replaces."""
+        """Return the product files that the mutation patches, relative to the repository root.
+
+        Raises:
+            AttributeError: The patched attribute no longer exists.
+        """
         listed = _Listed()
         self.plant(listed)  # type: ignore[arg-type]
         return sorted(listed.files)
 
 
 class _Listed:
-    """Takes a plant's patches, and makes none."""
+    """A stand-in for MonkeyPatch that records the patched files without changing anything."""
 
     def __init__(self) -> None:
         self.files: set[str] = set()
@@ -77,7 +86,7 @@ def mutation(what: str, check: str, focus: str = "") -> Callable[[Plant], Plant]
 
 
 def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: Verdict) -> None:
-    """The writers' table lets through what it should have answered with these."""
+    """Make the writer table apply requests that it should have rejected with these decisions."""
     original = WriterTable.admit
 
     def admit(self: Any, *request: int) -> Verdict:

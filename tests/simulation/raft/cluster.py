@@ -54,7 +54,8 @@ class Simulation:
         for number in range(1, members + 3):
             self.nodes[number] = Node(self, number)
         self.commands = 0
-        self._hangs = random.Random(f"hangs {seed}")  # of its own: lives without a hanging disk stay what they were
+        # A separate generator keeps disk hangs from changing the runs of seeds that have none.
+        self._hangs = random.Random(f"hangs {seed}")
         self.counts = {"leases": 0, "reads": 0, "snapshots": 0, "epochs": 0, "recycled": 0, "slept": 0, "hangs": 0}
         for node in self.nodes.values():
             node.start()
@@ -177,7 +178,7 @@ class Simulation:
                 raise Violation(f"node {elected.number} is elected while node {node.number} holds a lease")
 
     def hint(self, lost: Node) -> None:
-        """Some of the others see the connection to this node break."""
+        """Notify some of the other nodes that their connection to this node broke."""
         for node in self.nodes.values():
             if node is not lost and node.engine is not None and self.rng.random() < 0.5:
                 engine = node.engine
@@ -231,7 +232,7 @@ class Simulation:
             for step in range(12):
                 self.at(self.time + 0.5 + step * 0.05, lambda: [self._visit(each) for each in self.nodes.values()])
         elif fault == "mute" and leader is not None:
-            # Nobody hears the leader any more, while it still hears answers to what it sent before.
+            # The leader's messages are dropped, but it still receives replies to earlier ones.
             self.cut |= {(leader.number, other) for other in self.nodes}
             self.hint(leader)
         elif fault == "deaf" and leader is not None:
@@ -245,7 +246,8 @@ class Simulation:
             self.cut.clear()
         elif fault == "pause":
             node.paused_until = self.time + rng.choice((0.3, 1.0, 3.0)) * rng.random()
-            self.at(node.paused_until, lambda: self._visit(node))  # before it has heard what happened meanwhile
+            # Send requests before the resumed node learns what happened during the pause.
+            self.at(node.paused_until, lambda: self._visit(node))
         elif fault == "checkpoint":
             for each in self.nodes.values():
                 if each.engine is not None and each.paused_until <= self.time and rng.random() < 0.6:
@@ -276,7 +278,7 @@ class Simulation:
             self._wipe(node)
 
     def _hang(self) -> None:
-        """For long: a stuck cloud volume, a controller's reset."""
+        """Hang a disk for a long time, like a stuck cloud volume or a controller reset."""
         if self.calm:
             return
         node = self.leader() if self._hangs.random() < 0.7 else None
@@ -337,7 +339,7 @@ class Simulation:
     # --- the end -----------------------------------------------------------------------------------------------------
 
     def _settle(self) -> None:
-        """Without faults the group must come to rest with everything acknowledged in every member."""
+        """Stop all faults, and require every voter to converge on all acknowledged commands."""
         self.calm = True
         self.cut.clear()
         for node in self.nodes.values():
@@ -381,7 +383,7 @@ class Simulation:
 
 
 def run(seed: int, *, events: int = 500) -> Simulation:
-    """One life of a group of 3 or 5 members; raises Violation naming the seed, with the last 100 events."""
+    """Simulate a group of 3 or 5 members. Raise Violation, with the seed and the last 100 events, on failure."""
     members = 3 if seed % 2 else 5
     simulation = Simulation(seed, members, events)
     try:

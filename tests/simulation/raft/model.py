@@ -17,7 +17,7 @@ from curve_storage.consensus.raft.quorum import quorum_value
 
 
 class Violation(AssertionError):
-    """trace: the last events before it, one line each."""
+    """A violated invariant. `trace` lists the last events before it."""
 
     def __init__(self, what: str, trace: list[str] | None = None) -> None:
         super().__init__(what)
@@ -25,7 +25,7 @@ class Violation(AssertionError):
 
 
 class Truth:
-    """Everything observed so far."""
+    """Everything observed across all members, against which each step is checked."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, int] = {}
@@ -41,7 +41,7 @@ class Truth:
         self.durable: dict[int, int] = {}
 
     def sent(self, message: Message) -> None:
-        """A message that leaves a node binds it: also its later lives."""
+        """Record the vote and term of a sent message, which bind the node even after a restart."""
         node, term = message.src, message.term
         if message.kind == VOTE or (message.kind == VOTE_REPLY and not message.reject):
             candidate = node if message.kind == VOTE else message.dst
@@ -59,7 +59,7 @@ class Truth:
             raise Violation(f"node {node} forgot its vote for {vote} in term {raft.term}")
 
     def forget(self, node: int) -> None:
-        """The replica was removed with everything it knew."""
+        """Drop the records of a node whose replica was removed."""
         self.revealed.pop(node, None)
         self.durable.pop(node, None)
         for key in [key for key in self.votes if key[0] == node]:
@@ -139,7 +139,7 @@ class Truth:
 
 
 class Seen:
-    """What has already been checked of one member's life."""
+    """The part of a member's state that has been checked since its last start."""
 
     def __init__(self) -> None:
         self.led_term = 0

@@ -22,7 +22,7 @@ GROUP = 7
 
 
 class Node:
-    """One process: it lives until it crashes; `disk` and the machine's durable state outlive it."""
+    """A member's process. Its disk and the state machine's durable state survive a crash."""
 
     def __init__(self, sim: Simulation, number: int) -> None:
         self.sim = sim
@@ -37,11 +37,11 @@ class Node:
         self.engine: Engine | None = None
         self.paused_until = 0.0
         self.hangs_until = 0.0
-        """Until then its disk ends nothing that has not ended before."""
+        """The time until which no disk operation completes."""
         self.syncing = False
         self.heard: dict[int, float] = {}
         self.sending: dict[int, object] = {}
-        """By member, the attempt that is under way."""
+        """The Raft snapshot transfer in progress, by receiving member."""
         self.seen = Seen()
         self.claimed = (0, 0)
         """Index and term that were reported durable before the crash."""

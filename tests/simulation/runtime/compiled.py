@@ -19,7 +19,7 @@ MODULES = ("cluster/checker", "runtime/file", "runtime/loop", "runtime/network",
 
 
 def build() -> None:
-    """Unless it is there, made from the present sources. Raises CalledProcessError."""
+    """Compile the modules unless the build is up to date. Raises CalledProcessError if mypyc fails."""
     sources = [f"tests/simulation/{module}.py" for module in MODULES]
     ready, wanted = TARGET / "ready", b"".join((ROOT / name).read_bytes() for name in sources)
     if ready.exists() and ready.read_bytes() == wanted:
@@ -38,7 +38,7 @@ def build() -> None:
 
 
 def use() -> None:
-    """From now on these, and the product that `make compiled` has made, are imported."""
+    """Make later imports use the compiled simulator and the product built by `make compiled`."""
     build()
     sys.path[:0] = [str(TARGET), str(ROOT / "build" / "compiled")]
     for package in {f"tests/simulation/{module}".rpartition("/")[0] for module in MODULES}:

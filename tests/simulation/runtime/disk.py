@@ -36,18 +36,21 @@ _Change = tuple[Directory, str, "File | Directory | None"]
 
 FIRST_HANDLE = 1 << 40
 _numbers = itertools.count(FIRST_HANDLE)
-"""Of handles: never those of this process, and never again those of an earlier simulation, whose remains may yet be
-collected and close them."""
+"""The source of file descriptors.
+
+They never collide with real ones or with those of an earlier run, whose objects may still be garbage collected and
+close them.
+"""
 
 
 def close(fd: int, real: Callable[[int], None] = real_os.close) -> None:
-    """Stands for `os.close` after the first simulation."""
+    """Replace `os.close` after the first simulation, ignoring simulated descriptors."""
     if fd < FIRST_HANDLE:
         real(fd)
 
 
 class Disk:
-    """Of one machine; only its present process may use it."""
+    """One machine's disk, which only its current process may use."""
 
     def __init__(self, process: Process) -> None:
         self.process = process
@@ -55,33 +58,36 @@ class Disk:
         self.handles: dict[int, File | Directory] = {}
         self._journal: list[list[_Change]] = []
         self.capacity = 1 << 42
-        """Bytes, as `statvfs` tells it: writes succeed beyond it."""
+        """The capacity in bytes that `statvfs` reports. It is not enforced."""
         self.room: int | None = None
-        """Somebody else has filled the file system: no file grows beyond so many bytes (ENOSPC)."""
+        """If set, the file system is full, and growing a file beyond this many bytes fails with ENOSPC."""
         self.refuses = 0
-        """The next so many times that something is written out, some of it fails (EIO)."""
+        """The number of upcoming writebacks that partly fail with EIO."""
         self.refuses_large = False
-        """Only files of chunks: small files and the log are written much more often."""
+        """Whether only chunk files fail.
+
+        Otherwise most errors hit the WAL and small files, which are written more often.
+        """
         self.errors = 0
-        """Times that it has."""
+        """The number of writebacks that have failed."""
         self._heard: dict[int, int] = {}
         MOUNTS[process.name] = self
         process.on_kill += [self.handles.clear, self._heard.clear]
 
     def check(self) -> None:
-        """Before each operation: the process may die here. Raises Killed."""
+        """Count a step before a disk operation, and raise Killed if the process dies here."""
         process = self.process
         if RUNNING.process is not process or process.loop is None:
             raise Killed
         process.step()
 
     def grow(self, file: File, size: int) -> None:
-        """Before the file is written up to there. Raises OSError."""
+        """Raise ENOSPC if the file cannot grow to `size`."""
         if self.room is not None and size > max(file.size + -file.size % PAGE, self.room):
             raise OSError(errno.ENOSPC, "No space left on device")
 
     def write_out(self, fd: int, file: File, rng: random.Random, *, sync: bool) -> None:
-        """sync: for good. Raises OSError for what could not be written since this handle was told last."""
+        """Write a file back, durably if `sync` is set. Raise EIO for a failure not yet reported on this descriptor."""
         if self.refuses and file.unsynced and (file.size >= _LARGE or not self.refuses_large):
             self.refuses -= 1
             self.errors += 1
@@ -128,7 +134,7 @@ class Disk:
         self._commit(last + 1)
 
     def age(self, rng: random.Random) -> None:
-        """As a kernel does unasked: all changes of names but the last few are durable, and some files."""
+        """Simulate background writeback: persist some files, and all but the last few directory changes."""
         self._commit(max(0, len(self._journal) - rng.choice((0, 0, 1, 3, 10))))
         for _, file in sorted(self.files(self.root), key=lambda pair: pair[0]):
             if rng.random() < 0.5:
@@ -286,7 +292,7 @@ class SimPath(PurePosixPath):
 
 @lru_cache(maxsize=4096)
 def _joined(folder: str, name: Any) -> SimPath:
-    """The same few paths are made again and again."""
+    """Join two paths, with a cache because the same few are built repeatedly."""
     return SimPath(folder, name)
 
 

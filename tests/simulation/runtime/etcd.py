@@ -70,7 +70,7 @@ class Etcd:
         return {key: pair.value for key, pair in self.pairs.items() if b"state/entry/" in key}
 
     def restore(self, state: tuple[Any, ...]) -> None:
-        """While it does not run."""
+        """Replace etcd's data while it is stopped."""
         assert not self.process.alive
         self.revision, pairs, leases = state
         self.pairs, self._leases, self._events = dict(pairs), dict(leases), []

@@ -18,10 +18,10 @@ class File:
         self.durable_size = 0
         self.unsynced: list[tuple[int, bytes]] = []
         self.errors = 0
-        """Times that the disk refused some of it, and whether anybody was told the last."""
+        """The number of failed writebacks. `told` records whether the last one was reported."""
         self.told = True
         self.lost: set[int] = set()
-        """Pages that are newer in the cache than on the disk, and called clean."""
+        """Pages that are marked clean although the cache is newer than the disk."""
 
     def __deepcopy__(self, memo: object) -> File:
         """For `copy.deepcopy` of a disk: pages never change, so copies share them."""
@@ -65,8 +65,10 @@ class File:
         self.unsynced = []
 
     def fail(self, rng: random.Random) -> None:
-        """Writes out what is dirty, but the disk refuses some pages, one at least: Linux keeps them as clean ones, and
-        tells the error once to everybody who has the file open."""
+        """Write back the dirty pages, failing at least one.
+
+        As in Linux, failed pages are marked clean, and the error is reported once to each open descriptor.
+        """
         dirty = sorted(self._dirty())
         share = rng.choice((0.5, 1.0))
         refused = {page for page in dirty if rng.random() < share} or {rng.choice(dirty)}

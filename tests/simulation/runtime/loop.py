@@ -31,7 +31,7 @@ class Killed(BaseException):
 
 
 class Scheduler:
-    """Events in order of virtual time (seconds), then of their making."""
+    """Runs events in order of virtual time in seconds, and of creation if times are equal."""
 
     def __init__(self) -> None:
         self.time = 0.0
@@ -50,7 +50,7 @@ class Scheduler:
         action()
 
     def run(self, seconds: float) -> None:
-        """The next event, and all that follow it within that time."""
+        """Run the next event and all events within `seconds` after it."""
         self.step()
         end = self.time + seconds
         while self._queue and self._queue[0][0] <= end:
@@ -58,7 +58,7 @@ class Scheduler:
 
 
 class Call:
-    """Stands for asyncio.Handle and TimerHandle, of which most calls of a simulation need nothing."""
+    """A lightweight replacement for asyncio.Handle and TimerHandle."""
 
     __slots__ = ("args", "callback", "context", "gone", "moment")
 
@@ -91,13 +91,13 @@ class SimExecutor:
 
 
 class OneThread(SimExecutor):
-    """One whose work is done in the order in which it was asked for."""
+    """An executor that runs its work in submission order."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._queue: deque[Callable[[], None]] = deque()
 
     def enqueue(self, work: Callable[[], None]) -> Callable[[], None]:
-        """Returns what does the oldest."""
+        """Queue the work, and return a function that runs the oldest queued work."""
         self._queue.append(work)
         return lambda: self._queue.popleft()() if self._queue else None
 
@@ -106,9 +106,11 @@ class OneThread(SimExecutor):
 
 
 class Process:
-    """A program on a machine of its own: survives its lives. rate, offset: of its monotonic clock against the world's.
+    """A program on its own machine. The object persists across crashes and restarts.
 
-    boot: makes the coroutine of a new life. network: see cluster_network; errors: reported to `world`."""
+    `boot` creates the main coroutine at each start. `rate` and `offset` relate its monotonic clock to virtual time.
+    Uncaught errors are reported to `world`.
+    """
 
     def __init__(self, world: Any, name: str, boot: Callable[[Process], Coroutine[Any, Any, None]]) -> None:
         self.world = world
@@ -123,7 +125,7 @@ class Process:
         self.loop: ProcessLoop | None = None
         self.lives = 0
         self.told = 0
-        """The last of them whose end its peers and its disk were told."""
+        """The last incarnation whose death was propagated to its peers and its disk."""
         self.crash_after = 0
         """Steps (callbacks, file operations) until it is killed; 0: not armed."""
         self.consensus: dict[str, Any] = {}
@@ -131,9 +133,9 @@ class Process:
         self.slow = 1.0
         """Factor on the time that its disk takes."""
         self.hangs = False
-        """Nothing that is asked of its disk ends."""
+        """Whether disk operations never complete."""
         self.threaded = False
-        """What runs at the moment runs in a thread."""
+        """Whether the current code simulates a worker thread."""
         self._stuck: list[Callable[[], object]] = []
         self.on_kill: list[Callable[[], object]] = []
         self._buried: list[ProcessLoop] = []
@@ -187,7 +189,7 @@ class Process:
                 raise Killed
 
     def hang(self, hangs: bool) -> None:
-        """The disk hangs, or answers again."""
+        """Start or end a hang of the disk."""
         self.hangs = hangs
         if not hangs:
             stuck, self._stuck = self._stuck, []
@@ -202,7 +204,7 @@ class Process:
             self.loop._wake(self.scheduler.time)
 
     def on_disk(self, action: Callable[[], Any], delay: float | None = None) -> None:
-        """What a thread does with the disk, after as long as that takes (seconds), or when it answers again."""
+        """Run a thread's disk work after `delay` seconds or a random latency, or after the disk stops hanging."""
         loop = self.loop
         assert loop is not None
         if self.hangs:
@@ -216,7 +218,7 @@ class Process:
         return delay * self.slow
 
     def dispose(self) -> None:
-        """Ends the coroutines of all lives, after the simulation: none may see a real event loop."""
+        """Close the coroutines of all incarnations, so that none resumes on a real event loop."""
         self.kill()
         for loop in self._buried:
             loop.dispose()
@@ -224,7 +226,7 @@ class Process:
 
 
 class Running:
-    """process: whose code runs at the moment. Not an attribute of a class: each change of one slows all its objects."""
+    """Holds the process whose code is running. A class attribute would be slower, as each change invalidates caches."""
 
     def __init__(self) -> None:
         self.process: Process | None = None
@@ -234,7 +236,7 @@ RUNNING: Final = Running()
 
 
 class ProcessLoop:
-    """The event loop of one life: as much of asyncio.AbstractEventLoop as the product uses."""
+    """The event loop of one process incarnation, with the part of asyncio.AbstractEventLoop that the product uses."""
 
     def __init__(self, process: Process) -> None:
         self.process = process
@@ -244,7 +246,7 @@ class ProcessLoop:
         self._order = 0
         self._woken = _NEVER
         self._turns: set[float] = set()
-        """When the scheduler will call."""
+        """The times at which the scheduler will run this loop."""
         self._tasks: dict[int, asyncio.Task[Any]] = {}
 
     def next_number(self) -> int:
@@ -269,7 +271,8 @@ class ProcessLoop:
         process, now = self.process, self._scheduler.time
         self._turns.discard(now)
         if now != self._woken or process.loop is not self:
-            return  # it was woken earlier, and this moment is forgotten
+            # This wake-up was superseded by an earlier one, or the process has died.
+            return
         self._woken = _NEVER
         if process.paused_until > now:
             if process.paused_until != _NEVER:
@@ -399,7 +402,7 @@ class ProcessLoop:
         return future
 
     def later(self, delay: float, action: Callable[[], Any]) -> None:
-        """After real seconds of the world, not of the process' clock; what threads and devices do."""
+        """Run an action after `delay` seconds of virtual time, regardless of the process's clock rate."""
         if delay <= 0:
             self.call_soon(action)
         else:

@@ -22,7 +22,7 @@ _NO_SPACE: Final = (14, 18)
 
 
 class Network:
-    """loss of whole connections, duplicates and delays are set by the faults; processes are named by host."""
+    """The links between machines, addressed by host name. Faults set `cut`, `jitter` and `duplicates`."""
 
     def __init__(self, world: Any) -> None:
         self.world = world
@@ -41,14 +41,14 @@ class Network:
         return base + (rng.uniform(0.0, 0.4) if self.jitter and rng.random() < self.jitter else 0.0)
 
     def reach(self, source: str, target: str, action: Callable[[], object]) -> None:
-        """Now, or when the link works again."""
+        """Run the action now, or when the link is restored if it is cut."""
         if (source, target) in self.cut:
             self._waiting.setdefault((source, target), []).append(action)
         else:
             action()
 
     def send(self, source: str, target: str, action: Callable[[], object]) -> None:
-        """One message, in no order with others."""
+        """Deliver one message after a random delay, unordered with respect to others."""
         self.scheduler.later(self.delay(), lambda: self.reach(source, target, action))
 
     def set_cut(self, links: set[tuple[str, str]]) -> None:
@@ -98,7 +98,7 @@ class Network:
             end.break_(ConnectionResetError(104, "Connection reset by peer"))
 
     def process_died(self, name: str, *, silent: float) -> None:
-        """Its peers learn of it after `silent` seconds (a kernel that lives on tells at once)."""
+        """Reset a dead process's connections after `silent` seconds, which is 0 if its kernel survived."""
         for connection in list(self.connections):
             for end in connection.ends:
                 if end.loop.process.name == name:
@@ -191,8 +191,10 @@ class SimTransport:
         self.write(b"".join(parts))
 
     def _again(self, chunk: bytes) -> None:
-        """TCP never does this; senders do, who have had no answer. Not after a refusal for want of space: that
-        mutation goes on under another number."""
+        """Deliver frames again, like a sender that retries after getting no reply.
+
+        This is skipped after an out-of-space reply, because that write is retried under a new sequence number.
+        """
         if not (self.dead or self.closing or self._in_frame or self.other.refused_for_space):
             self.network.world.counts["duplicates"] += 1
             self._send(chunk)
@@ -203,7 +205,8 @@ class SimTransport:
         position = self._in_frame
         while position < len(chunk):
             if len(chunk) - position < HEADER_SIZE:
-                self._in_frame = 1 << 60  # never cut by this program's senders: no more duplicates here
+                # The product's senders never split a header, so stop duplicating on this connection.
+                self._in_frame = 1 << 60
                 return False
             header = HEADER.unpack_from(chunk, position)
             self.refused_for_space |= header[4] in _NO_SPACE
