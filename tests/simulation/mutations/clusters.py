@@ -24,8 +24,8 @@ from curve_storage.mds.topology import metadata_version
 from tests.simulation.mutations.registry import CLUSTERS, FULL, HOSTILE, LASTING, apply_in_spite_of, mutation
 
 
-@mutation("A volume's old writer goes on after a takeover: no chunkserver checks epochs", CLUSTERS)
-def old_writers_go_on_after_a_takeover(patch: pytest.MonkeyPatch) -> None:
+@mutation("A volume's old writer continues after a takeover, because no chunkserver checks epochs", CLUSTERS)
+def old_writers_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
     apply_in_spite_of(patch, Verdict.FENCED)
     patch.setattr(WriterTable, "fenced", lambda self, *request: False)
     patch.setattr(WriterTable, "epoch", lambda self, volume: 0)
@@ -80,13 +80,13 @@ def data_without_space_are_dropped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Copyset, "_put", put)
 
 
-@mutation("Every machine judges tokens by its own time of day", CLUSTERS, "wrong clock")
+@mutation("Every machine checks token expiry against its own wall clock", CLUSTERS, "wrong clock")
 def each_machine_trusts_its_own_clock(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ClusterClock, "hear", lambda self, wall: None)
 
 
-@mutation("A chunkserver whose disk has failed stays up and does nothing any more", LASTING, "disk error")
-def failed_disks_end_no_process(patch: pytest.MonkeyPatch) -> None:
+@mutation("A chunkserver whose disk has failed hangs instead of exiting", LASTING, "disk error")
+def chunkserver_survives_disk_failure(patch: pytest.MonkeyPatch) -> None:
     def fatal(self: Any, error: CurveError) -> None:
         if self.fatal_error is None:
             self.fatal_error = error
@@ -96,24 +96,24 @@ def failed_disks_end_no_process(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Host, "fatal", fatal)
 
 
-@mutation("An MDS goes on when etcd was set back to a backup", CLUSTERS, "older metadata")
-def older_metadata_are_served(patch: pytest.MonkeyPatch) -> None:
+@mutation("An MDS keeps serving after etcd was rolled back to a backup", CLUSTERS, "older metadata")
+def etcd_rollback_is_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(metadata_version, "missing", lambda *_: False)
 
 
 @mutation("A restore does not look for segments that the backup lacks", CLUSTERS, "restores")
-def restores_look_for_no_chunks(patch: pytest.MonkeyPatch) -> None:
+def restore_skips_segment_discovery(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(survey, "recorded", lambda records: lambda chunk: True)
 
 
-@mutation("A copyset without a majority keeps the log that all others write to", CLUSTERS, "lost majority")
-def entries_are_never_written_anew(patch: pytest.MonkeyPatch) -> None:
+@mutation("A copyset without a majority pins the WAL that all other copysets share", CLUSTERS, "lost majority")
+def wal_entries_are_never_relocated(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SharedLog, "relocate", lambda self, log, entries: False)
     patch.setattr(Relocation, "_pays", lambda self, slow, total: False)
 
 
-@mutation("A checkpoint that finds the file system full counts all the same", FULL)
-def checkpoints_without_space_count(patch: pytest.MonkeyPatch) -> None:
+@mutation("A checkpoint that fails on a full file system counts as complete", FULL)
+def checkpoint_ignores_enospc(patch: pytest.MonkeyPatch) -> None:
     original = Copyset.checkpoint
 
     async def checkpoint(self: Any) -> int:
@@ -125,13 +125,13 @@ def checkpoints_without_space_count(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Copyset, "checkpoint", checkpoint)
 
 
-@mutation("A client that does not reach a leader tells nobody", LASTING, "link")
-def nobody_hears_of_a_broken_link(patch: pytest.MonkeyPatch) -> None:
+@mutation("A client does not report that it cannot reach a leader", LASTING, "link")
+def unreachable_leader_is_not_reported(patch: pytest.MonkeyPatch) -> None:
     async def tell(self: Any, copyset: Any, reached: Any, pool: Any) -> None: ...
 
     patch.setattr(BrokenLinks, "_tell", tell)
 
 
-@mutation("A leader whose disk hangs goes on leading", LASTING, "hung disk")
+@mutation("A leader whose disk hangs keeps its leadership", LASTING, "hung disk")
 def leaders_stay_on_hanging_disks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OwnDisk, "loses", lambda self: False)

@@ -69,8 +69,8 @@ def votes_go_to_stale_logs(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Election, "may_vote", lambda self, message: True)
 
 
-@mutation("The lease is counted from the answer, not from the sending", GROUPS)
-def the_lease_is_counted_from_the_answer(patch: pytest.MonkeyPatch) -> None:
+@mutation("The leader lease starts when the reply arrives, not when the request was sent", GROUPS)
+def lease_starts_at_reply_time(patch: pytest.MonkeyPatch) -> None:
     original = Raft.step
 
     def step(self: Any, message: Message, now: float) -> None:
@@ -81,13 +81,13 @@ def the_lease_is_counted_from_the_answer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Raft, "step", step)
 
 
-@mutation("Voters elect another leader inside the present one's lease", GROUPS)
+@mutation("Voters elect another leader during the current leader's lease", GROUPS)
 def followers_vote_inside_the_lease(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Raft, "in_lease", lambda self: False)
 
 
 @mutation("A read-index read is served without asking a quorum", GROUPS)
-def reads_are_served_without_a_round(patch: pytest.MonkeyPatch) -> None:
+def read_index_skips_the_quorum(patch: pytest.MonkeyPatch) -> None:
     def confirm(self: Any) -> None:
         while self.unconfirmed:
             _, index, number = self.unconfirmed.popleft()
@@ -114,8 +114,8 @@ def conflicting_entries_are_kept(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Follower, "on_append", on_append)
 
 
-@mutation("A disk's late report vouches for entries that were replaced", GROUPS)
-def truncation_does_not_recall_reports_of_the_disk(patch: pytest.MonkeyPatch) -> None:
+@mutation("A late sync completion marks replaced entries as durable", GROUPS)
+def late_sync_marks_replaced_entries_durable(patch: pytest.MonkeyPatch) -> None:
     original = RaftLog.truncate
 
     def truncate(self: Any, index: int) -> None:
@@ -127,8 +127,8 @@ def truncation_does_not_recall_reports_of_the_disk(patch: pytest.MonkeyPatch) ->
     patch.setattr(RaftLog, "truncate", truncate)
 
 
-@mutation("Members are exchanged in one step, without the joint membership", GROUPS)
-def a_membership_replaces_the_old_one_in_one_step(patch: pytest.MonkeyPatch) -> None:
+@mutation("Members are replaced in one step, without joint consensus", GROUPS)
+def membership_change_skips_joint_consensus(patch: pytest.MonkeyPatch) -> None:
     original = MembershipChange.next_step
 
     def next_step(self: Any) -> Membership | None:
@@ -142,7 +142,7 @@ def a_membership_replaces_the_old_one_in_one_step(patch: pytest.MonkeyPatch) -> 
 
 
 @mutation("A snapshot is installed without a record in the log beforehand", GROUPS)
-def snapshots_are_installed_without_telling_the_log(patch: pytest.MonkeyPatch) -> None:
+def snapshot_install_is_not_logged(patch: pytest.MonkeyPatch) -> None:
     def begin(self: Any, group: Any, index: int, term: int, membership: Any, done: Any) -> bool:
         raft = group.raft
         if raft is None or group.installing or raft.role is Role.LEADER or not raft.lacks(index, term):

@@ -33,20 +33,20 @@ async def _nothing(*_: Any, **__: Any) -> None:
     pass
 
 
-@mutation("What the kernel repeats to a new data process is done again", FILES, "takeover")
-def successors_are_not_given_old_answers(patch: pytest.MonkeyPatch) -> None:
+@mutation("A new data process executes FUSE requests again when the kernel resends them", FILES, "takeover")
+def resent_requests_are_executed_again(patch: pytest.MonkeyPatch) -> None:
     original = sessions.Session.hear
     patch.setattr(sessions.Session, "hear", lambda self, head, clock: original(self, head._replace(unique=0), clock))
 
 
-@mutation("A late copy of a mount's command is applied", FILES)
+@mutation("A delayed duplicate of a mount's command is applied", FILES)
 def late_commands_are_applied(patch: pytest.MonkeyPatch) -> None:
     original = sessions.Session.refusal
     patch.setattr(sessions.Session, "refusal", lambda self, head: original(self, head._replace(number=1 << 62)))
 
 
-@mutation("A new data process does not look for the writes that the one before has staged", FILES, "takeover")
-def staged_writes_end_with_their_process(patch: pytest.MonkeyPatch) -> None:
+@mutation("A new data process does not recover the writes that its predecessor staged", FILES, "takeover")
+def staged_writes_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
     original = staging.left_in
 
     def left_in(*given: Any) -> Any:
@@ -69,13 +69,13 @@ def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Filesystem, "open", open_)
 
 
-@mutation("A lock goes before what was written under it is stored", FILES, "locks")
-def locks_do_not_carry_data(patch: pytest.MonkeyPatch) -> None:
+@mutation("A lock is released before the data written under it is stored", FILES, "locks")
+def unlock_does_not_flush(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Locking, "_store", _nothing)
 
 
-@mutation("An object counts as stored although the store has not answered", FILES, "store away")
-def objects_are_stored_on_trust(patch: pytest.MonkeyPatch) -> None:
+@mutation("An object counts as stored before the object store has replied", FILES, "store away")
+def uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
     original = RecordObjects._patiently
 
     async def patiently(self: Any, attempt: Any) -> Any:
@@ -89,22 +89,22 @@ def objects_are_stored_on_trust(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RecordObjects, "_patiently", patiently)
 
 
-@mutation("A mount does not say which files without a name it has open", FILES, "open files")
-def open_files_are_swept(patch: pytest.MonkeyPatch) -> None:
+@mutation("A mount does not report the unlinked files that it has open", FILES, "open files")
+def open_unlinked_files_are_collected(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Chores, "_hold", _nothing)
 
 
-@mutation("A lock is taken from a mount that is not silent", FILES)
+@mutation("A lock is revoked from a mount that is still responsive", FILES)
 def living_mounts_lose_locks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(sessions, "alive", lambda *_: False)
 
 
-@mutation("A lock of a mount whose node is lost stays for ever", FILES, "node lost")
+@mutation("A lock held by a mount on a lost node is never released", FILES, "node lost")
 def lost_mounts_keep_locks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "sessions", type("Immortal", (), {"alive": lambda *_: True, "load": sessions.load}))
 
 
-@mutation("A metaserver that starts again takes its database for newer than it is", FILES, "crash")
+@mutation("A restarted metaserver overestimates its database's applied index", FILES, "crash")
 def restarts_skip_commands(patch: pytest.MonkeyPatch) -> None:
     original = Machine._open
 
@@ -125,8 +125,8 @@ def dumps_lack_sessions(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Frozen, "take", take)
 
 
-@mutation("Any metaserver answers questions, from what it has applied", FILES, "partition")
-def followers_answer_questions(patch: pytest.MonkeyPatch) -> None:
+@mutation("Followers serve queries from their possibly stale state", FILES, "partition")
+def followers_serve_queries(patch: pytest.MonkeyPatch) -> None:
     original = MetaService._query
 
     def query(self: Any, request: Any) -> None:
@@ -139,7 +139,7 @@ def followers_answer_questions(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(MetaService, "_query", query)
 
 
-@mutation("What is removed or cut still counts as used", FILES)
+@mutation("Deleted or truncated data still counts as used", FILES)
 def usage_never_falls(patch: pytest.MonkeyPatch) -> None:
     original = Partition.count
 
@@ -152,13 +152,13 @@ def usage_never_falls(patch: pytest.MonkeyPatch) -> None:
 # --- write-behind ----------------------------------------------------------------------------------------------------
 
 
-@mutation("A new data process does not send the journal of the one before", FILES, "takeover")
-def journals_end_with_their_process(patch: pytest.MonkeyPatch) -> None:
+@mutation("A new data process does not send its predecessor's journal", FILES, "takeover")
+def journals_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "read", lambda self: [])
 
 
-@mutation("A new data process does again what the journal has, when the kernel repeats it", FILES, "takeover")
-def journals_give_no_answers(patch: pytest.MonkeyPatch) -> None:
+@mutation("A new data process executes journaled requests again when the kernel resends them", FILES, "takeover")
+def journaled_requests_are_executed_again(patch: pytest.MonkeyPatch) -> None:
     original = Lease.recover
 
     async def recover(self: Any) -> list[Any]:
@@ -173,8 +173,8 @@ def syncs_do_not_wait_for_the_journal(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WriteBehind, "sync", _nothing)
 
 
-@mutation("A question about a node that another mount has under a lease is answered without a recall", FILES)
-def questions_recall_nothing(patch: pytest.MonkeyPatch) -> None:
+@mutation("A query for an inode that another mount has leased is served without a recall", FILES)
+def queries_do_not_recall_leases(patch: pytest.MonkeyPatch) -> None:
     original = Partition._under_another
 
     def under_another(self: Any, inode: Any) -> None:
@@ -188,7 +188,7 @@ def questions_recall_nothing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Partition, "_under_another", under_another)
 
 
-@mutation("A lease that is wanted is given back without the rest of its journal", FILES)
+@mutation("A recalled lease is released without sending the rest of its journal", FILES)
 def recalled_journals_are_dropped(patch: pytest.MonkeyPatch) -> None:
     original = Lease.end
 
@@ -204,13 +204,13 @@ def leases_are_trusted_for_ever(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Lease, "trusted", property(lambda self: not self.ending))
 
 
-@mutation("A lease ends after a moment, although its mount is heard", FILES)
+@mutation("A lease expires early, although its mount is responsive", FILES)
 def leases_end_early(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(partition, "LEASE_TTL", 0.3)
 
 
-@mutation("A journal names the object of a closed file before the store has it", FILES)
-def cargo_is_unloaded_on_trust(patch: pytest.MonkeyPatch) -> None:
+@mutation("A journal references a closed file's object before the object store has it", FILES)
+def small_file_uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
     original = RecordObjects.store_data
 
     async def store_data(self: Any, node: int, record: Record) -> Record:
@@ -221,8 +221,8 @@ def cargo_is_unloaded_on_trust(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RecordObjects, "store_data", store_data)
 
 
-@mutation("A journal that was refused is lost without a word", FILES, "stale lease")
-def lost_journals_are_not_told(patch: pytest.MonkeyPatch) -> None:
+@mutation("A rejected journal is discarded without an error", FILES, "stale lease")
+def rejected_journals_are_not_reported(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WriteBehind, "_lose", lambda self, nodes: None)
 
 

@@ -21,7 +21,7 @@ from curve_storage.system import atomic_file
 from tests.simulation.mutations.registry import COPYSET, LOG, apply_in_spite_of, mutation
 
 
-@mutation("Log records are taken without checking their data's checksum", LOG)
+@mutation("WAL records are accepted without verifying their checksum", LOG)
 def torn_records_are_trusted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(recovery._Reader, "intact", lambda self, offset, record: True)
 
@@ -37,13 +37,13 @@ def truncations_are_not_recorded(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation("A segment is reused, and its number and salt are not compared", LOG)
-def segments_are_reused_without_their_number(patch: pytest.MonkeyPatch) -> None:
+def stale_records_in_reused_segments_are_accepted(patch: pytest.MonkeyPatch) -> None:
     original = recovery._Reader.header
     patch.setattr(recovery._Reader, "header", lambda self, offset, owner: original(self, offset, None))
 
 
-@mutation("A new segment does not carry the groups' states on", LOG)
-def new_segments_forget_the_groups(patch: pytest.MonkeyPatch) -> None:
+@mutation("A new WAL segment does not repeat the state of each group", LOG)
+def new_segments_omit_group_state(patch: pytest.MonkeyPatch) -> None:
     original = SharedLog._write
 
     def write(self: Any, kind: int, **fields: Any) -> None:
@@ -53,8 +53,8 @@ def new_segments_forget_the_groups(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SharedLog, "_write", write)
 
 
-@mutation("What a slow group needs is written anew, and counts before it is on the disk", LOG)
-def relocated_entries_count_at_once(patch: pytest.MonkeyPatch) -> None:
+@mutation("Relocated WAL entries take effect before they are durable", LOG)
+def relocation_takes_effect_before_it_is_durable(patch: pytest.MonkeyPatch) -> None:
     original = SharedLog.relocate
 
     def relocate(self: Any, *arguments: Any) -> bool:
@@ -67,8 +67,8 @@ def relocated_entries_count_at_once(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SharedLog, "relocate", relocate)
 
 
-@mutation("What a slow group needs is copied in steps, and the copies count before the last step", LOG)
-def copies_count_before_they_are_complete(patch: pytest.MonkeyPatch) -> None:
+@mutation("A multi-step relocation of WAL entries takes effect before its last step", LOG)
+def relocation_takes_effect_before_its_last_step(patch: pytest.MonkeyPatch) -> None:
     original = SharedLog.copy
 
     def copy(self: Any, copying: Any, entries: Any) -> int:
@@ -81,18 +81,18 @@ def copies_count_before_they_are_complete(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SharedLog, "copy", copy)
 
 
-@mutation("A member that is behind keeps chunks that have changed since", COPYSET)
+@mutation("A Raft snapshot for a lagging member omits chunks that have changed", COPYSET)
 def changed_chunks_are_not_sent(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ChangeIndex, "unchanged", lambda self, chunks, after: set(chunks))
 
 
-@mutation("The second copy for a member lacks blocks that have changed since the first", COPYSET)
+@mutation("A member's second Raft snapshot omits blocks that changed after the first", COPYSET)
 def changed_blocks_are_not_sent(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ChangedBlocks, "note", lambda self, chunk, offset, length: None)
 
 
-@mutation("The chunks that a member keeps are not on the disk when its log is void", COPYSET)
-def chunks_that_stay_are_not_synced(patch: pytest.MonkeyPatch) -> None:
+@mutation("The chunks that a member keeps are not synced before a Raft snapshot replaces its log", COPYSET)
+def retained_chunks_are_not_synced(patch: pytest.MonkeyPatch) -> None:
     original = raft_snapshot.CopysetSink.commit
 
     async def commit(self: Any, index: int) -> None:
@@ -123,13 +123,13 @@ def segments_are_released_too_early(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SharedLog, "collect", lambda self, keep=0: original(self))
 
 
-@mutation("A checkpoint says more than has been synced", COPYSET)
+@mutation("A checkpoint covers data that has not been synced", COPYSET)
 def checkpoints_claim_what_is_not_synced(patch: pytest.MonkeyPatch) -> None:
     original = state_machine._sync
     patch.setattr(state_machine, "_sync", lambda path, handles, changes, meta: original(path, [], changes, meta))
 
 
-@mutation("A checkpoint's writers are newer than its index", COPYSET)
+@mutation("A checkpoint's writer table is newer than its index", COPYSET)
 def checkpoints_hold_newer_writers(patch: pytest.MonkeyPatch) -> None:
     original = state_machine.Copyset._save
 
@@ -188,7 +188,7 @@ def epochs_are_not_compared(patch: pytest.MonkeyPatch) -> None:
     apply_in_spite_of(patch, Verdict.FENCED)
 
 
-@mutation("A late request below what the writer has acknowledged is applied", COPYSET)
+@mutation("A delayed write below the writer's acknowledged sequence number is applied", COPYSET)
 def late_requests_are_applied(patch: pytest.MonkeyPatch) -> None:
     apply_in_spite_of(patch, Verdict.STALE)
 
@@ -209,6 +209,6 @@ def lost_checksums_read_as_zeros(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ChunkFile, "_contradictions", lambda self: [])
 
 
-@mutation("The file of a deleted chunk is moved away after another one has got its name", COPYSET)
+@mutation("A deleted chunk's file is moved away after a new chunk has taken its name", COPYSET)
 def names_of_deleted_chunks_are_not_freed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeftFiles, "free_name", lambda self, path: None)

@@ -114,7 +114,7 @@ def test_lock_contention_alone_is_not_reported_as_a_violation() -> None:
 def test_mutation_names_the_code_that_it_patches() -> None:
     """By it a change of that code runs the mistake out of turn."""
     files = {planted.name: planted.files() for planted in all_mutations()}
-    assert files["reads_are_served_without_a_round"] == ["storage_daemon/curve_storage/consensus/raft/reads.py"]
+    assert files["read_index_skips_the_quorum"] == ["storage_daemon/curve_storage/consensus/raft/reads.py"]
     assert all(files.values())
 
 
