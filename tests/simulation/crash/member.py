@@ -28,11 +28,11 @@ MEMBERS = Membership(voters=(1, 2, 3))
 NODE = 2
 FILES = 2 * CHUNKS * 3
 LOG = LogConfig(segment_size=64 * KiB, max_size=64 * KiB * 4)
-"""So few segments that those which nobody needs are released soon."""
+"""A WAL with so few segments that unused ones are released quickly."""
 
 
 class Loss(AssertionError):
-    """What was promised is not there."""
+    """Acknowledged data was lost or corrupted."""
 
 
 class SweepOs(SimOs):
@@ -64,7 +64,7 @@ class SweepOs(SimOs):
 
 
 class Machine:
-    """Stands for the process of cluster_disk: never dies by itself."""
+    """A stand-in for the process that owns a simulated disk. It never crashes on its own."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -81,7 +81,7 @@ def mounted(machine: Machine) -> Disk:
 
 
 class Inline(Executor):
-    """`ahead` runs once, before the next piece of work: what the event loop does while a thread waits for the disk."""
+    """An executor that runs work inline. `ahead` runs once beforehand, simulating concurrent event loop activity."""
 
     ahead: Callable[[], None] | None = None
 
@@ -98,12 +98,12 @@ class Inline(Executor):
 
 
 class Member:
-    """One life of a chunkserver on a machine's disk."""
+    """One incarnation of a chunkserver on a machine's disk."""
 
     def __init__(self, name: str, seed: int) -> None:
         self.acknowledged = (0, 0)
         self.judge: Callable[[int, int, Any], None] = lambda index, term, result: None
-        """Hears what each command was answered."""
+        """Called with the index, term and result of each applied command."""
         self.answers: dict[int, Any] = {}
         self.now = 1.0
         self.io = Inline()
@@ -160,7 +160,7 @@ class Member:
     # --- turns ------------------------------
 
     def turn(self) -> None:
-        """Flush, write and sync what is to be, flush again; notes what the member reports to the leader."""
+        """Flush the engine and sync the WAL until idle, recording what the member acknowledges to the leader."""
         while True:
             while not self.engine.flush(self.now):
                 pass
@@ -188,7 +188,7 @@ class Member:
 
 
 class Watched:
-    """A member's state machine."""
+    """A state machine wrapper that passes each command's result to the member for checking."""
 
     def __init__(self, machine: Copyset, member: Member) -> None:
         self._machine = machine

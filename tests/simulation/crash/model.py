@@ -24,7 +24,7 @@ class Volume:
 
 @dataclass
 class State:
-    """blocks: (chunk, block) → number written there; volumes: id → who may write and what was applied."""
+    """The expected state: the write number in each (chunk, block), and each volume's writer and applied requests."""
 
     blocks: dict[tuple[int, int], int] = field(default_factory=dict)
     volumes: dict[int, Volume] = field(default_factory=dict)
@@ -81,7 +81,7 @@ class Command:
     volume: int = 0
     epoch: int = 0
     parts: list[Command] = field(default_factory=list)
-    """Of a vector: its writes."""
+    """The individual writes of a vectored write."""
 
 
 def content(number: int) -> bytes:
@@ -145,7 +145,7 @@ class Clients:
         return Command(commands.WRITE_PREFIX + meta.pack(), b"".join(map(content, numbers)), meta, numbers)
 
     def _vector(self, first: Command) -> Command:
-        """Together with some later writes of the same writer."""
+        """Combine a write with some later writes of the same writer into one vectored write."""
         parts, meta = [first], first.meta
         assert meta is not None
         for _ in range(self.rng.randint(1, 4)):

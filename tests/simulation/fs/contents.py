@@ -1,4 +1,4 @@
-"""The judges of files that many write to: pages and sizes close-to-open, appends, locks."""
+"""Checkers for files with several writers: close-to-open consistency of pages and sizes, appends, and locks."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _MARK = Struct("<II")
 
 
 def marked(number: int, size: int) -> bytes:
-    """Data that tell which write they are of. size: a multiple of 8."""
+    """Return data that identifies the write `number`. `size` must be a multiple of 8."""
     return _MARK.pack(number, size) * (size // _MARK.size)
 
 
 def marks(data: bytes) -> list[int] | None:
-    """The numbers of the writes that it consists of; None when it does not."""
+    """Return the numbers of the writes that make up the data, or None if it is malformed."""
     found, at = [], 0
     while at + _MARK.size <= len(data):
         number, size = _MARK.unpack_from(data, at)
@@ -41,8 +41,13 @@ Facts = dict[tuple[str, int], int]
 
 @dataclass(eq=False)
 class Change:
-    """sent: from then on whoever opens the file has to see it; by: the call that has promised this. seen: when another
-    mount had it first."""
+    """A modification of a file.
+
+    Attributes:
+        sent: The moment after which every open must observe the change.
+        by: The call that gave this guarantee.
+        seen: The moment at which another mount first observed the change.
+    """
 
     call: Call
     facts: Facts
@@ -53,7 +58,7 @@ class Change:
 
 @dataclass(eq=False)
 class Look:
-    """since: what was sent before has to be there: when the file was opened or locked."""
+    """An observation of a file, which must include all changes sent before `since`, the moment of its open or lock."""
 
     call: Call
     facts: Facts
@@ -62,8 +67,10 @@ class Look:
 
 @dataclass(eq=False)
 class Hold:
-    """A lock that `call` has asked for. span: None for flock(2). Its holder counts on it until `ending`; `ended`: it is
-    surely gone."""
+    """A lock requested by `call`. `span` is None for flock(2).
+
+    Its holder relies on it until `ending`, and it is certainly released at `ended`.
+    """
 
     call: Call
     span: range | None
@@ -80,7 +87,7 @@ class Hold:
 
 
 class SharedFile:
-    """One that begins empty. `check` raises Broken."""
+    """The history of a file that starts empty. `check` raises if it violates close-to-open consistency."""
 
     def __init__(self, history: FileHistory) -> None:
         self.history = history
@@ -90,13 +97,13 @@ class SharedFile:
         self.holds: list[Hold] = []
 
     def sent(self, by: Call, changes: list[Change]) -> None:
-        """That call has succeeded, and promises it of those which had before it began."""
+        """Record that the successful call `by` guarantees the visibility of changes completed before it began."""
         for change in changes:
             if change.by is None and change.call.succeeded and (change.call is by or change.call.done < by.begun):
                 change.sent, change.by = by.done, by
 
     def unlocked(self, by: Call, changes: list[Change]) -> None:
-        """Promises as much as a close; but that it has failed after a long silence is told only there."""
+        """Record an unlock. It guarantees as much as a close, except after an outage, whose loss only close reports."""
         if not any(self.history.silent(by.mount)):
             self.sent(by, changes)
 
@@ -115,7 +122,8 @@ class SharedFile:
     def _may_be_lost(self, change: Change, look: Look) -> bool:
         if change.seen < look.call.begun:
             return False
-        if change.by is None:  # it goes with a lock or a lease, and its close says so
+        # An unsent change is lost with its lock or lease, and close reports the loss.
+        if change.by is None:
             return any(each.start < look.call.done for each in self.history.silent(change.call.mount))
         return change.by.kind not in ("sync", "synced write") and bool(self.history.losses(change.by))
 
@@ -149,7 +157,8 @@ class SharedFile:
             for other in others if call.succeeded else ():
                 if not (other.call.succeeded and other.call.done < call.done < other.ending):
                     continue
-                late = history.silent(call.mount, SESSION_TTL)  # then it was lost before its answer came
+                # After an outage of its mount, the lock may have been lost before the reply arrived.
+                late = history.silent(call.mount, SESSION_TTL)
                 silent = history.silent(other.call.mount, SESSION_TTL)
                 if any(each.start < call.done and call.begun < each.end for each in late):
                     continue
@@ -162,14 +171,13 @@ class SharedFile:
 
 
 def _over(change: Change, later: Change, there: float) -> float:
-    """The moment from which on what `later`'s mount begins comes after it."""
+    """Return the moment after which calls of `later`'s mount are ordered after `change`."""
     same = change.call.mount == later.call.mount and change.call.succeeded
     return min(there, change.call.done) if same else there
 
 
 class Log:
-    """A file that is only appended to. appends: their argument is the number of their data. reads: from the open on;
-    their result is those numbers."""
+    """The history of an append-only file. Each append's argument is its number, and a read returns those numbers."""
 
     def __init__(self) -> None:
         self.appends: list[Call] = []

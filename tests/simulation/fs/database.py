@@ -1,6 +1,6 @@
-"""What `metaserver.engine` uses of RocksDB, on a simulated disk: its threads and files would be the real machine's.
+"""A stand-in for RocksDB on a simulated disk, because the real one would use real threads and files.
 
-As there without a log of its own: a crash leaves the state of the last flush, and flushes also happen unasked.
+Like RocksDB without its WAL, it returns to the last flush after a crash, and it also flushes spontaneously.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.simulation.runtime.loop import RUNNING
 class Batch:
     def __init__(self, raw_mode: bool) -> None:
         self.steps: list[tuple[bytes, bytes | None, bytes | None]] = []
-        """Key, end of a range that goes, value."""
+        """The (key, end of a deleted range, value) of each operation."""
 
     def delete_range(self, start: bytes, end: bytes) -> None:
         self.steps.append((start, end, None))
@@ -41,7 +41,7 @@ class Bounds:
 
 
 class Cursor:
-    """Of the pairs as they were when it was made."""
+    """An iterator over the keys and values as they were when it was created."""
 
     def __init__(self, keys: list[bytes], pairs: dict[bytes, bytes]) -> None:
         self._keys = keys

@@ -1,6 +1,6 @@
-"""What programs have asked of their mounts and were told, and what may excuse a mount.
+"""The record of programs' file system calls, and of the outages that permit a mount to fail or lose changes.
 
-Moments are counted, not measured: of two things that happen one is always the earlier.
+Moments come from a counter instead of a clock, so any two events are strictly ordered.
 """
 
 from __future__ import annotations
@@ -15,13 +15,22 @@ from tests.simulation.cluster.checker import Broken
 
 NEVER = math.inf
 LEASE = LEASE_TTL * 2 / 3
-"""Seconds of silence from which on a mount may lose what it has not sent: the last command before may not have been for
-its lease."""
+"""Seconds without contact after which a mount may lose unsent changes.
+
+Its last command may not have renewed its lease.
+"""
 
 
 @dataclass(eq=False)
 class Call:
-    """mount: its session. error: errno. line: of the trace, when it ended. synced: it includes an fsync."""
+    """One file system call.
+
+    Attributes:
+        mount: The session ID of the mount.
+        error: The errno, or 0.
+        line: The trace line at which the call ended.
+        synced: Whether the call includes an fsync.
+    """
 
     mount: int
     kind: str
@@ -49,8 +58,7 @@ class Call:
 
 @dataclass(frozen=True)
 class Silence:
-    """The metaservers have had no command of this mount between these moments. seconds: by their clock; without end
-    when its node was lost."""
+    """A period in which the metaservers received no command from a mount. It never ends if the node was lost."""
 
     mount: int
     start: int
@@ -67,7 +75,7 @@ class FileHistory:
         self.syncs: list[Call] = []
         """Of files and directories; the argument is the tag."""
         self.failures: list[Call] = []
-        """What has failed although nothing that programs do is a reason."""
+        """Calls that failed for a reason that the workload does not explain."""
         self.last_heard: dict[int, int] = {}
         """By mount: when its last command took effect."""
         self.lost: dict[int, int] = {}
@@ -91,7 +99,7 @@ class FileHistory:
         return [each for each in self.silences if each.mount == mount and each.seconds >= seconds]
 
     def losses(self, call: Call) -> list[Silence]:
-        """Those by which its effect may have been lost: no fsync of that mount has come between."""
+        """Return the outages in which the call's effect may have been lost, because no fsync came in between."""
         if call.synced:
             return []
         synced = min(
@@ -105,7 +113,7 @@ class FileHistory:
         return [each for each in self.silent(call.mount) if call.begun < each.end <= synced]
 
     def promised(self, call: Call, tag: int) -> bool:
-        """Whether an fsync of this node has said since that its effect is not lost. A loss is told once."""
+        """Return whether a later fsync of this inode confirmed the call's effect. A loss is reported only once."""
         syncs = [each for each in self.syncs if each.mount == call.mount and each.arguments == (tag,)]
         first = next((each for each in syncs if each.begun > call.done), None)
         return first is not None and all(
@@ -113,13 +121,13 @@ class FileHistory:
         )
 
     def excused(self, call: Call) -> bool:
-        """Its mount may have lost a lock, a lease or a file without a name."""
+        """Return whether an outage explains the failure: the mount may have lost a lock, a lease or an unlinked file."""
         return call.error in (errno.EIO, errno.ESTALE) and any(
             each.start < call.done and each.end != NEVER for each in self.silent(call.mount)
         )
 
     def tells_old_loss(self, call: Call) -> bool:
-        """A close says that changes of its file were lost while the mount was silent: once, however late."""
+        """Return whether this is the first close to report changes lost during an earlier outage."""
         since = max((each.end for each in self.silent(call.mount)), default=NEVER)
         same = (call.mount, "close", call.arguments)
         told = any(

@@ -1,8 +1,8 @@
-"""The kernel's side of one FUSE connection: the device that a data process reads, and the calls of programs.
+"""Simulate the kernel's side of a FUSE connection: the device that a data process reads, and programs' calls.
 
-As Linux does, it keeps what was read and not answered, repeats that when asked to, lets one change at a time into a
-directory or file, and keeps pages of files until an open or a notification drops them. Names and attributes it does not
-keep: so it asks more than Linux, and every answer is judged.
+Like Linux, it resends unanswered requests on demand, serializes changes to each inode, and caches file pages until an
+open or a notification invalidates them. It caches no names or attributes, so it sends more requests than Linux, and
+every reply is checked.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _LARGEST = (1 << 63) - 1
 
 
 class Seen(NamedTuple):
-    """Of a node. tag: its group, which whoever made it has chosen to tell it from all others."""
+    """An inode's attributes. `tag` is its group ID, which the creator chose to identify it uniquely."""
 
     node: int
     tag: int
@@ -53,7 +53,7 @@ def _seen(reply: bytes, at: int) -> Seen:
 
 
 class Device:
-    """/dev/fuse, mounted. process: that serves it. on_notice: given the code and the body of a notification."""
+    """A mounted /dev/fuse, served by `process`. `on_notice` receives the code and body of each notification."""
 
     def __init__(self, process: Process, on_notice: Callable[[int, bytes], None]) -> None:
         self._process = process
@@ -83,7 +83,7 @@ class Device:
         return reply
 
     def end(self) -> None:
-        """It is unmounted."""
+        """Simulate an unmount."""
         self._ended = True
         self._wake()
 
@@ -154,9 +154,9 @@ class Kernel:
         self._process = process
         self._request = self.device.request
         self._pages: dict[int, dict[int, bytes]] = {}
-        """A read fills the dictionary that was there when it began: what was dropped meanwhile stays so."""
+        """The page cache. A read fills the dictionary that existed when it began, so it cannot undo an invalidation."""
         self._held: dict[int, int] = {}
-        """By node: how many share its lock, or -1."""
+        """For each inode, the number of shared holders of its lock, or -1 if it is held exclusively."""
         self._waiting: list[asyncio.Future[None]] = []
         self._threads = itertools.count(1)
 
@@ -307,7 +307,7 @@ class Kernel:
         return Handle(node, number, flags)
 
     async def read_through(self, handle: Handle, offset: int, size: int) -> bytes:
-        """Whatever the pages have."""
+        """Read from the data process, bypassing the page cache."""
         body = abi.IO_IN.pack(handle.number, offset, size, 0, 0, handle.flags, 0)
         return await self._request(Opcode.READ, handle.node, body)
 

@@ -1,4 +1,4 @@
-"""What is seen inside the metaservers: at each command, and in what their databases hold in the end."""
+"""Observe the metaservers' internal state, at each command and in their databases at the end of a run."""
 
 from __future__ import annotations
 

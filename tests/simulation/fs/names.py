@@ -1,9 +1,9 @@
-"""The judge of names, links, modes and files that are written once: a model, and the search for an order of all calls
-in which the model gives each the answer that it had, and which keeps what had ended before what had not begun.
+"""Check that operations on names, links, modes and write-once files are linearizable.
 
-Nodes are known by their tags. Of a mount that was lost or long silent the changes from some point on may be missing, if
-no fsync has covered them; what it was told from that point on is not judged. If it comes back, they may also take
-effect then, in their order; they must, where an fsync of their directory succeeds.
+The checker searches for an order of all calls that respects real time and in which a model returns each recorded
+result. Inodes are identified by their tags. If a mount was lost or had a long outage, its changes after some point may
+be missing unless an fsync covered them, and its later results are not checked. If the mount returns, those changes may
+take effect then, in order; they must if an fsync of their directory succeeds.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""What metaservers and mounts touch of the machine beyond `cluster_patches`: RocksDB, the store, /dev/fuse, and more of
-the disk."""
+"""Extend `runtime.patches` for metaservers and mounts: RocksDB, the object store, /dev/fuse and more disk calls."""
 
 from __future__ import annotations
 

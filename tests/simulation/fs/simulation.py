@@ -1,5 +1,7 @@
-"""One life of a shared file system from one seed: programs in two or three mounts and faults, then calm, and the
-reckoning. In some lives volumes are in use beside it."""
+"""Run a shared file system from one seed: apply load and faults in two or three mounts, recover, then check.
+
+Some runs use block volumes at the same time.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""An object store on the simulated network. A request whose answer does not come may have taken effect, or take it
-much later."""
+"""An object store on the simulated network. An unanswered request may have taken effect, or may do so much later."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""Programs in the mounts. Each node has a directory for names and one with files that stay; its programs work mostly
-there, and as often as the life has drawn in those of the others."""
+"""The programs that run in the simulated mounts.
+
+Each node has one directory for namespace operations and one with long-lived files. Its programs work mostly there, and
+in other nodes' directories with a probability that the seed determines.
+"""
 
 from __future__ import annotations
 

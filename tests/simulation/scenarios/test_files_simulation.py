@@ -1,5 +1,7 @@
-"""Seeded lives of shared file systems, and their judges on histories that are made by hand. A failure names its seed:
-`python -m tests.simulation.run_seeds --kind files --seed <seed>` repeats it."""
+"""Run shared file system simulations from seeds, and test their checkers on hand-written histories.
+
+A failure shows its seed; `python -m tests.simulation.run_seeds --kind files --seed <seed>` reproduces it.
+"""
 
 from __future__ import annotations
 
