@@ -1,4 +1,4 @@
-"""Mounts without kernel and network: the real client on the metaserver's real rules, and a directory as the store."""
+"""Fixtures that run the real client against real metadata logic and a directory store, without kernel or network."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def _nothing(_: r.Command) -> None:
 
 
 class Calls:
-    """In the place of a GroupCaller. before, after: on the way of a command, and of its answer."""
+    """A fake GroupCaller. The hooks `before` and `after` run before a command is applied and before its reply."""
 
     def __init__(self, world: World, generation: int) -> None:
         self.dead: CurveError | None = None
@@ -68,7 +68,7 @@ class Calls:
 
 
 class Mount:
-    """One data process of it."""
+    """One data process of a mount."""
 
     def __init__(self, world: World, session: int, generation: int) -> None:
         self.calls = Calls(world, generation)
@@ -115,7 +115,7 @@ class Mount:
 
 
 class World:
-    """A file system with one file, `node`. cache_size: of mounts from here on."""
+    """A file system with one file, whose inode number is `node`. `cache_size` applies to mounts created later."""
 
     cache_size = 0
 
@@ -137,7 +137,7 @@ class World:
         return outcome.result
 
     def wait(self, seconds: int) -> None:
-        """While all mounts are silent."""
+        """Advance the metaserver's clock while no mount sends heartbeats."""
         for _ in range(seconds):
             self._wall += 1000
             self.apply(r.Head(1, 1, 0), r.SetQuota(None, None))

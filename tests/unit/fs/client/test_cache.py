@@ -1,4 +1,4 @@
-"""The cache on the node's disk, reading ahead, and uploads beside the writes."""
+"""Test the node's disk cache, readahead and background uploads."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 def gets_of(mount: Any) -> list[tuple[str, int]]:
-    """Names and lengths from here on."""
+    """Return a list that records the name and length of every later object read."""
     store, seen = mount.files.objects.store, []
     get = store.get
 
@@ -52,7 +52,7 @@ def gets_of(mount: Any) -> list[tuple[str, int]]:
 
 
 async def change(rng: random.Random, world: Any, mount: Any, model: bytearray) -> None:
-    """Something, durably."""
+    """Make a random change to the file and the model, and flush it."""
     kind = rng.random()
     for _ in range(rng.choice((1, 1, 2, 25)) if kind < 0.7 else 1):
         offset = max(0, rng.randrange(7) * PIECE + rng.choice((0, 0, rng.randint(-PIECE, PIECE))))
@@ -74,9 +74,7 @@ async def change(rng: random.Random, world: Any, mount: Any, model: bytearray) -
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_whoever_writes_what_is_read_and_what_is_cached_whole_is_the_present_content(
-    world: Any, seed: int
-) -> None:
+async def test_reads_and_fully_cached_file_match_latest_content_from_any_mount(world: Any, seed: int) -> None:
     rng, model, whole = random.Random(seed), bytearray(), 0
     one, other = world.mount(1), world.mount(2)
     await one.open()
@@ -95,7 +93,7 @@ async def test_whoever_writes_what_is_read_and_what_is_cached_whole_is_the_prese
     assert whole
 
 
-async def test_what_was_written_or_read_is_not_fetched_again_by_a_successor(world: Any) -> None:
+async def test_cache_is_reused_after_data_process_restart(world: Any) -> None:
     writer, reader = world.mount(1), world.mount(2)
     await writer.open()
     for part in (slice(0, 100_000), slice(100_000, None)):
@@ -132,7 +130,7 @@ class Killed(BaseException):
 
 @pytest.mark.parametrize("end", [Killed(), OSError(errno.ENOSPC, "full")], ids=["killed", "full"])
 @pytest.mark.parametrize("writes", range(7))
-async def test_an_update_that_is_cut_short_gives_no_wrong_bytes(
+async def test_interrupted_cache_update_never_returns_wrong_data(
     world: Any, monkeypatch: pytest.MonkeyPatch, writes: int, end: BaseException
 ) -> None:
     mount, write, left = world.mount(1), os.pwrite, iter(range(writes))
@@ -167,7 +165,7 @@ def cached(folder: Path) -> list[int]:
     return sorted(int(name) for name in os.listdir(folder) if name.isdigit())
 
 
-async def test_the_longest_unused_make_room_but_not_what_the_kernel_reads(tmp_path: Path) -> None:
+async def test_cache_evicts_least_recently_used_files_except_pinned_ones(tmp_path: Path) -> None:
     small = Cache(tmp_path / "cache", Limits(450 * KiB, 0), Owner())
     inodes = [await put(small, node) for node in (1, 2, 3, 4)]
     assert small.pin(1, Stamp.of(inodes[0]))
@@ -179,7 +177,7 @@ async def test_the_longest_unused_make_room_but_not_what_the_kernel_reads(tmp_pa
     assert small.used == sum(512 * each.stat().st_blocks for each in (tmp_path / "cache").iterdir()) <= 450 * KiB
 
 
-async def test_the_number_of_files_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_cached_files_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_cache, "MOST_FILES", 2)
     large = Cache(tmp_path / "cache", Limits(64 * MiB, 0), Owner())
     for node in (1, 2, 3):
@@ -188,7 +186,7 @@ async def test_the_number_of_files_is_bounded(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.parametrize(("limits", "left"), [(Limits(250 * KiB, 0), 2), (Limits(MiB, 1.0), 0), (Limits(0, 0), 0)])
-async def test_a_successor_keeps_what_it_finds_within_its_limits(tmp_path: Path, limits: Limits, left: int) -> None:
+async def test_reopened_cache_is_trimmed_to_its_limits(tmp_path: Path, limits: Limits, left: int) -> None:
     first = Cache(tmp_path / "cache", Limits(MiB, 0), Owner())
     for node in range(1, 6):
         await put(first, node)
@@ -201,7 +199,7 @@ async def test_a_successor_keeps_what_it_finds_within_its_limits(tmp_path: Path,
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_mirror_follows_every_change_in_place(world: Any, seed: int) -> None:
+async def test_passthrough_file_is_updated_in_place_on_every_change(world: Any, seed: int) -> None:
     rng, model = random.Random(seed), bytearray(DATA)
     one, other = world.mount(1), world.mount(2)
     await one.open()
@@ -219,7 +217,7 @@ async def test_a_mirror_follows_every_change_in_place(world: Any, seed: int) -> 
             assert await one.read() == model
 
 
-async def test_who_reads_on_is_read_ahead_for_and_who_jumps_is_not(world: Any) -> None:
+async def test_sequential_reads_trigger_readahead_and_random_reads_do_not(world: Any) -> None:
     world.cache_size = 0
     writer, reader, start = world.mount(1), world.mount(2), CHUNK - 2 * BLOCK
     for number in range(4):
@@ -232,11 +230,12 @@ async def test_who_reads_on_is_read_ahead_for_and_who_jumps_is_not(world: Any) -
     for offset in range(0, 4 * BLOCK, MiB):
         assert await reader.files.read(world.node, start + offset, MiB, 0) == bytes([offset // BLOCK]) * MiB
         if offset == BLOCK:
-            await until(lambda: len(fetched) == 7)  # all four blocks, of other records and the next chunk too
+            # All four blocks are fetched, including those of other slices and of the next chunk.
+            await until(lambda: len(fetched) == 7)
     assert len(fetched) == 7
 
 
-async def test_full_stages_are_uploaded_side_by_side_committed_in_order_and_bounded(
+async def test_staging_files_upload_with_bounded_concurrency_and_commit_in_order(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
@@ -266,7 +265,7 @@ async def test_full_stages_are_uploaded_side_by_side_committed_in_order_and_boun
     assert await world.mount(3).read() == b"end" + bytes(997) + b"\1" * 1000 + b"\2" * 1000 + b"\3" * PIECE
 
 
-async def test_uploads_behind_a_refused_one_leave_no_objects(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_uploads_queued_after_rejected_one_leave_no_objects(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
     mount, written = world.mount(1), asyncio.Event()
     await mount.open()
@@ -283,7 +282,7 @@ async def test_uploads_behind_a_refused_one_leave_no_objects(world: Any, monkeyp
     assert await world.mount(2).read() == await mount.read() == b""
 
 
-async def test_the_data_of_an_upload_that_was_given_up_do_not_change_under_it(world: Any) -> None:
+async def test_buffer_of_timed_out_upload_is_not_reused(world: Any) -> None:
     mount, late = world.mount(1), []
     store = mount.files.objects.store
     really = store.put
@@ -304,7 +303,7 @@ async def test_the_data_of_an_upload_that_was_given_up_do_not_change_under_it(wo
 
 
 @pytest.mark.parametrize("seed", (7, 38))
-async def test_readers_beside_uploads_refusals_eviction_and_kills_get_what_was_written(
+async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
     world: Any, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
@@ -335,7 +334,8 @@ async def test_readers_beside_uploads_refusals_eviction_and_kills_get_what_was_w
             oldest, offset = len(versions) - 1 - changing, rng.randrange(8) * PIECE
             data = await mount.files.read(world.node, offset, PIECE, 0)
             allowed = [each[offset : offset + PIECE] for each in versions[oldest:]]
-            if data not in allowed:  # beside a write it may have parts of both
+            # A read that races with a write may contain parts of both versions.
+            if data not in allowed:
                 assert len(data) >= min(map(len, allowed))
                 allowed = [each.ljust(PIECE, b"\0") for each in allowed]
                 assert all(byte in others for byte, *others in zip(data, *allowed, strict=False))
@@ -348,7 +348,8 @@ async def test_readers_beside_uploads_refusals_eviction_and_kills_get_what_was_w
         for _ in range(25):
             kind, offset, old = rng.random(), rng.randrange(6 * PIECE), versions[-1]
             data, full = rng.randbytes(rng.choice((1, 3000, PIECE, 2 * PIECE))), False
-            if 0.6 <= kind < 0.9:  # only synchronous writes are refused: staged ones would be dropped
+            # Only let synchronous writes fail, because staged ones would be dropped.
+            if 0.6 <= kind < 0.9:
                 await mount.flush()
                 full = True
             new = old.ljust(offset, b"\0")[:offset]

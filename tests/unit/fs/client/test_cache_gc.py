@@ -1,4 +1,4 @@
-"""The cache of a mount that has ended: who gets it, what is believed of it, and when it goes."""
+"""Test the cache that an unmounted mount leaves behind: its reuse, validation and eviction."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def version(number: int, size: int) -> Inode:
 
 
 async def passed_through(cache: Cache, inode: Inode) -> bytes | None:
-    """What the kernel would read, once the cache has made up its mind."""
+    """Return what passthrough would read once the cache has verified the file, or None on a miss."""
     cache.pin(inode.node, Stamp.of(inode))
     await asyncio.gather(*cache._checks.values())
     file = cache.pin(inode.node, Stamp.of(inode))
@@ -47,7 +47,7 @@ async def passed_through(cache: Cache, inode: Inode) -> bytes | None:
     return None if file is None else os.pread(file.descriptor, 10 * MiB, 0)
 
 
-async def test_the_next_mount_reads_it_and_writes_on(world: Any) -> None:
+async def test_next_mount_reads_and_updates_retained_cache(world: Any) -> None:
     world.cache_size = LIMITS.size
     await world.mount(1).write(DATA, flags=os.O_DSYNC)
     second = inherit(world, 1, 2)
@@ -62,11 +62,13 @@ async def test_the_next_mount_reads_it_and_writes_on(world: Any) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_no_mixture_of_old_and_new_pages_gives_wrong_bytes(
+async def test_cache_with_torn_pages_after_power_loss_never_returns_wrong_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """Each piece, each sum, the head and both sizes are of any moment. Any version may be the present one, since a
-    journal may be lost."""
+    """Each piece, checksum, header and file size comes from a random moment.
+
+    Any version may be the current one, because a journal may have been lost.
+    """
     monkeypatch.setattr(cached_file, "_PAGE", 8)
     rng, folder = random.Random(seed), tmp_path / "cache"
     first, contents, moments = Cache(folder, LIMITS, Owner("one", 1)), [b""], [(b"", b"")]
@@ -102,7 +104,7 @@ async def test_no_mixture_of_old_and_new_pages_gives_wrong_bytes(
     assert 5 < hits < 90
 
 
-async def test_what_a_lost_version_has_left_behind_the_end_does_not_show_in_a_hole(tmp_path: Path) -> None:
+async def test_stale_cache_data_past_end_of_file_does_not_appear_in_hole(tmp_path: Path) -> None:
     old, new = version(1, PIECE), version(2, PIECE + 9)
     await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, old, [(0, PIECE)], lambda _, size: DATA[:size])
     (tmp_path / "7").write_bytes(DATA)
@@ -112,7 +114,7 @@ async def test_what_a_lost_version_has_left_behind_the_end_does_not_show_in_a_ho
 
 
 @pytest.mark.parametrize("writes_first", [False, True])
-async def test_a_version_of_a_lost_journal_is_not_taken_for_that_of_another_mount(
+async def test_cached_version_from_lost_journal_is_not_confused_with_another_mounts(
     world: Any, mount: Any, writes_first: bool
 ) -> None:
     lost = await mount(1)
@@ -125,7 +127,8 @@ async def test_a_version_of_a_lost_journal_is_not_taken_for_that_of_another_moun
     other = await mount(2, take_leases=False)
     theirs = (await other.write(node, b"them")).inode
     assert Stamp.of(mine)[:4] == Stamp.of(theirs)[:4]
-    mine.size = theirs.size = len(DATA)  # as if they were large enough for the cache
+    # Pretend that the files are large enough to be cached.
+    mine.size = theirs.size = len(DATA)
     folder = world.folder / "cache"
     await Cache(folder, LIMITS, Owner("one", 1)).written(None, mine, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
     cache = Cache(folder, LIMITS, Owner("one", 3))
@@ -137,8 +140,10 @@ async def test_a_version_of_a_lost_journal_is_not_taken_for_that_of_another_moun
 
 
 @pytest.mark.parametrize("knows_before", [False, True])
-async def test_nor_does_its_own_mount_write_on_top_of_it(tmp_path: Path, knows_before: bool) -> None:
-    """A successor has found the journal damaged."""
+async def test_mount_does_not_update_cached_version_from_its_own_lost_journal(
+    tmp_path: Path, knows_before: bool
+) -> None:
+    """This happens when a restarted data process finds the journal damaged."""
     lost, real, after = version(1, len(DATA)), version(1, len(DATA)), version(2, len(DATA))
     lost.origin = 5
     await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, lost, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
@@ -147,7 +152,7 @@ async def test_nor_does_its_own_mount_write_on_top_of_it(tmp_path: Path, knows_b
     assert await cache.read(after, PIECE, 2 * PIECE) is None
 
 
-async def test_a_mirror_that_has_parts_of_a_later_version_is_not_inherited(world: Any) -> None:
+async def test_passthrough_file_with_mixed_versions_is_not_reused_by_next_mount(world: Any) -> None:
     world.cache_size = LIMITS.size
     reader, writer = world.mount(1), world.mount(2)
     await reader.open()
@@ -173,7 +178,7 @@ def leave(tmp_path: Path, filesystem: str, mount: int, wall: int, files: int = 1
     return tmp_path / "shelf" / f"{wall}-{mount:016x}"
 
 
-def test_each_goes_to_one_mount_of_the_very_same_file_system(tmp_path: Path) -> None:
+def test_retained_cache_goes_to_one_mount_of_identical_file_system(tmp_path: Path) -> None:
     this = retained.identity(pb.Filesystem(id=1, name="shared", prefix="shared-01"))
     namesake = retained.identity(pb.Filesystem(id=1, name="shared", prefix="shared-02"))
     leave(tmp_path, this, 1, 999)
@@ -186,7 +191,7 @@ def test_each_goes_to_one_mount_of_the_very_same_file_system(tmp_path: Path) -> 
     assert got == [False, b"2", b"2", b"1", False]
 
 
-async def test_files_of_another_file_system_do_not_count_wherever_they_are(tmp_path: Path) -> None:
+async def test_cache_files_of_another_file_system_are_ignored(tmp_path: Path) -> None:
     inode = version(1, len(DATA))
     await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, inode, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
     shutil.copytree(tmp_path, tmp_path / "copy")
@@ -204,7 +209,7 @@ async def test_files_of_another_file_system_do_not_count_wherever_they_are(tmp_p
         ({"free": 1.0}, []),
     ],
 )
-def test_they_go_by_age_by_size_and_when_the_disk_is_short(tmp_path: Path, limits: Any, left: list[str]) -> None:
+def test_retained_caches_are_evicted_by_age_size_and_free_space(tmp_path: Path, limits: Any, left: list[str]) -> None:
     caches = [leave(tmp_path, "one", 1, DAY, 3), leave(tmp_path, "other", 2, 3 * DAY, 3)]
     LeftCaches(tmp_path / "shelf", FileCacheConfig(**{"free": 0, **limits})).trim(4 * DAY)
     assert [each.name for cache in caches for each in sorted(cache.glob("?"))] == left

@@ -1,4 +1,4 @@
-"""What a lost mount has left, in every state that a loss of power can leave it in."""
+"""Test the recovery of a lost mount's staged writes and journals, in the states that a power loss can leave."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def staged(world: Any, session: int = 1) -> Path:
 
 
 def saver(world: Any, generation: int) -> Any:
-    """Only its connection and its objects are used."""
+    """Return a mount that ignores the staged files, for use of its connection and object store only."""
     staged(world).rename(aside := world.folder / "aside")
     mount = world.mount(1, generation)
     aside.rename(staged(world))
@@ -40,7 +40,7 @@ def saver(world: Any, generation: int) -> Any:
 
 
 async def save(world: Any, mount: Any = None) -> list[str]:
-    """The reasons of refusals."""
+    """Recover the staged writes and return the reasons for any rejections."""
     files = (mount or saver(world, 9)).files
     with capture_logs() as said:
         await crash_recovery.staged_writes(staged(world), files.partitions, files.objects)
@@ -53,14 +53,15 @@ async def content(world: Any) -> bytes:
 
 
 async def three_stages(world: Any) -> Any:
-    """Of two writes each, behind a first part that is stored."""
+    """Return a mount with one stored write, followed by three staging files of two writes each."""
     mount = world.mount(1)
     await mount.open()
     await mount.write(part(0), flags=os.O_DSYNC)
     for number in range(1, 7):
         await mount.write(part(number), number * PART)
         if number % 2 == 0:
-            mount.files.files[world.node]._growing = None  # as when it is full
+            # Start a new staging file, as if this one were full.
+            mount.files.files[world.node]._growing = None
     return mount
 
 
@@ -75,7 +76,7 @@ async def test_staged_writes_are_stored(world: Any, stored: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-async def test_of_damaged_stages_a_beginning_without_gaps_is_stored(world: Any, seed: int) -> None:
+async def test_damaged_staging_files_are_recovered_up_to_first_damage(world: Any, seed: int) -> None:
     await three_stages(world)
     rng, files = random.Random(seed), sorted(staged(world).iterdir())
     which = rng.randrange(3)
@@ -98,7 +99,7 @@ async def test_of_damaged_stages_a_beginning_without_gaps_is_stored(world: Any, 
         assert len(found) == (2 + 2 * which) * PART
 
 
-async def test_nothing_lands_on_what_another_mount_has_written_since(world: Any) -> None:
+async def test_recovery_does_not_overwrite_later_write_of_another_mount(world: Any) -> None:
     await three_stages(world)
     await world.mount(2).write(b"theirs", PART, flags=os.O_DSYNC)
     reasons = await save(world)
@@ -106,14 +107,14 @@ async def test_nothing_lands_on_what_another_mount_has_written_since(world: Any)
     assert len([each for each in world.store.rglob("*") if each.is_file()]) == 2
 
 
-async def test_nor_when_the_mount_has_stored_an_earlier_stage_after_that(world: Any) -> None:
+async def test_recovery_detects_foreign_write_even_after_own_earlier_commit(world: Any) -> None:
     file = (await three_stages(world)).files.files[world.node]
     await world.mount(2).write(b"theirs", 3 * PART, flags=os.O_DSYNC)
     await file._store_all(file.stages[:1])
     assert len(await save(world)) == 2 and await content(world) == WHOLE[: 3 * PART] + b"theirs"
 
 
-async def test_a_stage_that_is_back_is_not_stored_again(world: Any) -> None:
+async def test_already_committed_staging_file_is_not_recovered_again(world: Any) -> None:
     mount = await three_stages(world)
     shutil.copytree(staged(world), world.folder / "disk")
     await mount.flush()
@@ -122,7 +123,7 @@ async def test_a_stage_that_is_back_is_not_stored_again(world: Any) -> None:
     assert len(await save(world)) == 3 and await content(world) == part(0)
 
 
-async def test_stages_of_another_mount_do_not_count(world: Any) -> None:
+async def test_staging_files_of_another_mount_are_rejected(world: Any) -> None:
     await three_stages(world)
     assert len(await save(world, world.mount(2))) == 3 and await content(world) == part(0)
 
@@ -130,7 +131,7 @@ async def test_stages_of_another_mount_do_not_count(world: Any) -> None:
 @pytest.mark.parametrize(
     ("mine", "given_up", "reason"), [(True, True, "lost its lock"), (False, False, "holds a lock")]
 )
-async def test_nothing_lands_under_a_lock_that_was_lost_or_is_anothers(
+async def test_recovery_rejects_writes_if_lock_was_lost_or_is_held_by_another_mount(
     world: Any, mine: bool, given_up: bool, reason: str
 ) -> None:
     lost, other = world.mount(1), world.mount(2)
@@ -146,7 +147,7 @@ async def test_nothing_lands_under_a_lock_that_was_lost_or_is_anothers(
     assert reason in said and await content(world) == b""
 
 
-async def test_writes_that_went_with_their_lock_are_gone_from_the_disk_before_its_loss_is_forgotten(
+async def test_writes_dropped_with_lost_lock_are_deleted_durably_before_lock_is_closed(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loser, other, events = world.mount(1), world.mount(2), []
@@ -164,7 +165,7 @@ async def test_writes_that_went_with_their_lock_are_gone_from_the_disk_before_it
     assert events == [r.Write, r.SetWriteError, [], r.CloseLocks]
 
 
-async def test_a_lock_that_nobody_has_wanted_is_not_lost(world: Any) -> None:
+async def test_recovery_succeeds_if_expired_lock_was_not_taken_by_another_mount(world: Any) -> None:
     lost = world.mount(1)
     await lost.lock(await lost.open())
     await lost.write(b"late")
@@ -174,7 +175,7 @@ async def test_a_lock_that_nobody_has_wanted_is_not_lost(world: Any) -> None:
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("commands", range(3))
-async def test_a_successor_goes_on_and_does_nothing_twice(world: Any, when: str, commands: int) -> None:
+async def test_interrupted_recovery_resumes_without_duplicate_commits(world: Any, when: str, commands: int) -> None:
     await three_stages(world)
     first, stopped, left = saver(world, 2), asyncio.Event(), iter(range(commands, -1, -1))
 
@@ -192,7 +193,7 @@ async def test_a_successor_goes_on_and_does_nothing_twice(world: Any, when: str,
 
 
 @pytest.mark.parametrize("theirs", [b"", b"theirs"])
-async def test_a_commit_whose_answer_the_mount_has_not_got_is_not_done_again(world: Any, theirs: bytes) -> None:
+async def test_recovery_does_not_repeat_commit_whose_reply_was_lost(world: Any, theirs: bytes) -> None:
     lost, stopped = await three_stages(world), asyncio.Event()
     if theirs:
         await world.mount(2).write(theirs, 3 * PART, flags=os.O_DSYNC)
@@ -210,8 +211,8 @@ async def test_a_commit_whose_answer_the_mount_has_not_got_is_not_done_again(wor
     task.cancel()
 
 
-async def test_writes_behind_a_change_that_its_journal_has_lost_are_refused(world: Any, mount: Any) -> None:
-    """Even when another mount has made a content of the same version."""
+async def test_staged_writes_based_on_lost_journal_entry_are_rejected(world: Any, mount: Any) -> None:
+    """This holds even if another mount has produced content with the same version number."""
     lost = await mount(3)
     world.node = await lost.make(await lost.busy_in(b"busy"), b"file")
     await lost.behind.sync(ROOT)
@@ -228,7 +229,9 @@ async def test_writes_behind_a_change_that_its_journal_has_lost_are_refused(worl
     assert len(await save(world)) == 1 and await content(world) == b"them"
 
 
-async def test_a_stage_of_many_commands_is_stored_whole(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_staging_file_needing_several_commands_is_recovered_completely(
+    world: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(open_file, "MOST_RECORDS", 2)
     lost = world.mount(1)
     await lost.open()
@@ -237,7 +240,7 @@ async def test_a_stage_of_many_commands_is_stored_whole(world: Any, monkeypatch:
     assert await save(world) == [] and await content(world) == b"x\0x\0x\0x\0x"
 
 
-def test_a_line_of_a_journal_counts_only_in_its_own_place(tmp_path: Path) -> None:
+def test_journal_entry_is_valid_only_at_its_original_position(tmp_path: Path) -> None:
     def written(mount: str, name: str) -> Journal:
         (folder := tmp_path / mount / "journals").mkdir(parents=True, exist_ok=True)
         journal = Journal(folder / name)
@@ -258,7 +261,7 @@ def test_a_line_of_a_journal_counts_only_in_its_own_place(tmp_path: Path) -> Non
     "change",
     [{"mode": 0o4755}, {"mode": 0o444}, {"uid": 7}, {"gid": 7}, {"name": b"security.capability", "value": b"all"}],
 )
-async def test_nothing_lands_in_a_file_that_has_got_other_rights_since(world: Any, change: Any) -> None:
+async def test_recovery_rejects_writes_if_file_permissions_have_changed(world: Any, change: Any) -> None:
     await three_stages(world)
     await world.mount(2).files.change(
         world.node, (r.SetXattr if "name" in change else r.SetAttributes)(world.node, time=1, **change), 0
@@ -266,8 +269,8 @@ async def test_nothing_lands_in_a_file_that_has_got_other_rights_since(world: An
     assert len(await save(world)) == 3 and await content(world) == part(0)
 
 
-async def test_writes_do_not_outlive_the_chmod_before_them(world: Any, mount: Any) -> None:
-    """That may have hidden the file, or taken setuid from it."""
+async def test_staged_writes_are_rejected_if_preceding_chmod_was_lost(world: Any, mount: Any) -> None:
+    """The lost chmod may have restricted access to the file or cleared its setuid bit."""
     lost = await mount(3)
     world.node = await lost.make(await lost.busy_in(b"busy"), b"file")
     await lost.behind.sync(ROOT)
@@ -282,7 +285,10 @@ async def test_writes_do_not_outlive_the_chmod_before_them(world: Any, mount: An
 
 
 def bad_sector(monkeypatch: pytest.MonkeyPatch, path: Path, at: int | None) -> None:
-    """As the kernel shows one: a read ends before it, and one that begins in it fails. None: it has the inode."""
+    """Simulate a bad sector at offset `at`: reads stop short of it, and reads that start in it fail with EIO.
+
+    If `at` is None, the sector holds the inode, so the file cannot be opened.
+    """
 
     def broken(function: Any) -> Any:
         def call(name: Any, *more: Any, **named: Any) -> Any:
@@ -318,7 +324,7 @@ def bad_sector(monkeypatch: pytest.MonkeyPatch, path: Path, at: int | None) -> N
 
 @pytest.mark.parametrize("sector", ["first", "later", "inode"])
 @pytest.mark.parametrize("part_of", ["journals", "staged"])
-async def test_a_bad_sector_costs_only_what_lies_behind_it_in_its_file(
+async def test_bad_sector_loses_only_rest_of_affected_file(
     world: Any, mount: Any, monkeypatch: pytest.MonkeyPatch, part_of: str, sector: str
 ) -> None:
     lost, nodes = await mount(1), [world.node]
@@ -337,7 +343,8 @@ async def test_a_bad_sector_costs_only_what_lies_behind_it_in_its_file(
         await lost.make(work, name)
     lost.behind.stop()
     path = min((world.folder / "mount1" / part_of).iterdir(), key=lambda each: float(each.name))
-    later = path.stat().st_size - (1 if part_of == "journals" else PART + 28)  # the header of the last write
+    # In a staging file this is the header of the last write.
+    later = path.stat().st_size - (1 if part_of == "journals" else PART + 28)
     bad_sector(monkeypatch, path, {"first": 0, "later": later, "inode": None}[sector])
     with capture_logs() as said:
         await crash_recovery.save(staged(world).parent, (await mount(1, 2, recovered=False)).behind, files.objects)

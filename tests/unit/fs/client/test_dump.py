@@ -1,4 +1,4 @@
-"""The `CURVEFS` dump, by the founding document on metadata persistence."""
+"""Test the `CURVEFS` dump format, as specified by the upstream design document on metadata persistence."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ def loaded(data: bytes, step: int = 1000) -> list[Pair]:
     return pairs
 
 
-def test_its_layout() -> None:
+def test_dump_matches_specified_byte_layout() -> None:
     assert len(dumped([])) == 28 and loaded(dumped([])) == []
     assert dumped(PAIRS[:1])[:-8] == b"CURVEFS\1\0\0\0\1\0\0\0\0\0\0\0\3\0\0\0key\5\0\0\0value\xff"
 
 
 @pytest.mark.parametrize("step", [1, 3, 1000])
-def test_it_is_read_in_parts_of_any_size(step: int) -> None:
+def test_dump_can_be_read_in_pieces_of_any_size(step: int) -> None:
     assert loaded(dumped(PAIRS), step) == PAIRS
 
 
-def test_no_flipped_bit_and_no_cut_goes_unnoticed() -> None:
+def test_dump_reader_detects_every_bit_flip_and_truncation() -> None:
     whole = dumped(PAIRS)
     for at in range(len(whole)):
         with pytest.raises(Corruption):

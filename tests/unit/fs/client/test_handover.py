@@ -1,4 +1,4 @@
-"""An upgrade of a mount that does not come to its end: somebody goes on answering."""
+"""Test that some process keeps answering FUSE requests when a mount's live upgrade does not complete."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from curve_storage.volumehost.worker.lifecycle import Stage
 
 @pytest.fixture
 def connection() -> Iterator[tuple[socket.socket, socket.socket]]:
-    """The kernel's end, and the device."""
+    """Yield a socket pair that stands in for the kernel's side and for /dev/fuse."""
     kernel, device = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
     with kernel, device:
         yield kernel, device
 
 
 def process(folder: Path, *, descriptor: int = -1, standby: bool = False) -> Any:
-    """Without a file system: it answers everything with ESTALE."""
+    """Return a data process without a file system, which answers every request with ESTALE."""
     arguments: Any = SimpleNamespace(
         filesystem="shared", path="/mnt", facts="", control=folder / "control", folder=folder, descriptor=descriptor,
         standby=standby, takeover=standby, write_behind=True, cache_size=0, cache_free=0, passthrough="never",
@@ -42,7 +42,7 @@ def process(folder: Path, *, descriptor: int = -1, standby: bool = False) -> Any
     return FilesystemProcess(arguments)
 
 
-async def test_errors_are_answered_although_the_successor_never_comes(tmp_path: Path, connection: Any) -> None:
+async def test_old_data_process_keeps_replying_if_successor_never_takes_over(tmp_path: Path, connection: Any) -> None:
     kernel, device = connection
     old = process(tmp_path, descriptor=device.fileno())
     await old._serve()
@@ -55,7 +55,7 @@ async def test_errors_are_answered_although_the_successor_never_comes(tmp_path: 
     assert abi.OUT_HEADER.unpack(answer)[1:] == (-errno.ESTALE, 2)
 
 
-async def test_the_next_host_goes_on_with_who_serves_not_with_a_successor_that_is_still_opening(tmp_path: Path) -> None:
+async def test_restarted_volume_host_keeps_serving_process_and_kills_unready_successor(tmp_path: Path) -> None:
     serving = process(tmp_path)
     serving._serving()
     new, old = [
@@ -69,7 +69,7 @@ async def test_the_next_host_goes_on_with_who_serves_not_with_a_successor_that_i
     assert mount.process is old and new.kill.called and not old.kill.called
 
 
-async def test_a_successor_that_cannot_take_over_ends_so_that_it_is_replaced(tmp_path: Path) -> None:
+async def test_successor_exits_if_takeover_fails(tmp_path: Path) -> None:
     new = process(tmp_path, standby=True)
     new._stage = Stage.STANDBY
     new._mount = Mock(take_over=AsyncMock(side_effect=OSError(errno.ENOMEM, "not now")))

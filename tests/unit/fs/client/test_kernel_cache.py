@@ -22,7 +22,7 @@ async def test_lock_waits_for_cached_names_on_a_kernel_that_cannot_expire_them(w
     assert cache.cache_name(ROOT, b"file", inode, cache.epoch) == 0
 
 
-async def test_lock_waits_for_what_the_previous_data_process_handed_out(world: Any) -> None:
+async def test_lock_waits_for_cache_entries_of_previous_data_process_to_expire(world: Any) -> None:
     files = world.mount(1).files
     start = files.clock.monotonic()
     await KernelCache(files, Timeouts(), inherited=True).expire(can_expire_names=True)

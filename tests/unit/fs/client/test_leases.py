@@ -1,4 +1,4 @@
-"""Write-behind: the real client and the metaserver's real rules, with a network that the test holds up or cuts."""
+"""Test write-behind with the real client and metadata logic, over a link that the test can pause or cut."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from curve_storage.volumehost.fs import kept_writes
 from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
 
 
-async def test_changes_wait_for_nobody_and_another_mount_sees_them_all(mount: Mount) -> None:
+async def test_leased_changes_do_not_wait_for_metaserver_and_are_visible_to_other_mounts(mount: Mount) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
     one.link.up.clear()
@@ -41,7 +41,7 @@ async def test_changes_wait_for_nobody_and_another_mount_sees_them_all(mount: Mo
     assert (await other.behind.ask(work, r.GetRecords(nodes[7], 0))).records[0][1].data == b"seven"
 
 
-async def test_a_successor_sends_the_journal_once_and_repeats_its_answers(mount: Mount, world: Any) -> None:
+async def test_restarted_data_process_replays_journal_once_and_repeats_its_replies(mount: Mount, world: Any) -> None:
     one = await mount(1)
     work = await one.busy_in(b"a")
     await one.make(work, b"sent")
@@ -60,7 +60,7 @@ async def test_a_successor_sends_the_journal_once_and_repeats_its_answers(mount:
 
 
 @pytest.mark.parametrize("refused_before_crash", [False, True])
-async def test_no_successor_replies_from_the_refused_part_of_a_journal(
+async def test_restarted_data_process_never_replies_from_rejected_journal_entries(
     mount: Mount, world: Any, refused_before_crash: bool
 ) -> None:
     one, other = await mount(1), await mount(2)
@@ -100,7 +100,7 @@ async def test_a_damaged_journal_is_sent_up_to_the_damage(mount: Mount, world: A
     assert await (await mount(1, 2)).names(work) == [b"first"]
 
 
-async def test_a_late_journal_is_taken_when_others_have_only_read(mount: Mount, world: Any) -> None:
+async def test_journal_of_expired_lease_is_accepted_if_others_only_read(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
     one.link.up.clear()
@@ -131,7 +131,9 @@ async def test_a_journal_beyond_the_time_limit_is_refused_and_kept_aside(mount: 
 
 
 @pytest.mark.parametrize("killed", [False, True])
-async def test_a_late_journal_is_refused_whole_and_fsync_says_so(mount: Mount, world: Any, killed: bool) -> None:
+async def test_conflicting_journal_of_expired_lease_is_rejected_and_fsync_fails(
+    mount: Mount, world: Any, killed: bool
+) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
     apart, file = await one.make(work, b"apart", DIRECTORY), await one.make(work, b"file")
@@ -156,7 +158,7 @@ async def test_a_late_journal_is_refused_whole_and_fsync_says_so(mount: Mount, w
     assert found.inode.change > believed.change and found.inode.version > believed.version
 
 
-async def test_a_copy_of_a_command_that_has_met_a_lease_never_takes_effect(mount: Mount, world: Any) -> None:
+async def test_duplicate_of_command_blocked_by_lease_never_takes_effect(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
     work = await one.busy_in(b"a")
     one.link.up.clear()
@@ -172,7 +174,7 @@ async def test_a_copy_of_a_command_that_has_met_a_lease_never_takes_effect(mount
     await making
 
 
-async def test_a_quota_is_exact_beside_leases(mount: Mount, world: Any) -> None:
+async def test_quota_is_enforced_exactly_with_concurrent_leases(mount: Mount, world: Any) -> None:
     world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 0, 300))
     one, other = await mount(1), await mount(2)
     tree = (await one.behind.ask(ROOT, r.Lookup(ROOT, b"claim"))).inode.node
@@ -188,7 +190,7 @@ async def test_a_quota_is_exact_beside_leases(mount: Mount, world: Any) -> None:
     assert (await one.behind.ask(tree, r.GetUsage(tree))).usage.files == 300
 
 
-async def test_a_file_with_a_lock_is_under_no_lease(mount: Mount) -> None:
+async def test_locked_file_is_not_leased(mount: Mount) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
     file = await one.make(work, b"file")
@@ -203,7 +205,7 @@ def _stored_lease(world: Any, node: int) -> int:
     return Partition(world.engine, 1, 0).inode(node).lease
 
 
-async def test_what_a_lease_cannot_do_does_not_wait_for_a_pause_in_other_changes(mount: Mount) -> None:
+async def test_command_that_needs_metaserver_is_not_starved_by_leased_changes(mount: Mount) -> None:
     one = await mount(1)
     work = await one.busy_in(b"a")
     apart = await one.make(work, b"apart", DIRECTORY)
@@ -214,7 +216,7 @@ async def test_what_a_lease_cannot_do_does_not_wait_for_a_pause_in_other_changes
     assert nameless.done()
 
 
-async def test_moving_a_directory_in_a_tree_neither_takes_nor_needs_the_root(mount: Mount, world: Any) -> None:
+async def test_directory_rename_within_quota_directory_needs_no_lease_on_root(mount: Mount, world: Any) -> None:
     world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 0, 0))
     one, other = await mount(1), await mount(2)
     tree = (await one.behind.ask(ROOT, r.Lookup(ROOT, b"claim"))).inode.node
@@ -232,7 +234,7 @@ async def test_moving_a_directory_in_a_tree_neither_takes_nor_needs_the_root(mou
     await asyncio.wait_for(one.do(work, r.Rename(work, b"second", into, b"second", 1)), 5)
 
 
-async def test_a_directory_that_another_has_wanted_is_not_taken_again_as_a_target(mount: Mount, world: Any) -> None:
+async def test_recalled_directory_is_not_leased_again_as_rename_target(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
     shared = await other.make(ROOT, b"shared", DIRECTORY)
     work = await one.busy_in(b"a")
@@ -245,7 +247,7 @@ async def test_a_directory_that_another_has_wanted_is_not_taken_again_as_a_targe
     assert not _stored_lease(world, shared)
 
 
-async def test_who_has_waited_long_for_a_lease_gets_his_turn_before_the_next(mount: Mount, world: Any) -> None:
+async def test_slow_lease_release_delays_next_lease_so_that_waiter_is_served(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
     fresh = await other.make(ROOT, b"fresh", DIRECTORY)
     work = await one.busy_in(b"a")
@@ -254,7 +256,8 @@ async def test_who_has_waited_long_for_a_lease_gets_his_turn_before_the_next(mou
     listing = asyncio.create_task(other.names(work))
     while not lease.ending:
         await asyncio.sleep(0)
-    now += 2  # so long it takes to give it back
+    # Releasing the lease takes two seconds.
+    now += 2
     await lease.ended()
     for number in range(BUSY):
         await one.make(fresh, b"%d" % number)
@@ -262,8 +265,8 @@ async def test_who_has_waited_long_for_a_lease_gets_his_turn_before_the_next(mou
     await listing
 
 
-async def test_a_mount_goes_on_when_the_journal_of_a_living_lease_is_refused(mount: Mount, world: Any) -> None:
-    """Another mount has used one of its numbers."""
+async def test_mount_continues_after_journal_of_valid_lease_is_rejected(mount: Mount, world: Any) -> None:
+    """The journal is rejected because another mount has used one of its inode numbers."""
     one, other = await mount(1), await mount(2)
     work, elsewhere = await one.busy_in(b"a"), await other.busy_in(b"b")
     await one.make(work, b"sent")
@@ -279,7 +282,7 @@ async def test_a_mount_goes_on_when_the_journal_of_a_living_lease_is_refused(mou
     assert await one.names(work) == [b"sent"]
 
 
-async def test_a_late_journal_is_not_refused_for_a_command_of_its_own_mount(mount: Mount, world: Any) -> None:
+async def test_late_journal_does_not_conflict_with_command_of_same_mount(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
     outside = await other.make(ROOT, b"outside", DIRECTORY)
     await other.make(outside, b"moved")
@@ -297,7 +300,7 @@ async def test_a_late_journal_is_not_refused_for_a_command_of_its_own_mount(moun
     assert await other.names(work) == [b"late", b"moved"]
 
 
-async def test_a_late_journal_is_not_refused_for_a_file_that_it_only_lets_go(mount: Mount, world: Any) -> None:
+async def test_late_journal_does_not_conflict_on_file_that_it_only_releases(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
     file = await one.make(work, b"file")
@@ -315,7 +318,7 @@ async def test_a_late_journal_is_not_refused_for_a_file_that_it_only_lets_go(mou
     assert await other.names(work) == [b"file", b"late"]
 
 
-async def test_a_journal_that_the_metaservers_do_not_know_is_not_taken_for_stored(mount: Mount) -> None:
+async def test_fsync_fails_if_metaserver_does_not_know_the_lease(mount: Mount) -> None:
     one = await mount(1)
     work = await one.busy_in(b"a")
     await one.behind.remote.change(ROOT, r.GiveBack())
@@ -325,7 +328,7 @@ async def test_a_journal_that_the_metaservers_do_not_know_is_not_taken_for_store
 
 
 async def _overtaken(mount: Mount, world: Any) -> tuple[Client, Client, int]:
-    """The first is cut off with a write to the file, which the second has written since."""
+    """Return a disconnected mount with an unsent write, a second mount that has since written, and the inode."""
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
     file = await one.make(work, b"file")
@@ -339,8 +342,8 @@ async def _overtaken(mount: Mount, world: Any) -> tuple[Client, Client, int]:
     return one, other, file
 
 
-async def test_a_successor_outwaits_the_lease_of_the_only_other_mount(mount: Mount, world: Any) -> None:
-    """Before it serves it sends no signs of life, and only commands move the partition's clock."""
+async def test_restarted_data_process_waits_for_lease_of_dead_mount_to_expire(mount: Mount, world: Any) -> None:
+    """It sends no heartbeats before it serves, and only commands advance the partition's clock."""
     one, other, file = await _overtaken(mount, world)
     assert _stored_lease(world, file)
     for client in (one, other):
@@ -353,7 +356,7 @@ async def test_a_successor_outwaits_the_lease_of_the_only_other_mount(mount: Mou
     await asyncio.wait_for(starting, 5)
 
 
-async def test_a_loss_is_told_again_when_the_process_dies_before_its_answer(mount: Mount, world: Any) -> None:
+async def test_lost_write_is_reported_again_if_process_dies_before_replying(mount: Mount, world: Any) -> None:
     one, _, file = await _overtaken(mount, world)
     one.link.up.set()
 
@@ -368,12 +371,10 @@ async def test_a_loss_is_told_again_when_the_process_dies_before_its_answer(moun
     await (await mount(1, 3)).behind.sync(file)
 
 
-async def test_names_that_were_only_looked_up_count_for_the_memory_of_a_lease(
-    mount: Mount, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_negative_lookups_count_toward_lease_memory(mount: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "curve_storage.fs.client.write_behind.client._MOST_NAMES", 0
-    )  # as in a directory too large to fetch
+    )  # This simulates a directory that is too large to prefetch.
     one = await mount(1)
     await one.busy_in(b"a")
     await one.make(ROOT, b"in the root")
@@ -385,9 +386,7 @@ async def test_names_that_were_only_looked_up_count_for_the_memory_of_a_lease(
 
 
 @pytest.mark.parametrize("count", [5, r.PAGE, r.PAGE + 1])
-async def test_the_names_of_a_leased_directory_are_fetched_at_once_and_count_for_its_memory(
-    mount: Mount, count: int
-) -> None:
+async def test_leased_directory_entries_are_prefetched_and_count_toward_lease_memory(mount: Mount, count: int) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
     await one.busy_in(b"a")
     old = await other.make(ROOT, b"old", DIRECTORY)
@@ -406,7 +405,7 @@ async def test_the_names_of_a_leased_directory_are_fetched_at_once_and_count_for
     assert sum(lease.weight for lease in one.behind._leases) >= count * 200
 
 
-def test_a_directory_that_others_want_rests_ever_longer() -> None:
+def test_lease_cooldown_doubles_for_contended_directory() -> None:
     policy = LeasePolicy()
 
     def asks(directory: int, now: float) -> bool:
@@ -422,10 +421,8 @@ def test_a_directory_that_others_want_rests_ever_longer() -> None:
 
 
 @pytest.mark.parametrize("killed", [False, True])
-async def test_a_loss_is_told_to_every_handle_that_was_open_whoever_hears_of_it_first(
-    mount: Mount, world: Any, killed: bool
-) -> None:
-    """A child that is started closes its copy of the descriptor, and looks at no result."""
+async def test_lost_write_is_reported_to_every_handle_that_was_open(mount: Mount, world: Any, killed: bool) -> None:
+    """A spawned child closes its copy of the descriptor and ignores the result, which must not consume the error."""
 
     def served(client: Client) -> FileRequests:
         files = Filesystem(client.behind, Mock(), world.folder / "mount1", SystemClock())
@@ -448,7 +445,7 @@ async def test_a_loss_is_told_to_every_handle_that_was_open_whoever_hears_of_it_
     await requests.fsync(request, file, (await requests._files.open(3, file, os.O_RDWR))[0], False)
 
 
-async def test_a_command_that_waits_for_space_lets_the_answers_of_others_be_forgotten(mount: Mount, world: Any) -> None:
+async def test_command_waiting_for_disk_space_does_not_pin_cached_replies(mount: Mount, world: Any) -> None:
     one, space = await mount(1, take_leases=False), asyncio.Event()
     call = one.link.call
 

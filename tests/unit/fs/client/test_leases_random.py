@@ -1,4 +1,4 @@
-"""Write-behind under random changes: it gives what changes in step give, and kills leave a sound tree."""
+"""Test write-behind with random changes: results match synchronous mode, and crashes leave consistent metadata."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
 
 
 async def _random_change(client: Client, rng: random.Random, top: int) -> Any:
-    """What a program would see of it."""
+    """Make a random change and return the result that an application would see."""
 
     async def place() -> tuple[int, bytes]:
         node = top
@@ -59,8 +59,8 @@ async def _described(client: Client, node: int) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_write_behind_gives_what_changes_in_step_give(mount: Mount, seed: int) -> None:
-    """Every tenth change is another mount's; no directory rests after a recall."""
+async def test_write_behind_gives_same_results_as_synchronous_mode(mount: Mount, seed: int) -> None:
+    """With even seeds another mount makes every tenth change. The cooldown after a lease recall is disabled."""
     holder, rival, plain = await mount(1), await mount(2), await mount(3, take_leases=False)
     for client in (holder, rival):
         client.behind._policy.asks = lambda *_: True
@@ -75,16 +75,17 @@ async def test_write_behind_gives_what_changes_in_step_give(mount: Mount, seed: 
 
 @pytest.mark.parametrize("expiring", [False, True])
 @pytest.mark.parametrize("seed", range(3))
-async def test_mounts_side_by_side_with_kills_leave_a_sound_tree(
+async def test_concurrent_mounts_with_crashes_leave_consistent_metadata(
     mount: Mount, world: Any, seed: int, expiring: bool
 ) -> None:
-    """While no lease expires no journal is refused, and the quota holds."""
+    """As long as no lease expires, no journal is rejected and the quota holds."""
     world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 2000, 40))
     rng, clients = random.Random(seed), {}
 
     async def work(client: Client, top: int) -> None:
         for _ in range(15):
-            with suppress(OSError):  # a directory on its way has gone
+            # A directory on the path may have been removed.
+            with suppress(OSError):
                 await _random_change(client, rng, top)
 
     for generation in range(1, 10, 2):

@@ -1,4 +1,4 @@
-"""Errors name what the user has given, or has left out."""
+"""Test that errors name the input that the user gave or omitted."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from curve_storage.objectstore.s3 import S3Store
 
 
 @pytest.mark.parametrize("given", [{}, {"access_key_id": "me"}, {"secret_access_key": "secret"}])
-async def test_s3_without_credentials_says_which_to_set(monkeypatch: pytest.MonkeyPatch, given: Any) -> None:
+async def test_missing_s3_credentials_error_names_the_variables_to_set(
+    monkeypatch: pytest.MonkeyPatch, given: Any
+) -> None:
     for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
     with socket.socket() as deaf:
@@ -26,9 +28,7 @@ async def test_s3_without_credentials_says_which_to_set(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("folder", ["missing", "file"])
-def test_a_dump_that_cannot_be_written_names_the_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str
-) -> None:
+def test_dump_write_error_names_the_output_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str) -> None:
     monkeypatch.chdir(tmp_path)
     Path("file").touch()
     Path("client.yaml").write_text("mds: ['127.0.0.1:1']")

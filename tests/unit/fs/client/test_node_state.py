@@ -1,4 +1,4 @@
-"""What a data process leaves in the mount's folder, wherever it is killed."""
+"""Test that the state in a mount's directory stays valid wherever its data process is killed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from curve_storage.volumehost.fs import mount_state
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_of_ranges_the_last_one_shows(seed: int) -> None:
+def test_latest_overlapping_extent_wins(seed: int) -> None:
     rng, model = random.Random(seed), [0] * 60
     extents: Extents[int] = Extents()
     for number in range(1, 40):
@@ -50,7 +50,7 @@ def test_a_staged_write_is_whole_or_absent(tmp_path: Path) -> None:
         again.close()
 
 
-def test_no_flipped_bit_of_a_staged_write_gets_to_the_store(tmp_path: Path) -> None:
+def test_staging_file_check_detects_bit_flip_in_every_byte(tmp_path: Path) -> None:
     stage = staging.Stage(tmp_path, 7, 1)
     for offset in (0, 10):
         stage.write(offset, memoryview(b"data"), 1)
@@ -75,7 +75,7 @@ def test_a_mounts_state_is_repaired_from_its_copy(tmp_path: Path) -> None:
     assert mount_state.load(tmp_path) == state and file.read_text() == whole
 
 
-def test_open_files_and_their_locks_are_found_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_handles_and_their_locks_are_restored_from_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handles, "_SLACK", 10)
     known = Handles(tmp_path / "handles")
     known.opened(7, 1)

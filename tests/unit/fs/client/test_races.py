@@ -1,4 +1,4 @@
-"""What meets what in a mount: locks, releases, reads, other mounts, and the end of its data process."""
+"""Test races in a mount between locks, releases, reads, other mounts and crashes of the data process."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def killed(_: r.Command) -> None:
 
 
 async def lose_the_lock(world: Any, loser: Any, handle: int) -> Any:
-    """The mount that has taken it, and written."""
+    """Let the loser's lock expire, and return a second mount that has taken it and written."""
     await loser.lock(handle)
     await loser.write(b"loser!")
     world.wait(int(SESSION_TTL) + 1)
@@ -35,7 +35,7 @@ async def lose_the_lock(world: Any, loser: Any, handle: int) -> Any:
     return winner
 
 
-async def test_what_was_written_under_a_lost_lock_is_not_stored_at_the_release(world: Any) -> None:
+async def test_writes_under_lost_lock_are_not_stored_on_release(world: Any) -> None:
     loser = world.mount(1)
     handle = await loser.open()
     winner = await lose_the_lock(world, loser, handle)
@@ -48,7 +48,7 @@ async def test_what_was_written_under_a_lost_lock_is_not_stored_at_the_release(w
     await loser.write(b"afresh", flags=os.O_DSYNC)
 
 
-async def test_a_lost_lock_is_forgotten_when_two_handles_go_at_once(world: Any) -> None:
+async def test_lost_lock_state_is_cleared_when_two_handles_close_concurrently(world: Any) -> None:
     loser = world.mount(1)
     handles = [await loser.open(), await loser.open()]
     await lose_the_lock(world, loser, handles[0])
@@ -57,7 +57,7 @@ async def test_a_lost_lock_is_forgotten_when_two_handles_go_at_once(world: Any) 
     await loser.write(b"afresh", flags=os.O_DSYNC)
 
 
-async def test_a_release_that_is_held_up_takes_no_later_lock_away(world: Any) -> None:
+async def test_delayed_release_does_not_drop_later_lock(world: Any) -> None:
     one, other = world.mount(1), world.mount(2)
     old = await one.open()
     await one.lock(old, exclusive=False)
@@ -74,13 +74,14 @@ async def test_a_release_that_is_held_up_takes_no_later_lock_away(world: Any) ->
         await other.lock(await other.open())
 
 
-async def test_locks_that_wait_for_a_read_leave_it_the_threads_of_the_store(world: Any) -> None:
+async def test_locks_waiting_for_read_do_not_exhaust_object_store_threads(world: Any) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
     writer, reader = world.mount(1), world.mount(2)
     handles = [await reader.open() for _ in range(2)]
     await writer.write(b"x" * 2 * INLINE, flags=os.O_DSYNC)
     answered = threading.Event()
-    reader.files.kernel.invalidate_pages = lambda _: answered.wait()  # as the kernel does for a page that is being read
+    # The kernel blocks like this while a page is being read.
+    reader.files.kernel.invalidate_pages = lambda _: answered.wait()
     locks = asyncio.gather(*(reader.lock(handle, exclusive=False) for handle in handles))
     await asyncio.sleep(0.01)
     try:
@@ -90,7 +91,7 @@ async def test_locks_that_wait_for_a_read_leave_it_the_threads_of_the_store(worl
         await locks
 
 
-async def test_who_reads_what_it_opened_for_appending_sees_the_appends_of_others(world: Any) -> None:
+async def test_read_on_append_handle_sees_appends_of_other_mounts(world: Any) -> None:
     one, other = world.mount(1), world.mount(2)
     await one.open(os.O_RDWR | os.O_APPEND)
     await one.write(b"one", flags=os.O_APPEND)
@@ -100,7 +101,7 @@ async def test_who_reads_what_it_opened_for_appending_sees_the_appends_of_others
 
 
 @pytest.mark.parametrize("size", [3, 2 * INLINE])
-async def test_a_successor_does_not_store_again_what_was_committed(world: Any, size: int) -> None:
+async def test_restarted_data_process_does_not_repeat_committed_write(world: Any, size: int) -> None:
     first, other = world.mount(1), world.mount(2)
     await first.open()
     await first.write(b"a" * size)
@@ -114,7 +115,7 @@ async def test_a_successor_does_not_store_again_what_was_committed(world: Any, s
     assert await other.read(os.O_DIRECT) == await successor.read() == b"b" * size
 
 
-async def test_a_flush_that_the_store_has_no_room_for_leaves_no_objects(world: Any) -> None:
+async def test_flush_failing_on_full_store_leaves_no_objects(world: Any) -> None:
     mount = world.mount(1)
     store = mount.files.objects.store
     put, stored = store.put, asyncio.Semaphore(0)
@@ -138,7 +139,7 @@ async def test_a_flush_that_the_store_has_no_room_for_leaves_no_objects(world: A
 
 @pytest.mark.parametrize("answer_seen", [False, True])
 @pytest.mark.parametrize("size", [3, 2 * INLINE])
-async def test_a_synced_write_that_the_kernel_repeats_is_done_once(world: Any, size: int, answer_seen: bool) -> None:
+async def test_synchronous_write_resent_by_kernel_is_applied_once(world: Any, size: int, answer_seen: bool) -> None:
     def write(mount: Any) -> asyncio.Task[None]:
         return asyncio.create_task(mount.files.write(1000, world.node, 0, memoryview(b"a" * size), os.O_DSYNC))
 
@@ -156,7 +157,7 @@ async def test_a_synced_write_that_the_kernel_repeats_is_done_once(world: Any, s
 
 
 @pytest.mark.parametrize("slow", [r.SetLock, r.CloseLocks])
-async def test_a_lock_that_is_taken_while_another_thread_closes_can_be_given_up(world: Any, slow: type) -> None:
+async def test_lock_taken_during_concurrent_close_can_be_released(world: Any, slow: type) -> None:
     one, other = world.mount(1), world.mount(2)
     handle, lock = await one.open(), Lock(0, 7, 0, 9, True, False)
     await one.locking.take(world.node, handle, lock)
@@ -171,8 +172,8 @@ async def test_a_lock_that_is_taken_while_another_thread_closes_can_be_given_up(
 
 
 @pytest.mark.parametrize("kind", [fcntl.F_UNLCK, fcntl.F_WRLCK], ids=["unlock", "conversion"])
-async def test_a_signal_breaks_off_the_wait_for_a_lock_but_not_the_end_of_one(world: Any, kind: int) -> None:
-    """flock(2) without LOCK_NB comes as a request that may be interrupted, also to unlock."""
+async def test_signal_interrupts_lock_wait_but_not_unlock(world: Any, kind: int) -> None:
+    """Without LOCK_NB, flock(2) arrives as an interruptible request even when it unlocks."""
     one, other = world.mount(1), world.mount(2)
     handle, others = await one.open(), await other.open()
     await one.lock(handle, exclusive=False)

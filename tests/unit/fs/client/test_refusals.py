@@ -1,4 +1,4 @@
-"""A full quota fails the write. Writes that are dropped all the same are reported by fsync and never come back."""
+"""Test that writes fail on a full quota, and that dropped writes are reported by fsync and never reappear."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from curve_storage.fs.protocol.model import INLINE, ROOT, Lock
 from curve_storage.units import KiB, MiB
 
 LARGE = b"x" * 2 * INLINE
-"""Too large to be kept with the metadata, so it needs the object store."""
+"""Data that is too large to be stored inline with the metadata, so it needs the object store."""
 
 
 def quota(world: Any, size: int) -> None:
@@ -83,7 +83,7 @@ async def test_write_fails_at_the_quota_and_everything_acknowledged_is_stored(wo
 
 @pytest.mark.parametrize("flags", [0, os.O_APPEND, os.O_DSYNC])
 @pytest.mark.parametrize("session", [1, 2], ids=["same mount", "other mount"])
-async def test_staged_writes_keep_their_quota_and_the_rest_is_available_exactly(
+async def test_staged_writes_reserve_quota_and_exact_remainder_stays_available(
     world: Any, session: int, flags: int
 ) -> None:
     quota(world, 100 * KiB)
@@ -101,7 +101,7 @@ async def test_staged_writes_keep_their_quota_and_the_rest_is_available_exactly(
 
 
 @pytest.mark.parametrize("end", ["idle", "silent", "unmounted"])
-async def test_reservation_is_released(world: Any, end: str) -> None:
+async def test_quota_reservation_is_released_on_idle_expiry_or_unmount(world: Any, end: str) -> None:
     quota(world, MiB)
     mount = world.mount(1)
     await mount.write(b"a")
@@ -153,7 +153,7 @@ async def test_writes_refused_by_a_quota_do_not_make_the_mount_synchronous(world
 
 
 async def drop_writes(world: Any, mount: Any, how: str) -> None:
-    """A writer exits without looking at the result of close, and its writes meet a full store."""
+    """Simulate a writer that ignores the result of close while the object store is full."""
     handle = await mount.open()
     if how != "mapping":
         await mount.write(LARGE, handle=handle)
@@ -180,7 +180,8 @@ async def test_fsync_through_a_later_descriptor_reports_dropped_writes_once(worl
     if where != "same process":
         mount = world.mount(1, generation=2) if where == "successor" else world.mount(2)
     closed = await mount.open()
-    await mount.files.close(world.node, closed)  # this must not consume the error
+    # Closing must not consume the error.
+    await mount.files.close(world.node, closed)
     await mount.release(closed)
     handle = await mount.open(os.O_RDONLY)
     with no_space():
@@ -254,7 +255,8 @@ async def test_refused_writes_do_not_come_back_while_a_reader_has_the_file_open(
     handle = await other.open()
     await other.files.alter(0, r.SetAttributes(world.node, 1, size=0))
     await other.write(b"repeated")
-    await other.sync(handle)  # the truncation has cleared the error
+    # The truncation has cleared the error.
+    await other.sync(handle)
     assert await mount.read(os.O_DIRECT) == b"repeated"
     await mount.release(reader)
     await world.mount(1, generation=2).files.flush_all()
@@ -287,7 +289,7 @@ async def test_truncation_works_on_a_full_store(world: Any) -> None:
 
 @pytest.mark.parametrize("how", ["unlock", "downgrade", "close", "release"])
 async def test_refused_writes_do_not_outlast_their_lock(world: Any, how: str) -> None:
-    """Otherwise they would be stored when there is space again, over what the next holder has written."""
+    """Otherwise they would be stored once there is space again, overwriting the next lock holder's data."""
     one, other, node = world.mount(1), world.mount(2), world.node
     handle, second, lock = await one.open(), await one.open(), Lock(0, 7, 0, 9, True)
     await one.locking.take(node, handle, lock)

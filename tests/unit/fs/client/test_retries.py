@@ -1,4 +1,4 @@
-"""A request of several commands that the kernel repeats after its data process has died."""
+"""Test multi-command FUSE requests, including those that the kernel resends after a data process crash."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from curve_storage.fuse.request import Request
 
 
 @pytest.mark.parametrize(("after", "left"), [(r.Make, b""), (r.SetAttributes, b"newer")])
-async def test_a_create_that_finds_the_file_truncates_it_once(world: Any, after: type, left: bytes) -> None:
+async def test_resent_create_truncates_existing_file_only_once(world: Any, after: type, left: bytes) -> None:
     one, other = world.mount(1), world.mount(2)
     await other.write(b"old", flags=os.O_DSYNC)
     body = memoryview(abi.CREATE_IN.pack(os.O_WRONLY | os.O_CREAT | os.O_TRUNC, stat.S_IFREG, 0, 0) + b"file\0")
@@ -35,7 +35,7 @@ async def test_a_create_that_finds_the_file_truncates_it_once(world: Any, after:
 
 
 @pytest.mark.parametrize(("how", "left"), [(0, 0o4755), (abi.OPEN_KILL_SUIDGID, 0o755)])
-async def test_a_create_that_finds_the_file_takes_its_privileges(world: Any, how: int, left: int) -> None:
+async def test_truncating_create_clears_privileges_of_existing_file(world: Any, how: int, left: int) -> None:
     one, other, name = world.mount(1), world.mount(2), b"security.capability"
     await other.write(b"old", flags=os.O_DSYNC)
     for command in (r.SetAttributes(world.node, 1, mode=0o4755), r.SetXattr(world.node, name, b"all", 1)):

@@ -1,4 +1,4 @@
-"""Opens of a file that grows elsewhere, by threads that the kernel cannot name."""
+"""Test opening a file that grows on another mount, from threads whose PID the kernel reports as 0."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
 
 
-async def test_no_open_of_another_pid_namespace_is_refused_twice(world: Any) -> None:
+async def test_open_from_other_pid_namespace_gets_estale_at_most_once(world: Any) -> None:
     writer, reader = world.mount(1), world.mount(2)
     await writer.open()
 
@@ -29,6 +29,8 @@ async def test_no_open_of_another_pid_namespace_is_refused_twice(world: Any) -> 
         await ask(abi.Opcode.OPEN)
     assert raised.value.errno == errno.ESTALE
     assert await kept_for() == 0, "the next open would not learn of its size"
-    await ask(abi.Opcode.OPEN)  # of another thread
+    # This open comes from another thread.
+    await ask(abi.Opcode.OPEN)
     await writer.write(b"longer still", flags=os.O_DSYNC)
-    await ask(abi.Opcode.OPEN)  # the retry
+    # This is the kernel's retry of the first open.
+    await ask(abi.Opcode.OPEN)

@@ -1,4 +1,4 @@
-"""A close under a lease does not wait for the store: its data travel in the journal."""
+"""Test that closing a small file under a lease journals its data instead of waiting for the object store."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.lease_client import Client, Mount
 
 
 class Store(DirectoryStore):
-    """open: no object is taken while it is not set."""
+    """A directory store whose puts block while `open` is clear and fail while `full` is true."""
 
     def __init__(self, root: Path) -> None:
         super().__init__(root)
@@ -53,7 +53,7 @@ class Process:
         self.files.kernel = SimpleNamespace(invalidate_attributes=lambda _: None)
 
     async def begin(self) -> int:
-        """A directory under its lease, after the store has been seen to work."""
+        """Return a leased directory, after one successful upload to the store."""
         await self.client.behind.recover(self.folder, self.cargo)
         work = await self.client.busy_in(b"a")
         await self.put(work, b"first", content(0, 20 * KiB))
@@ -98,7 +98,7 @@ async def other(mount: Mount, world: Any) -> Process:
     return Process(await mount(2), world, Store(world.store))
 
 
-async def test_close_does_not_wait_for_the_store_but_fsync_and_others_do(
+async def test_close_does_not_wait_for_upload_but_fsync_and_other_mounts_do(
     one: Process, other: Process, store: Store
 ) -> None:
     work, data = await one.begin(), content(1, 100 * KiB)
@@ -117,7 +117,7 @@ async def test_close_does_not_wait_for_the_store_but_fsync_and_others_do(
     assert not record.data
 
 
-async def test_the_close_of_a_large_file_waits(one: Process, store: Store) -> None:
+async def test_close_of_large_file_waits_for_upload(one: Process, store: Store) -> None:
     work = await one.begin()
     store.open.clear()
     closing = asyncio.create_task(one.put(work, b"file", bytes(CARRIED + 1)))
@@ -126,7 +126,7 @@ async def test_the_close_of_a_large_file_waits(one: Process, store: Store) -> No
     await closing
 
 
-async def test_only_so_many_files_are_ahead_of_the_store(one: Process, store: Store) -> None:
+async def test_number_of_pending_small_file_uploads_is_bounded(one: Process, store: Store) -> None:
     work, closed = await one.begin(), []
     store.open.clear()
 
@@ -144,7 +144,7 @@ async def test_only_so_many_files_are_ahead_of_the_store(one: Process, store: St
 
 
 @pytest.mark.parametrize("how", ["full", "away"])
-async def test_what_the_store_does_not_take_is_kept_by_the_metaservers(
+async def test_failed_small_file_upload_falls_back_to_inline_data(
     one: Process, other: Process, store: Store, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work, size = await one.begin(), CARRIED - KiB
@@ -163,7 +163,7 @@ async def test_what_the_store_does_not_take_is_kept_by_the_metaservers(
     assert [await other.get(node) for node in nodes] == [content(number, size) for number in range(6)]
 
 
-async def test_a_successor_unloads_what_was_closed(
+async def test_restarted_data_process_uploads_journaled_small_files(
     one: Process, other: Process, store: Store, mount: Mount, world: Any
 ) -> None:
     work = await one.begin()
@@ -177,7 +177,7 @@ async def test_a_successor_unloads_what_was_closed(
         assert all(record.objects for record in await other.records(node))
 
 
-async def test_a_store_that_is_away_is_waited_for_once_and_not_for_each_journal(
+async def test_upload_timeout_starts_cooldown_that_skips_further_uploads(
     one: Process, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = r.Write(2, [Record(INLINE, 1, data=b"x")], 1)
@@ -187,7 +187,7 @@ async def test_a_store_that_is_away_is_waited_for_once_and_not_for_each_journal(
         assert await asyncio.wait_for(one.cargo.unload(command), 10) == command
 
 
-async def test_an_append_puts_no_data_beyond_the_start_into_the_metadata(one: Process) -> None:
+async def test_inline_append_past_inline_limit_fails_with_erange(one: Process) -> None:
     node = await one.put(await one.begin(), b"file", bytes(INLINE))
     command = r.Append(node, [Record(0, 1, data=b"x")], 1)
     assert (await one.client.behind.change(node, command, expected=(errno.ERANGE,))).errno == errno.ERANGE

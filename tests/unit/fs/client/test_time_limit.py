@@ -1,4 +1,4 @@
-"""Staged writes of a running mount that was silent for longer than its time limit."""
+"""Test the staged writes of a running mount that missed heartbeats for longer than its time limit."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def exported(world: Any) -> bytes:
 
 
 @pytest.mark.parametrize("flush_first", [False, True])
-async def test_they_are_kept_aside_and_the_mount_continues(world: Any, flush_first: bool) -> None:
+async def test_overdue_staged_writes_are_kept_for_export_and_mount_continues(world: Any, flush_first: bool) -> None:
     mount, chores, handle = await silent_mount(world)
     world.wait(LIMIT + 1)
     if flush_first:
@@ -54,7 +54,7 @@ async def test_they_are_kept_aside_and_the_mount_continues(world: Any, flush_fir
     assert await world.mount(3).read() == b"new"
 
 
-async def test_an_outage_of_the_whole_cluster_does_not_count(world: Any) -> None:
+async def test_cluster_outage_does_not_count_toward_time_limit(world: Any) -> None:
     mount, chores, _ = await silent_mount(world)
     world._wall += 86_400_000
     world.wait(LIMIT - 10)

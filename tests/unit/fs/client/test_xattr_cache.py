@@ -1,4 +1,4 @@
-"""What a listing shows of extended attributes is believed for a second, but not against the mount's own changes."""
+"""Test the one-second cache, filled by directory listings, of inodes that have no extended attributes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def clock() -> SimpleNamespace:
     return clock
 
 
-def test_it_is_believed_for_a_second_from_the_question_and_then_forgotten(clock: SimpleNamespace) -> None:
+def test_xattr_cache_entry_expires_one_second_after_request(clock: SimpleNamespace) -> None:
     listed = Listed(clock)
     listed.learn([inode(2), inode(3, 7)], asked=9.5)
     assert [listed.has_none(node) for node in (2, 3, 4)] == [True, False, False]
@@ -38,7 +38,7 @@ def test_it_is_believed_for_a_second_from_the_question_and_then_forgotten(clock:
     assert not listed._bare
 
 
-def test_a_listing_that_overlaps_a_change_is_not_believed(clock: SimpleNamespace) -> None:
+def test_listing_concurrent_with_xattr_change_is_not_cached(clock: SimpleNamespace) -> None:
     listed = Listed(clock)
     listed.learn([inode(2)], asked=10.0)
     with listed.changing(2):
@@ -50,7 +50,7 @@ def test_a_listing_that_overlaps_a_change_is_not_believed(clock: SimpleNamespace
     assert not listed.has_none(2)
 
 
-def test_a_listing_that_a_newer_one_has_overtaken_is_not_believed(clock: SimpleNamespace) -> None:
+def test_older_listing_does_not_override_newer_one(clock: SimpleNamespace) -> None:
     listed = Listed(clock)
     listed.learn([inode(2, 7), inode(3)], asked=9.9)
     listed.learn([inode(2)], asked=9.8)
@@ -58,10 +58,8 @@ def test_a_listing_that_a_newer_one_has_overtaken_is_not_believed(clock: SimpleN
 
 
 @pytest.mark.parametrize("how", ["LOOKUP", "GETATTR", "SETATTR", "LINK", "CREATE", "OPEN"])
-async def test_the_kernel_gets_no_attributes_that_are_newer_than_the_extended_ones(
-    world: Any, clock: SimpleNamespace, how: str
-) -> None:
-    """With an ACL the group's bits of the mode are its mask: without it they would let the whole group in."""
+async def test_returning_fresh_attributes_invalidates_xattr_cache(world: Any, clock: SimpleNamespace, how: str) -> None:
+    """With an ACL, the group bits of the mode are its mask. Without the ACL they would admit the whole group."""
     requests, node = world.mount(1).requests, world.node
     requests._listed = Listed(clock)
     requests._files.clock = SimpleNamespace(monotonic=lambda: 9.9, wall=lambda: 1.0)

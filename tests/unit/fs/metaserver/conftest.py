@@ -1,4 +1,4 @@
-"""A replica with its real engine, to which a test gives commands as its log would."""
+"""Fixtures for a metaserver replica with its real storage engine, to which tests apply commands directly."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KEEP = 60
 
 
 class Replica:
-    """wall: the leader's time of day in seconds."""
+    """A replica without Raft. `wall` is the leader's wall-clock time in seconds."""
 
     def __init__(self, machines: Machines, path: Path) -> None:
         self.machines = machines
@@ -36,7 +36,7 @@ class Replica:
         self._numbers = itertools.count(1)
 
     def apply(self, head: Head, command: r.Command) -> Any:
-        """The Reply, or a CurveError."""
+        """Apply a command and return its reply, or the CurveError that it produced."""
         header = state_machine.header(head.pack(), self.wall)
         result = self.machine.apply(self.machine.applied + 1, 1, header, memoryview(encode(command)))
         if isinstance(result, CurveError):
@@ -62,7 +62,7 @@ class Replica:
         return self.do(r.Make(parent, name, mode, 0, 0, 0, 1)).inode.node
 
     def wait(self, seconds: int, session: int = 99) -> None:
-        """While another mount gives signs of life."""
+        """Advance the partition's clock by sending heartbeats from another session."""
         for _ in range(seconds):
             self.wall += 1
             self.do(r.Renew(), session)
@@ -73,7 +73,7 @@ class Replica:
 
 @pytest.fixture
 def replicas(tmp_path: Path) -> Iterator[Any]:
-    """Makes empty ones."""
+    """Return a factory for empty replicas."""
     with ThreadPoolExecutor(1) as io:
         machines, numbers = Machines(Surroundings(shared_cache(MiB), io)), itertools.count(1)
         yield lambda: Replica(machines, tmp_path / f"{next(numbers):016x}")
@@ -82,7 +82,7 @@ def replicas(tmp_path: Path) -> Iterator[Any]:
 
 @pytest.fixture
 def replica(replicas: Any) -> Replica:
-    """With file system 1."""
+    """Return a replica in which file system 1 is formatted."""
     made: Replica = replicas()
     made.do(r.Format(1, KEEP))
     return made

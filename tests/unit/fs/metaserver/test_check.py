@@ -1,4 +1,4 @@
-"""Planted damage is found; a partition is exported, and another one loaded."""
+"""Test the consistency check against injected damage, and the export and import of partitions."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("said", DAMAGE)
-def test_planted_damage_is_found(filled: Any, said: str) -> None:
+def test_consistency_check_finds_injected_damage(filled: Any, said: str) -> None:
     assert not list(consistency.problems(view(filled)))
     filled.machine.engine.write({keys.prefix(1, 0) + key: value for key, value in DAMAGE[said](view(filled)).items()})
     found = list(consistency.problems(view(filled)))
@@ -88,18 +88,18 @@ def test_planted_damage_is_found(filled: Any, said: str) -> None:
     consistency.paths(view(filled), {node for node, _ in found})
 
 
-def test_paths_are_found(filled: Any) -> None:
+def test_inode_numbers_are_resolved_to_paths(filled: Any) -> None:
     assert consistency.paths(view(filled), {ROOT, BELOW, REMOVED}) == {ROOT: b"/", BELOW: b"/tree/folder/below"}
 
 
-def test_a_tree_that_is_being_taken_apart_is_no_damage(filled: Any) -> None:
+def test_partly_deleted_quota_directory_is_not_reported_as_damage(filled: Any) -> None:
     filled.do(r.DeleteTree(TREE, 1))
     while filled.ask(r.GetChores()).inodes_due:
         assert not list(consistency.problems(view(filled)))
         filled.do(r.Sweep())
 
 
-def test_an_export_is_of_one_moment_and_one_file_system(filled: Any) -> None:
+def test_export_is_consistent_snapshot_of_one_file_system(filled: Any) -> None:
     for number in range(5):
         node = filled.make(b"large%d" % number)
         filled.do(r.SetXattr(node, b"user.large", bytes(60_000), 1))
@@ -117,7 +117,7 @@ def test_an_export_is_of_one_moment_and_one_file_system(filled: Any) -> None:
     assert filled.ask(r.Export(7, b"i")).errno == errno.ESTALE
 
 
-def test_the_stored_dump_is_imported_once_and_only_as_a_whole(replicas: Any) -> None:
+def test_format_1_dump_is_imported_atomically_and_only_once(replicas: Any) -> None:
     target = replicas()
     with dump.scratch() as engine:
         partition = dump.read(Path(__file__).with_name("format-1.dump"), engine)

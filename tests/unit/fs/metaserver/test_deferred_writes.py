@@ -1,4 +1,4 @@
-"""Changes that wait in memory, against an engine that has taken them."""
+"""Compare changes that are buffered in memory with an engine that has stored them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from curve_storage.fs.metaserver.deferred_writes import Backlog
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_it_reads_as_if_they_were_stored(replicas: Any, seed: int) -> None:
+def test_reads_see_deferred_writes_as_if_stored(replicas: Any, seed: int) -> None:
     rng, keys = random.Random(seed), [bytes((9, number)) for number in range(30)]
     model, engine = replicas().machine.engine, replicas().machine.engine
     for each in (model, engine):

@@ -1,4 +1,4 @@
-"""The database as it is opened."""
+"""Test the options with which the metaserver opens its database."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
 from curve_storage.units import MiB
 
 
-def test_one_that_exists_gets_the_cache_and_the_filters_too(tmp_path: Path) -> None:
-    """Without them every lookup unpacks the index of a whole file, once there are a million names."""
+def test_reopened_database_uses_block_cache_and_bloom_filters(tmp_path: Path) -> None:
+    """Without them, every lookup decompresses a whole file's index once there are a million names."""
     Engine(tmp_path, shared_cache(MiB), create=True).close()
     cache = shared_cache(64 * MiB)
     engine = Engine(tmp_path, cache)

@@ -1,4 +1,4 @@
-"""Directories with a quota of their own."""
+"""Test the accounting and limits of quota directories."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def write(replica: Any, node: int, length: int, offset: int = 0) -> int:
     return int(replica.do(r.Write(node, [Record(offset, length, Objects(1, offset, bytes(4)))], 1)).errno)
 
 
-def test_a_tree_is_charged_exactly_and_so_is_the_file_system(replica: Any) -> None:
+def test_usage_is_charged_to_quota_directory_and_file_system(replica: Any) -> None:
     top, other = tree(replica, b"a", 100, 4), tree(replica, b"b", 100)
     folder = replica.make(b"folder", DIRECTORY, top)
     one, two = replica.make(b"one", parent=folder), replica.make(b"two", parent=top)
@@ -117,7 +117,7 @@ def test_the_extended_attributes_of_an_inode_are_limited_without_a_quota(replica
     assert results == [0, 0, errno.ENOSPC]
 
 
-def test_the_locks_of_a_tree_are_limited(replica: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_locks_per_quota_directory_is_limited(replica: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "MAX_EXTRA_LOCKS", 5)
     top = tree(replica, b"a")
 
@@ -136,7 +136,7 @@ def test_the_locks_of_a_tree_are_limited(replica: Any, monkeypatch: pytest.Monke
     assert granted(b"fourth")[1] == locks.FREE_LOCKS + 5
 
 
-def test_nothing_moves_between_trees_and_their_roots_stay(replica: Any) -> None:
+def test_links_and_renames_across_or_of_quota_directories_are_rejected(replica: Any) -> None:
     top, other = tree(replica, b"a"), tree(replica, b"b")
     inside, outside = replica.make(b"in", parent=top), replica.make(b"out")
     replica.make(b"plain", DIRECTORY)
@@ -159,7 +159,7 @@ def test_nothing_moves_between_trees_and_their_roots_stay(replica: Any) -> None:
 
 
 @pytest.mark.parametrize("session", [0, 1])
-def test_a_deleted_tree_goes_in_steps_and_leaves_nothing(replica: Any, session: int) -> None:
+def test_deleted_quota_directory_is_removed_incrementally_and_completely(replica: Any, session: int) -> None:
     kept = replica.make(b"kept")
     write(replica, kept, 5)
     before = {key for key, _ in replica.everything()}

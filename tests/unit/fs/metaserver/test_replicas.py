@@ -1,4 +1,4 @@
-"""A replica on its disk: crashes, copies, damage, newer versions, and commands that nobody should send."""
+"""Test a metaserver replica on disk: crashes, Raft snapshots, corruption, newer formats and malformed commands."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def pieces_of(source: Any) -> list[Piece]:
     return [piece async for piece in source.pieces()]
 
 
-def test_ranges_end_where_they_are_said_to(replica: Any) -> None:
+def test_range_scan_includes_start_and_excludes_end_in_both_directions(replica: Any) -> None:
     engine = replica.machine.engine
     engine.write({bytes((9, n)): b"" for n in (1, 3, 4, 5, 7)})
     for start, end, expected in ((2, 6, [3, 4, 5]), (3, 5, [3, 4]), (6, 7, [])):
@@ -37,17 +37,18 @@ def test_ranges_end_where_they_are_said_to(replica: Any) -> None:
         assert [[key[1] for key, _ in each] for each in found] == [expected, expected[::-1]]
 
 
-async def test_a_crash_leaves_the_last_checkpoint(replica: Any, tmp_path: Path) -> None:
+async def test_replica_recovers_to_last_checkpoint_after_crash(replica: Any, tmp_path: Path) -> None:
     fill(replica, 5)
     index, before = await replica.machine.checkpoint(), replica.everything()
     fill(replica, 5, 5)
     shutil.copytree(replica.path, tmp_path / "crashed")
-    (tmp_path / "crashed" / "db" / "rocksdict-config.json").write_bytes(b"")  # rewritten at each start, without a sync
+    # This file is rewritten without a sync at every start, so a crash can leave it empty.
+    (tmp_path / "crashed" / "db" / "rocksdict-config.json").write_bytes(b"")
     replica.machine = replica.machines.load(tmp_path / "crashed", 1)
     assert replica.machine.durable_index() == index > 0 and replica.everything() == before
 
 
-async def test_a_copy_is_of_one_moment_while_commands_go_on(replica: Any, replicas: Any) -> None:
+async def test_raft_snapshot_is_unaffected_by_later_commands(replica: Any, replicas: Any) -> None:
     fill(replica, 300)
     source, before = await replica.machine.snapshot(), replica.everything()
     fill(replica, 5, 300)
@@ -65,7 +66,7 @@ async def test_a_copy_is_of_one_moment_while_commands_go_on(replica: Any, replic
         await pieces_of(outgoing)
 
 
-async def test_a_copy_touches_no_other_replica_of_the_same_daemon(replica: Any, replicas: Any) -> None:
+async def test_installing_snapshot_does_not_affect_other_replicas(replica: Any, replicas: Any) -> None:
     target, other = replicas(), replicas()
     other.do(r.Format(1, 60))
     fill(other, 3)
@@ -79,7 +80,7 @@ async def test_a_copy_touches_no_other_replica_of_the_same_daemon(replica: Any, 
     assert tables and tables == {path: path.read_bytes() for path in other.path.rglob("*.sst")}
 
 
-async def test_a_damaged_copy_does_not_take_the_replicas_place(replica: Any, replicas: Any) -> None:
+async def test_corrupt_snapshot_does_not_replace_replica(replica: Any, replicas: Any) -> None:
     source, target = await replica.machine.snapshot(), replicas()
     before, sink = target.everything(), await target.machine.restore()
     for piece in await pieces_of(source):
@@ -106,7 +107,7 @@ async def test_a_dump_of_the_first_format_loads(replicas: Any) -> None:
     assert not target.do(r.Remove(folder.node, b"file", False, 1), session=2).errno
 
 
-async def test_rot_takes_the_replica_out_of_service(replica: Any) -> None:
+async def test_corrupt_table_file_takes_replica_out_of_service(replica: Any) -> None:
     fill(replica, 100)
     await replica.machine.checkpoint()
     replica.machine.close()
@@ -122,7 +123,7 @@ async def test_rot_takes_the_replica_out_of_service(replica: Any) -> None:
         replica.do(r.Renew())
 
 
-def test_what_a_newer_version_has_written_stops_it_and_changes_nothing(replica: Any) -> None:
+def test_log_entry_of_newer_version_raises_and_changes_nothing(replica: Any) -> None:
     header, before = state_machine.header(Head(1, 1, 0, 1).pack(), 0), replica.everything()
     for entry in ((header, r.encode([63, 1])), (b"\2" + header[1:], r.encode(r.Renew()))):
         with pytest.raises(NewerVersion):
@@ -131,7 +132,7 @@ def test_what_a_newer_version_has_written_stops_it_and_changes_nothing(replica: 
 
 
 def wild(rng: random.Random, kind: Any) -> Any:
-    """A value that the type of a field lets through, mostly."""
+    """Return a random value, biased toward edge cases, that is usually valid for the field type."""
     match kind:
         case msgspec.inspect.StructType():
             return [kind.tag] * (kind.tag is not None) + [wild(rng, field.type) for field in kind.fields]
@@ -150,8 +151,8 @@ def wild(rng: random.Random, kind: Any) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_no_request_that_a_leader_takes_ends_a_replica(replica: Any, seed: int) -> None:
-    """It would end all of them, again at every start."""
+def test_no_decodable_request_crashes_replica(replica: Any, seed: int) -> None:
+    """Such a request would crash every replica, and again at each restart when the log is replayed."""
     rng = random.Random(seed)
     replica.make(b"a")
     replica.make(b"b", 0o40755)

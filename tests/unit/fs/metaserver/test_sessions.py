@@ -1,4 +1,4 @@
-"""Commands take effect once, whoever repeats them; locks end with their session, and its writes with them."""
+"""Test exactly-once execution of commands, and the expiry of a session's locks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def answers(replica: Any) -> int:
 
 
 @pytest.mark.parametrize("unique", [0, 40])
-def test_a_repetition_gets_the_first_answer_and_a_late_copy_none(replica: Any, unique: int) -> None:
+def test_retry_gets_cached_reply_and_stale_duplicate_is_aborted(replica: Any, unique: int) -> None:
     first = replica.apply(head(1, 1, 1, unique), MAKE)
     assert not first.errno and replica.apply(head(1, 1, 1, unique), MAKE) == first
     replica.apply(head(1, 2, 2), r.Remove(ROOT, b"name", False, 1))
@@ -35,14 +35,14 @@ def test_a_repetition_gets_the_first_answer_and_a_late_copy_none(replica: Any, u
     assert replica.ask(r.Lookup(ROOT, b"name")).errno == errno.ENOENT and answers(replica) == 1
 
 
-def test_a_refusal_is_final_too(replica: Any) -> None:
+def test_retry_of_failed_command_gets_cached_error(replica: Any) -> None:
     replica.make(b"name")
     assert replica.apply(head(1, 1, 1, 40), MAKE).errno == errno.EEXIST
     replica.do(r.Remove(ROOT, b"name", False, 1))
     assert replica.apply(head(1, 1, 1, 40), MAKE).errno == errno.EEXIST
 
 
-def test_successors_get_the_answer_by_the_kernels_name_until_no_repetition_is_left(replica: Any) -> None:
+def test_later_generations_get_cached_reply_by_fuse_request_id_until_settled(replica: Any) -> None:
     first = replica.apply(head(1, 5, 5, 40), MAKE)
     replica.apply(head(1, 6, 5, 42), r.SetAttributes(ROOT, 1))
     for generation in (2, 3):
@@ -53,7 +53,7 @@ def test_successors_get_the_answer_by_the_kernels_name_until_no_repetition_is_le
     assert answers(replica) == 1
 
 
-def test_a_successors_own_numbers_meet_no_old_answers(replica: Any) -> None:
+def test_sequence_numbers_of_new_generation_do_not_match_old_replies(replica: Any) -> None:
     replica.apply(head(1, 1, 1), r.Renew())
     assert replica.apply(head(2, 1, 1), MAKE).inode is not None
 
@@ -68,7 +68,7 @@ def test_an_evicted_session_can_neither_change_nor_read(replica: Any) -> None:
     assert replica.do(MAKE, session=6).inode is not None
 
 
-def test_nothing_takes_effect_after_the_end(replica: Any) -> None:
+def test_commands_are_rejected_after_session_ends_or_file_system_is_dropped(replica: Any) -> None:
     replica.apply(head(1, 2, 1), r.Leave())
     assert isinstance(replica.apply(head(1, 1, 1), MAKE), Fenced)
     replica.do(r.Format(1, 60), filesystem=2)
@@ -83,7 +83,7 @@ def lock(start: int = 0, last: int = LARGEST, *, exclusive: bool = True) -> Lock
     return Lock(0, 1, start, last, exclusive)
 
 
-def test_ranges_of_one_owner_are_split_and_joined(replica: Any) -> None:
+def test_lock_ranges_of_one_owner_are_split_and_merged(replica: Any) -> None:
     node = replica.make(b"file")
     for one in (lock(0, 9), lock(20, 29), lock(10, 19), lock(5, 6, exclusive=False)):
         assert not replica.do(r.SetLock(node, one)).errno
@@ -93,7 +93,7 @@ def test_ranges_of_one_owner_are_split_and_joined(replica: Any) -> None:
     assert replica.do(r.SetLock(node, lock(5, 6))).errno == errno.EAGAIN
 
 
-def test_who_was_silent_and_has_lost_a_lock_writes_no_more_until_it_closes(replica: Any) -> None:
+def test_session_that_lost_expired_lock_cannot_write_until_it_closes_file(replica: Any) -> None:
     wanted, unwanted = replica.make(b"wanted"), replica.make(b"unwanted")
     for node in (wanted, unwanted):
         replica.do(r.SetLock(node, lock()))

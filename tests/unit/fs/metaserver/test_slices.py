@@ -1,4 +1,4 @@
-"""Records against a model of the bytes, and the way of objects to their deletion."""
+"""Test file slices against a byte-level model, and the garbage collection of their objects."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def records_of(replica: Any, node: int, chunks: int) -> list[Record]:
 
 
 def finish(replica: Any, command: r.Command) -> int:
-    """The number of steps."""
+    """Repeat the command until it no longer returns EINPROGRESS, and return the number of steps."""
     for steps in range(1, 100):
         if replica.do(command).errno != errno.EINPROGRESS:
             return steps
@@ -33,7 +33,7 @@ def finish(replica: Any, command: r.Command) -> int:
 
 
 def collect(replica: Any) -> set[int]:
-    """The numbers of all objects that are deleted within three times the time that things are kept."""
+    """Collect garbage for three retention periods and return the numbers of the deleted objects."""
     deleted = set()
     for _ in range(3):
         replica.wait(61)
@@ -44,7 +44,7 @@ def collect(replica: Any) -> set[int]:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_what_shows_is_what_was_written_last_and_no_object_is_forgotten(
+def test_slices_show_latest_writes_and_no_object_leaks(
     replica: Any, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slices, "STEP", 2)
@@ -86,14 +86,14 @@ def test_what_shows_is_what_was_written_last_and_no_object_is_forgotten(
     assert replica.ask(r.GetUsage()).usage.bytes == 0
 
 
-def test_a_large_file_is_cut_in_steps(replica: Any) -> None:
+def test_large_file_is_truncated_in_steps(replica: Any) -> None:
     node = replica.make(b"large")
     for first in range(0, 1280, 128):
         replica.do(r.Write(node, [record(n * CHUNK, 1, n) for n in range(first, first + 128)], 1))
     assert finish(replica, r.SetAttributes(node, 1, size=0)) == 3
 
 
-def test_a_chunk_of_many_small_records_is_cut_in_steps(replica: Any) -> None:
+def test_chunk_with_many_small_slices_is_truncated_in_steps(replica: Any) -> None:
     node = replica.make(b"log")
     for first in range(0, 9216, 128):
         replica.do(r.Write(node, [record(n, 1, n) for n in range(first, first + 128)], 1))
@@ -102,7 +102,7 @@ def test_a_chunk_of_many_small_records_is_cut_in_steps(replica: Any) -> None:
 
 
 @pytest.mark.parametrize("chunk", [0, LARGEST // CHUNK])
-def test_no_cut_takes_more_than_a_crowd_of_records_at_once(
+def test_each_truncation_step_removes_bounded_number_of_slices(
     replica: Any, monkeypatch: pytest.MonkeyPatch, chunk: int
 ) -> None:
     monkeypatch.setattr(slices, "CROWD", 16)
@@ -128,11 +128,11 @@ def test_no_cut_takes_more_than_a_crowd_of_records_at_once(
         Record(LARGEST, 1, Objects(1, 1, bytes(4))),
     ],
 )
-def test_records_that_cannot_be_are_refused(replica: Any, wrong: Record) -> None:
+def test_invalid_slices_are_rejected(replica: Any, wrong: Record) -> None:
     assert replica.do(r.Write(replica.make(b"file"), [wrong], 1)).errno == errno.EINVAL
 
 
-def test_a_file_without_a_name_stays_while_it_is_held(replica: Any) -> None:
+def test_unlinked_file_is_kept_while_reported_open(replica: Any) -> None:
     held, forgotten = replica.make(b"held"), replica.make(b"forgotten")
     for name in (b"held", b"forgotten"):
         replica.do(r.Remove(ROOT, name, False, 1))
@@ -143,7 +143,7 @@ def test_a_file_without_a_name_stays_while_it_is_held(replica: Any) -> None:
     assert [replica.ask(r.GetInode(node)).errno for node in (held, forgotten)] == [0, errno.ESTALE]
 
 
-def test_neither_an_outage_nor_a_wrong_clock_ends_anything(replica: Any) -> None:
+def test_wall_clock_jumps_do_not_expire_unlinked_inodes(replica: Any) -> None:
     replica.make(b"open")
     replica.do(r.Remove(ROOT, b"open", False, 1))
     for jump in (86400, -2 * 86400, 86400):
@@ -152,7 +152,7 @@ def test_neither_an_outage_nor_a_wrong_clock_ends_anything(replica: Any) -> None
     assert not replica.ask(r.GetChores()).inodes_due
 
 
-def test_what_the_quota_refuses_changes_nothing(replica: Any) -> None:
+def test_write_rejected_by_quota_changes_nothing(replica: Any) -> None:
     node = replica.make(b"file")
     replica.do(r.Write(node, [record(0, 100, 1)], 1))
     replica.do(r.SetQuota(150, None))

@@ -1,4 +1,4 @@
-"""An object server and its client, over TCP."""
+"""Test an object server and its client over TCP."""
 
 from __future__ import annotations
 
@@ -41,6 +41,8 @@ NAME = f"{5:016x}/2_1_0_0"
 
 
 class Rig:
+    """An object server on a local directory, with helpers to create clients."""
+
     def __init__(self, folder: Path) -> None:
         self.data, self.keyring = folder / "data", Keyring.generate()
         self.data.mkdir()
@@ -52,7 +54,7 @@ class Rig:
         self.pools: list[ChannelPool] = []
 
     def store(self, session: int, *, scope: str = "filesystem:1", rights: str = "rw", host: str = "127.0.0.1") -> Any:
-        """Of file system 1, with a token that has expired and is renewed when that is asked for."""
+        """Return a client for file system 1. Its first token has expired, so it must renew it."""
         tokens = [self.keyring.sign(scope, epoch=session, rights=rights, expires=time.time() + s) for s in (-1, 600)]
 
         async def renew() -> None:
@@ -109,8 +111,8 @@ async def test_a_released_mount_is_refused_also_after_a_restart(rig: Rig) -> Non
     assert await other.get(NAME, 0, 2) == b"01"
 
 
-async def test_connections_come_and_go(rig: Rig) -> None:
-    """In compiled form, too: a weak reference to one that had gone ended the process."""
+async def test_server_survives_garbage_collection_of_closed_connections(rig: Rig) -> None:
+    """In the compiled build, a weak reference to a closed connection used to crash the process."""
     for session in range(6, 26):
         assert await rig.store(session).get(NAME, 0, 16 * 1024) == b"0123456789"
         await rig.pools.pop().close()
@@ -118,7 +120,7 @@ async def test_connections_come_and_go(rig: Rig) -> None:
         gc.collect()
 
 
-async def test_a_token_reaches_only_what_is_its_own(rig: Rig) -> None:
+async def test_token_is_limited_to_its_file_system_session_and_rights(rig: Rig) -> None:
     stranger, reader, other = rig.store(5, scope="filesystem:2"), rig.store(5, rights="r"), rig.store(6)
     for refused in (
         stranger.get(NAME, 0, 1), stranger.put(NAME, b"x"), stranger.delete([NAME]),
@@ -132,7 +134,7 @@ async def test_a_token_reaches_only_what_is_its_own(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("name", ["../2/filesystem", "/etc/passwd", f"{5:016x}/../../x", f"{5:016x}/..", "", "a\0"])
-async def test_no_name_leads_out_of_the_folder(rig: Rig, name: str) -> None:
+async def test_object_names_cannot_escape_store_directory(rig: Rig, name: str) -> None:
     store = rig.store(0)
     for refused in (store.get(name, 0, 1), store.put(name, b"x"), store.delete([name]), store.delete([MARK])):
         with pytest.raises(InvalidArgument):
@@ -140,7 +142,9 @@ async def test_no_name_leads_out_of_the_folder(rig: Rig, name: str) -> None:
 
 
 @pytest.mark.parametrize("folder_is_there", [False, True])
-async def test_another_disk_is_not_taken_for_a_missing_object(rig: Rig, folder_is_there: bool) -> None:
+async def test_empty_data_disk_is_reported_as_unavailable_not_as_missing_object(
+    rig: Rig, folder_is_there: bool
+) -> None:
     shutil.rmtree(rig.data / "1")
     if folder_is_there:
         (rig.data / "1").mkdir()
@@ -150,15 +154,13 @@ async def test_another_disk_is_not_taken_for_a_missing_object(rig: Rig, folder_i
             await refused
 
 
-async def test_an_object_that_was_damaged_on_its_way_is_not_stored(rig: Rig) -> None:
+async def test_object_corrupted_in_transit_is_not_stored(rig: Rig) -> None:
     with pytest.raises(Unavailable, match="corrupted in transit"):
         await rig.store(5)._call(protocol.PUT, protocol.Ask(1, NAME, checksum=1), b"x")
     assert (rig.data / "1" / NAME).read_bytes() == b"0123456789"
 
 
-async def test_a_client_follows_the_name_when_the_old_address_falls_silent(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_client_resolves_name_again_after_timeout(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     addresses, resolve = ["127.0.0.2"], socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda _host, *rest, **more: resolve(addresses[-1], *rest, **more))
     monkeypatch.setattr(objectserver_client, "TIMEOUT", 0.5)
@@ -171,7 +173,7 @@ async def test_a_client_follows_the_name_when_the_old_address_falls_silent(
         assert await store.get(NAME, 0, 1) == b"0"
 
 
-async def test_it_makes_no_directory_and_shares_none(rig: Rig) -> None:
+async def test_server_refuses_missing_or_locked_data_directory(rig: Rig) -> None:
     with pytest.raises(InUse):
         await ObjectServer(rig.config).start()
     with pytest.raises(ConfigError):
@@ -179,13 +181,13 @@ async def test_it_makes_no_directory_and_shares_none(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["curve://", "curve://host", "curve://host:6900/path", "curve://a/b:6900"])
-def test_its_location_is_host_and_port(wrong: str) -> None:
+def test_object_server_location_must_be_host_and_port(wrong: str) -> None:
     location.check("curve://host:6900")
     with pytest.raises(InvalidArgument):
         location.check(wrong)
 
 
-async def test_requests_that_want_no_answer_get_past_no_bound(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_way_get_requests_are_not_executed(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     store, disk, waiting, get = rig.store(5), asyncio.Event(), [], directory.DirectoryStore.get
 
     async def slow(*arguments: Any) -> bytes:
@@ -198,14 +200,15 @@ async def test_requests_that_want_no_answer_get_past_no_bound(rig: Rig, monkeypa
     channel = rig.pools[-1].channel(f"127.0.0.1:{rig.server.port}")
     try:
         assert all(channel.post(protocol.GET, protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))) for _ in range(500))
-        for _ in range(2):  # the server has read them, and would have begun them
+        # After two round trips the server has read the requests and would have started them.
+        for _ in range(2):
             await channel.call(MessageType.PING, b"", timeout=30)
         assert not waiting
     finally:
         disk.set()
 
 
-async def test_who_does_not_read_its_replies_holds_little_memory_and_hinders_nobody(rig: Rig) -> None:
+async def test_slow_reader_uses_bounded_memory_and_does_not_block_others(rig: Rig) -> None:
     large = bytes(4 * MiB)
     await rig.store(5).put(NAME, large)
     service = ObjectService(Disk(rig.data))
@@ -229,8 +232,8 @@ async def test_who_does_not_read_its_replies_holds_little_memory_and_hinders_nob
             await server.stop()
 
 
-async def test_who_does_not_read_at_all_is_dropped(rig: Rig) -> None:
-    """Else two machines that have stopped would leave all others the least that is granted, for ever."""
+async def test_client_that_never_reads_replies_is_disconnected(rig: Rig) -> None:
+    """Otherwise two hung machines would permanently limit all other clients to the minimum buffer size."""
     await rig.store(5).put(NAME, bytes(4 * MiB))
     ObjectService(Disk(rig.data)).register(server := Server(verifier=None, stall_timeout=0.5))
     port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))
@@ -246,10 +249,11 @@ async def test_who_does_not_read_at_all_is_dropped(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("served", [False, True])
-async def test_an_object_that_the_disk_cannot_read_is_damaged_unless_it_reads_nothing(rig: Rig, served: bool) -> None:
+async def test_read_error_is_corruption_unless_marker_is_unreadable_too(rig: Rig, served: bool) -> None:
     def spoil(name: str) -> None:
         (rig.data / "1" / name).unlink()
-        (rig.data / "1" / name).symlink_to("/proc/self/mem")  # EIO at its start
+        # Reading this at offset 0 fails with EIO.
+        (rig.data / "1" / name).symlink_to("/proc/self/mem")
 
     store = rig.store(5) if served else directory.DirectoryStore(rig.data / "1")
     spoil(NAME)

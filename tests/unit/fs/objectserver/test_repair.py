@@ -1,4 +1,4 @@
-"""Checking the index of a store on a volume, and rebuilding it from the objects' footers."""
+"""Test checking the index of a volume-backed object store, and rebuilding it from the objects' footers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.small_store import SMALL, STRIPE, B, audit, content, fill, ma
 
 
 def corrupt(blocks: MemoryBlocks, addresses: set[int]) -> MemoryBlocks:
-    """Returns the next writer's view, in which these blocks are unreadable until they are overwritten."""
+    """Return the next writer's view, in which these blocks are unreadable until they are overwritten."""
 
     async def before(kind: str, offset: int, length: int) -> None:
         touched = addresses.intersection(range(offset // B, (offset + length) // B))

@@ -1,4 +1,4 @@
-"""Two object servers and their clients over TCP; the MDS and the volume are in memory."""
+"""Test failover between two object servers over TCP, with an in-memory MDS and volume."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Mds:
 
 
 class Rig:
-    """`first` has the volume."""
+    """Two object servers that share a volume, which is initially attached to `first`."""
 
     def __init__(self) -> None:
         self.first, self.second = (f"127.0.0.1:{port}" for port in free_ports(2))
@@ -86,11 +86,12 @@ class Rig:
         return RemoteStore(address, 1, self.pool(), lambda: asyncio.sleep(0))
 
     def stall(self, kind: str) -> SimpleNamespace:
-        """Such operations on data wait until `over`."""
+        """Block reads or allocating writes of the data area until the returned object's `over` event is set."""
         stall = SimpleNamespace(over=asyncio.Event(), waiting=0)
 
         async def before(what: str, offset: int, length: int) -> None:
-            in_use = offset // BLOCK_SIZE in self.blocks.content  # overwriting needs no space in the pool
+            # Overwriting a block needs no space in the pool.
+            in_use = offset // BLOCK_SIZE in self.blocks.content
             if what == kind and offset >= Layout().data(0) * BLOCK_SIZE and not (kind == "write" and in_use):
                 stall.waiting += 1
                 await stall.over.wait()
@@ -128,7 +129,7 @@ async def read(store: RemoteStore) -> bytes:
 
 
 @pytest.mark.parametrize("asked", ["first", "second"])
-async def test_a_holder_that_was_killed_unnoticed_and_is_back_at_its_address_is_replaced(rig: Rig, asked: str) -> None:
+async def test_stale_attachment_of_server_restarted_at_same_address_is_replaced(rig: Rig, asked: str) -> None:
     killed = rig.attached
     await rig.servers[rig.first].stop()
     rig.attached = killed
@@ -136,14 +137,14 @@ async def test_a_holder_that_was_killed_unnoticed_and_is_back_at_its_address_is_
     assert await read(rig.store(getattr(rig, asked))) == b"old"
 
 
-async def test_one_that_was_given_the_volume_and_cannot_open_it_does_not_keep_it(rig: Rig) -> None:
+async def test_server_that_cannot_open_attached_volume_loses_it(rig: Rig) -> None:
     holder = rig.servers[rig.second].holder
     assert holder is not None
     rig.attached, rig.blocks.fenced, rig.cut_off = holder.name, True, {rig.second}
     assert await read(rig.store(rig.first)) == b"old"
 
 
-async def test_a_holder_with_its_hands_full_keeps_the_volume(rig: Rig) -> None:
+async def test_busy_object_server_keeps_the_volume(rig: Rig) -> None:
     stall, store, epoch = rig.stall("read"), rig.store(rig.first), rig.epoch
     reads = asyncio.gather(*(store.get(NAME, 0, 9) for _ in range(daemon._IN_HAND)), return_exceptions=True)
     while stall.waiting < daemon._IN_HAND:
@@ -156,7 +157,7 @@ async def test_a_holder_with_its_hands_full_keeps_the_volume(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("size", [1, protocol.LARGEST_OBJECT])
-async def test_while_puts_wait_for_a_full_pool_objects_are_read_and_deleted(rig: Rig, size: int) -> None:
+async def test_reads_and_deletes_work_while_puts_wait_for_full_pool(rig: Rig, size: int) -> None:
     stall, store, data = rig.stall("write"), rig.store(rig.first), bytes(size)
     puts: list[asyncio.Task[None]] = []
     while not any(put.done() for put in puts):

@@ -1,4 +1,4 @@
-"""Objects on a volume in memory."""
+"""Test the volume-backed object store on an in-memory volume."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from curve_storage.units import GiB, MiB
 from tests.support.memory_blocks import MemoryBlocks
 from tests.support.small_store import SMALL, STRIPE, B, Gate, a_while, audit, content, fill, made, opened
 
-# ---- as any store
+# ---- object store contract
 
 
 async def test_objects_are_put_read_in_parts_listed_and_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,7 +49,7 @@ async def test_objects_are_put_read_in_parts_listed_and_deleted(monkeypatch: pyt
     await audit(store)
 
 
-async def test_a_folder_exists_from_prepare_to_clear_and_knows_no_other() -> None:
+async def test_file_system_namespace_exists_from_prepare_to_clear_and_is_isolated() -> None:
     _, store, folder = await made(2 * STRIPE)
     other = store.folder(2)
     await other.prepare()
@@ -63,7 +63,7 @@ async def test_a_folder_exists_from_prepare_to_clear_and_knows_no_other() -> Non
     assert store.space()[0] - store.space()[1] == B
 
 
-async def test_asking_for_the_mark_costs_nothing() -> None:
+async def test_marker_existence_check_needs_no_volume_io() -> None:
     blocks, _, folder = await made()
     await folder.put(MARK, b"mark")
     blocks.log.clear()
@@ -79,7 +79,10 @@ async def test_asking_for_the_mark_costs_nothing() -> None:
 @pytest.mark.turns(3, "storage_daemon/curve_storage/fs/objectserver/volume_backend")
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Four callers; each change of the volume is the last one in a copy; the next round goes on from such a copy."""
+    """Four callers run concurrently, and a crashed copy of the volume is taken at every write.
+
+    Each round continues from one of the previous round's copies.
+    """
     monkeypatch.setattr(page_journal, "CACHED", 48)
     chance = random.Random(seed)
     blocks = MemoryBlocks(STRIPE + 100 * B, chance)
@@ -129,8 +132,8 @@ async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monke
         crashes.clear()
 
 
-async def test_a_torn_record_is_not_completed_by_the_next_writer() -> None:
-    """Both change the pages alike, with other data in the same block."""
+async def test_torn_journal_record_is_not_completed_by_next_writer() -> None:
+    """Both writers change the same pages, but with different data in one block."""
     blocks, _, folder = await made(layout=Layout(stripe=256, index=24, head=64, lap=48, chunk=8))
     await folder.put("first", b"1")
     _, folder = await opened(blocks := blocks.successor())
@@ -151,7 +154,7 @@ async def test_a_torn_record_is_not_completed_by_the_next_writer() -> None:
     putting.cancel()
 
 
-async def test_a_change_longer_than_a_lap_is_kept() -> None:
+async def test_transaction_larger_than_journal_lap_is_durable() -> None:
     blocks, _, folder = await made(layout=Layout(stripe=256, index=64, head=64, lap=8, chunk=8))
     await folder.put(name := "n" * 10 * B, b"data")
     assert blocks.log[-1][2] > 8 * B
@@ -161,7 +164,7 @@ async def test_a_change_longer_than_a_lap_is_kept() -> None:
 # ---- space
 
 
-async def test_a_full_store_deletes_takes_repetitions_and_uses_every_gap() -> None:
+async def test_full_store_accepts_deletes_and_repeated_puts_and_reuses_every_gap() -> None:
     blocks, store, folder = await made(2 * STRIPE)
     names = await fill(folder)
     assert store.space() == (len(names) * B, 0)
@@ -169,7 +172,8 @@ async def test_a_full_store_deletes_takes_repetitions_and_uses_every_gap() -> No
     with pytest.raises(NoSpace):
         await folder.put(names[0], b"y")
     await folder.delete(names[1::2])
-    data = random.Random(0).randbytes(store.space()[1] - B)  # the footer lists all the gaps
+    # Leave one block for the footer, which lists all the extents.
+    data = random.Random(0).randbytes(store.space()[1] - B)
     await folder.put("large", data)
     store, folder = await opened(blocks.successor())
     assert await content(folder) == dict.fromkeys(names[::2], b"x") | {"large": data}
@@ -188,7 +192,7 @@ async def test_a_full_index_refuses_puts_and_still_deletes() -> None:
 
 
 @pytest.mark.parametrize("more", [10 * B, 100 * B, 3 * STRIPE])
-async def test_a_volume_that_grows_is_used(more: int) -> None:
+async def test_store_uses_space_of_expanded_volume(more: int) -> None:
     blocks, store, folder = await made(STRIPE - 20 * B)
     first = await fill(folder)
     blocks.size += more
@@ -198,7 +202,7 @@ async def test_a_volume_that_grows_is_used(more: int) -> None:
     await audit(store)
 
 
-async def test_the_volume_stays_thin_and_gets_free_chunks_back() -> None:
+async def test_store_keeps_volume_thin_and_discards_free_chunks() -> None:
     blocks, _, folder = await made(100 * STRIPE)
     await folder.put("kept", b"k")
     await folder.put("large", b"l" * 29 * B)
@@ -211,7 +215,7 @@ async def test_the_volume_stays_thin_and_gets_free_chunks_back() -> None:
 
 
 @pytest.mark.parametrize("what", ["reader", "delete", "replacement", "discard", "cancelled"])
-async def test_blocks_are_not_given_away_while_something_may_touch_them(what: str) -> None:
+async def test_blocks_are_not_reused_while_io_on_them_is_in_flight(what: str) -> None:
     blocks, _, folder = await made()
     await folder.put("old", old := b"o" * 8 * B)
     calls: dict[str, tuple[str, bool, Callable[[], Awaitable[object]]]] = {
@@ -243,7 +247,7 @@ async def test_blocks_are_not_given_away_while_something_may_touch_them(what: st
     assert await folder.get("new", 0, MiB) == new
 
 
-async def test_a_write_of_data_that_failed_may_land_later() -> None:
+async def test_timed_out_write_landing_late_does_not_corrupt_other_objects() -> None:
     blocks, store, folder = await made()
     Gate(blocks, "write", data=True, error=DeadlineExceeded("no answer"))
     with pytest.raises(Unavailable):
@@ -256,7 +260,7 @@ async def test_a_write_of_data_that_failed_may_land_later() -> None:
 # ---- opening
 
 
-async def test_opening_takes_a_few_reads_however_many_objects_there_are() -> None:
+async def test_open_needs_four_reads_regardless_of_object_count() -> None:
     blocks, store, folder = await made(1024 * GiB, Layout())
     for count in (0, 1500):
         await asyncio.gather(*(folder.put(f"{n:0140}", b"") for n in range(count)))
@@ -267,8 +271,8 @@ async def test_opening_takes_a_few_reads_however_many_objects_there_are() -> Non
     assert len(await folder.listing(f"{499:0140}")) == 1000
 
 
-async def test_an_index_larger_than_the_memory_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pages are read while others go home, and transactions are begun again."""
+async def test_index_larger_than_page_cache_stays_correct(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pages are read while others are being written back, and transactions are restarted."""
     monkeypatch.setattr(page_journal, "CACHED", 40)
     chance = random.Random(0)
     blocks = MemoryBlocks(8 * STRIPE, chance)
@@ -308,7 +312,7 @@ async def test_an_index_larger_than_the_memory_for_it(monkeypatch: pytest.Monkey
         ("unreadable", Unavailable),
     ],
 )
-async def test_a_volume_that_is_not_blank_or_ours_is_not_touched(damage: str, error: type[CurveError]) -> None:
+async def test_open_rejects_foreign_or_damaged_volume_without_writing(damage: str, error: type[CurveError]) -> None:
     blocks, _, folder = await made(2 * STRIPE)
     await fill(folder, data=bytes(9 * B))
     blocks = blocks.successor()
@@ -348,7 +352,7 @@ CALLS: dict[str, Callable[[ObjectStore], Awaitable[object]]] = {
 
 @pytest.mark.parametrize("number", [1, 2])
 @pytest.mark.parametrize("call", CALLS)
-async def test_a_fenced_writer_answers_nothing(call: str, number: int) -> None:
+async def test_fenced_store_fails_every_operation(call: str, number: int) -> None:
     blocks, store, folder = await made()
     await folder.put("a", b"a")
     blocks.successor()
@@ -357,7 +361,7 @@ async def test_a_fenced_writer_answers_nothing(call: str, number: int) -> None:
     assert isinstance(store.broken, Fenced)
 
 
-async def test_a_failed_write_to_the_index_is_the_end() -> None:
+async def test_failed_index_write_fails_all_later_operations() -> None:
     blocks, store, folder = await made()
     Gate(blocks, "write", data=False, error=NotFound("no such volume"))
     with pytest.raises(Unavailable):
@@ -371,7 +375,7 @@ async def test_a_failed_write_to_the_index_is_the_end() -> None:
 
 
 @pytest.mark.parametrize("failure", [NotFound("no such volume"), Corruption("bad checksum"), None])
-async def test_an_index_that_cannot_be_read_says_nothing_of_objects(failure: CurveError | None) -> None:
+async def test_unreadable_index_raises_unavailable_instead_of_not_found(failure: CurveError | None) -> None:
     blocks, _, folder = await made(4 * STRIPE)
     names = await fill(folder, "n" * 800)
     store, folder = await opened(blocks := blocks.successor())
@@ -391,7 +395,7 @@ async def test_an_index_that_cannot_be_read_says_nothing_of_objects(failure: Cur
         assert len(await content(folder)) == len(names) and store.broken is None
 
 
-async def test_only_blocks_that_are_needed_must_be_readable() -> None:
+async def test_open_tolerates_corruption_only_in_unused_blocks() -> None:
     blocks = MemoryBlocks(GiB)
     store = await objects.VolumeObjects.open(blocks, "store")
     await store.folder(1).prepare()
@@ -412,12 +416,13 @@ async def test_only_blocks_that_are_needed_must_be_readable() -> None:
 
     for unused in (0, layout.backup, used, used + 1, used + 2, layout.lap, layout.home(15)):
         assert await content(await open_without(unused)) == stored
-    for needed in (1, 2, used - 1):  # acknowledged changes must not vanish silently
+    # Acknowledged changes must not vanish silently.
+    for needed in (1, 2, used - 1):
         with pytest.raises(Corruption):
             await open_without(needed)
 
 
-async def test_data_that_are_gone_are_not_zeros() -> None:
+async def test_discarded_object_data_raises_instead_of_reading_as_zeros() -> None:
     blocks, _, folder = await made()
     await folder.put("a", b"a")
     await folder.put(MARK, b"mark")
@@ -428,7 +433,7 @@ async def test_data_that_are_gone_are_not_zeros() -> None:
         await folder.get(MARK, 0, 4)
 
 
-async def test_close_waits_for_nothing_and_writes_nothing() -> None:
+async def test_close_fails_pending_calls_without_waiting_or_writing() -> None:
     blocks, store, folder = await made()
     await folder.put("a", b"a")
 
@@ -445,7 +450,7 @@ async def test_close_waits_for_nothing_and_writes_nothing() -> None:
     assert not blocks.log and asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_an_object_in_many_gaps_is_not_sent_all_at_once() -> None:
+async def test_fragmented_object_io_has_bounded_concurrency() -> None:
     blocks, _, folder = await made(2 * STRIPE)
     await folder.delete((await fill(folder))[::2])
     data, flying, most = random.randbytes(150 * B), 0, 0
