@@ -171,6 +171,15 @@ class Levels:
             )
         await self._raise(prospect.next)
 
+    async def raise_for_first_pool(self) -> None:
+        """Raise the level of a cluster that has just got its first pool, unless a daemon is too old for that.
+
+        Such a cluster has no data to roll back, and its volumes should be isolated from each other from the start.
+        """
+        upgrade = self.prospect()
+        if upgrade is not None and self._members() and not upgrade.behind and not self.held:
+            await self._raise(upgrade.next)
+
     async def _raise(self, level: int) -> None:
         await self._core.state.commit(LevelRecord(level=level))
         self._core.on_event("feature_level_raised", {"feature_level": level})

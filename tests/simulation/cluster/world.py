@@ -72,6 +72,8 @@ class World:
         """The earlier releases that machines may run."""
         self.feature_level_delay = 86400.0
         """Seconds until the feature level rises."""
+        self.is_new_cluster = False
+        """Whether the feature level rises with the first pool. Otherwise the cluster behaves like an upgraded one."""
         self.counts: Counter[str] = Counter()
         self.trace: list[str] = []
         self.violation: Violation | None = None

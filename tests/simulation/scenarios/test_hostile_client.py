@@ -15,6 +15,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client import metadata_backup
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import ChunkNotExist, CurveError, Fenced, InvalidArgument, PermissionDenied
+from curve_storage.feature_level import LEVEL
 from curve_storage.mds.volumes import chunk_allocations, chunk_ids
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
@@ -313,3 +314,8 @@ CHECKS: dict[str, Callable[[], None]] = {
     "counter": test_invented_ids_neither_exhaust_the_counter_nor_can_be_claimed_after_a_restore,
 }
 """The scenarios that must detect the mutations in mutations_of_clusters.py, by the mutation's focus."""
+
+
+def test_new_cluster_isolates_volumes_without_waiting_for_the_feature_level() -> None:
+    with scripted(3, is_new_cluster=True) as script:
+        assert script.world.term().core.tables.level == LEVEL

@@ -104,6 +104,16 @@ async def test_chunkserver_below_the_level_is_refused_with_what_to_do(pooled) ->
     assert answer.level == LEVEL
 
 
+@pytest.mark.parametrize("obstacle", [None, "old chunkserver", "old MDS", "disabled"])
+async def test_level_rises_with_the_first_pool_of_a_new_cluster(cluster, obstacle: str | None) -> None:  # type: ignore[no-untyped-def]
+    await registered(cluster, [LEVEL, LEVEL, 0 if obstacle == "old chunkserver" else LEVEL])
+    levels = levels_of(cluster, {"m1": LEVEL, "m2": 0 if obstacle == "old MDS" else LEVEL})
+    if obstacle == "disabled":
+        await cluster.term.scheduling.switch("level", False)
+    await levels.raise_for_first_pool()
+    assert cluster.term.core.tables.level == (LEVEL if obstacle is None else 1)
+
+
 async def test_mds_that_does_not_know_the_level_does_not_lead(cluster) -> None:  # type: ignore[no-untyped-def]
     await cluster.term.core.state.commit(LevelRecord(level=LEVEL + 1))
     with pytest.raises(

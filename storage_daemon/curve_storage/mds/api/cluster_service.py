@@ -56,6 +56,7 @@ class TopologyService(Service, rpc.TopologyServicer):
 
     async def CreatePool(self, request: pb.CreatePoolRequest, context: Context[Any, Any]) -> pb.PoolReply:
         term = await self._confirmed(context)
+        is_first = not term.core.tables.pools
         pool = await term.run(
             term.topology.create_pool(
                 request.name,
@@ -68,6 +69,8 @@ class TopologyService(Service, rpc.TopologyServicer):
                 kind=request.kind,
             )
         )
+        if is_first:
+            await term.run(term.levels.raise_for_first_pool())
         await term.topology.wait_for_leaders(pool, min(term.core.config.pool_wait, time_left(context)))
         return pb.PoolReply(pool=convert.pool(term.core, pool))
 
