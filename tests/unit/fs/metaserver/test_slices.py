@@ -5,11 +5,14 @@ from __future__ import annotations
 import errno
 import random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from curve_storage.consensus.api import Role
 from curve_storage.fs.client.data.extents import Extents
 from curve_storage.fs.metadata.ops import slices
+from curve_storage.fs.metaserver.metrics import DeletionBacklogCollector
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import CARRIED, CHUNK, LARGEST, PIECE, ROOT, Objects, Record
 
@@ -174,5 +177,9 @@ def test_postponed_garbage_does_not_block_other_garbage(replica: Any) -> None:
             assert not replica.do(r.Sweep([each.key for each in due if each.key not in locked], locked)).errno
     backlog = replica.ask(r.GetDeletionBacklog()).backlog
     assert (backlog.objects, backlog.size) == (200, 2000) and backlog.age_seconds >= 60
+    for role, expected in ((Role.LEADER, [200, 2000, backlog.age_seconds]), (Role.FOLLOWER, [])):
+        host = Mock(status=Mock(return_value=Mock(role=role)))
+        gauges = DeletionBacklogCollector(host, {1: replica.machine}).collect()
+        assert [sample.value for gauge in gauges for sample in gauge.samples] == expected
     assert collect(replica) == set(range(1, 201))
     assert replica.ask(r.GetDeletionBacklog()).backlog == r.Backlog()

@@ -1,0 +1,47 @@
+"""Prometheus gauges for the objects that the object store has refused to delete."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from curve_storage.consensus.api import ConsensusHost, Role
+from curve_storage.errors import CurveError
+from curve_storage.fs.metadata.ops import gc
+from curve_storage.fs.metaserver.inventory import iter_partitions
+from curve_storage.fs.metaserver.state_machine import Machine
+
+_GAUGES = {
+    "objects": "Objects that the object store has refused to delete",
+    "bytes": "Size of the objects that the object store has refused to delete",
+    "age_seconds": "Time since the first failed deletion of an object that still exists",
+}
+
+
+class DeletionBacklogCollector(Collector):
+    """Reports the partitions that this metaserver leads, so that a sum over all metaservers counts each one once."""
+
+    def __init__(self, host: ConsensusHost, replicas: Mapping[int, Machine]) -> None:
+        self._host = host
+        self._replicas = replicas
+
+    def describe(self) -> Iterator[Metric]:
+        return iter(())
+
+    def collect(self) -> Iterator[Metric]:
+        gauges = [
+            GaugeMetricFamily(f"curve_metaserver_deletion_backlog_{name}", text, labels=("filesystem_id", "partition"))
+            for name, text in _GAUGES.items()
+        ]
+        for group, replica in self._replicas.items():
+            with suppress(CurveError):  # A replica that is starting or damaged must not fail the whole scrape.
+                if self._host.status(group).role is not Role.LEADER:
+                    continue
+                for partition in iter_partitions(replica.engine):
+                    backlog = gc.backlog(partition)
+                    for gauge, value in zip(gauges, (backlog.objects, backlog.size, backlog.age_seconds), strict=True):
+                        gauge.add_metric((str(partition.filesystem), str(partition.number)), value)
+        return iter(gauges)
