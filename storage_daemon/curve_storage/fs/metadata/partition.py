@@ -197,6 +197,7 @@ class Partition:
             inode.ctime = time
 
     def forget(self, inode: Inode) -> None:
+        self._count_deleted(inode, None)
         self.inodes.pop(inode.node, None)
         self._inodes.pop(inode.node, None)
         self.delete(keys.key(keys.INODE, inode.node))
@@ -229,7 +230,7 @@ class Partition:
     def unpromised_bytes(self, node: int) -> int:
         """Return a quota directory's free bytes minus lease shares and reservations, or MAX_INT64 without a quota."""
         free, tree = LARGEST, self.tree(node)
-        if node and tree is None:
+        if node and (tree is None or tree.has_too_much_deleted):
             return 0
         for usage, within in [(self.state.usage, 0), *([(tree.usage, node)] if tree else [])]:
             if usage.most_bytes:
@@ -254,6 +255,8 @@ class Partition:
                 if size > 0 or files > 0:
                     refuse(errno.ESTALE)
                 return
+            if checked and (size > 0 or files > 0) and tree.has_too_much_deleted:
+                refuse(errno.ENOSPC)
             self._charge(tree.usage, tree.node, size, files, checked)
             self.store_tree(tree)
         self._charge(self.state.usage, 0, size, files, checked)
@@ -274,8 +277,22 @@ class Partition:
         if free_bytes < sum([each.bytes for each in self.reservations_in(tree)]):
             raise Occupied(0, Lease(0, tree), tree)
 
+    def _count_deleted(self, inode: Inode, size: int | None) -> None:
+        """Count an inode with `size` bytes among the deleted ones of its quota directory, or with None not at all."""
+        before, inode.deleted_bytes = inode.deleted_bytes, size
+        if size != before and (tree := self.tree(inode.tree)) is not None:
+            tree.deleted.bytes += (size or 0) - (before or 0)
+            tree.deleted.files += (size is not None) - (before is not None)
+            self.store_tree(tree)
+
+    def has_too_much_deleted(self, ino: int) -> bool:
+        """Return whether this quota directory cannot grow until its deleted files have been collected."""
+        tree = self.tree(ino)
+        return tree is not None and tree.has_too_much_deleted
+
     def store_inodes(self) -> None:
         for node, inode in self.inodes.items():
+            self._count_deleted(inode, None if inode.links or inode.open_unlinked else inode.charged_bytes)
             self.put(keys.key(keys.INODE, node), encode(inode))
 
     def changes(self) -> dict[bytes, bytes | None]:

@@ -49,6 +49,10 @@ created after it started, and always terminates.
 Number = Annotated[int, Meta(ge=0, le=LARGEST)]
 Word = Annotated[int, Meta(ge=0, lt=1 << 32)]
 Time = Annotated[int, Meta(ge=-LARGEST, le=LARGEST)]
+DELETED_BYTES_ALLOWANCE: Final = 16 << 30
+"""Bytes of deleted files, in addition to its quota, that a quota directory may have waiting for garbage collection."""
+DELETED_FILES_ALLOWANCE: Final = 4_000_000
+"""The same allowance for the number of deleted inodes."""
 
 
 class Inode(msgspec.Struct, array_like=True):
@@ -102,6 +106,8 @@ class Inode(msgspec.Struct, array_like=True):
     """Whether the inode is unlinked but counts towards the quotas, because a mount is known to have it open."""
     write_error: int = 0
     """The errno with which acknowledged writes were dropped, until an fsync on any mount has reported it."""
+    deleted_bytes: int | None = None
+    """The bytes with which the inode is counted in `deleted` of its quota directory, or None if it is not counted."""
 
     @property
     def is_directory(self) -> bool:
@@ -222,3 +228,13 @@ class Tree(msgspec.Struct, array_like=True):
     usage: Usage
     extra_locks: int = 0
     """The locks on its files beyond `locks.FREE_LOCKS` for each file."""
+    deleted: Usage = msgspec.field(default_factory=Usage)
+    """The closed, unlinked inodes that wait for garbage collection. They do not count towards `usage`."""
+
+    @property
+    def has_too_much_deleted(self) -> bool:
+        """Whether deleted inodes exceed the quota by more than the allowance. The directory then cannot grow."""
+        quota, deleted = self.usage, self.deleted
+        if quota.most_bytes and deleted.bytes > quota.most_bytes + DELETED_BYTES_ALLOWANCE:
+            return True
+        return bool(quota.most_files) and deleted.files > quota.most_files + DELETED_FILES_ALLOWANCE

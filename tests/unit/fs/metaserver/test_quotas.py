@@ -12,6 +12,7 @@ import pytest
 from curve_storage.fs.metadata import consistency
 from curve_storage.fs.metadata.ops import locks
 from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.protocol import model
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import CHUNK, ROOT, XATTR_OVERHEAD, Lock, Objects, Record, Usage
 
@@ -191,3 +192,33 @@ def test_deleted_quota_directory_is_removed_incrementally_and_completely(replica
     assert len(objects) == 450 + 600 and steps > 5
     assert {key for key, _ in replica.everything()} == before
     assert replica.ask(r.GetUsage()).usage == Usage(5, 2)
+
+
+@pytest.mark.parametrize("leased", [False, True])
+@pytest.mark.parametrize("allowance", ["DELETED_BYTES_ALLOWANCE", "DELETED_FILES_ALLOWANCE"])
+def test_deleted_files_that_wait_for_collection_are_limited(
+    replica: Any, monkeypatch: pytest.MonkeyPatch, allowance: str, leased: bool
+) -> None:
+    monkeypatch.setattr(model, allowance, 0)
+    top, other = tree(replica, b"a", 100, 2), tree(replica, b"b", 100, 2)
+    for count in (1, 2, 3):
+        ino = replica.make(b"file", parent=top)
+        assert not write(replica, ino, 50)
+        remove = r.Remove(top, b"file", False, 1)
+        if leased:
+            replica.do(r.Acquire(top, False))
+            lease = replica.do(r.Acquire(ino, False)).grant.lease
+            assert (replica.do(r.Replay(lease, 0, [remove])).grant is None) == (count == 3)
+            replica.do(r.GiveBack())
+        else:
+            replica.do(remove)
+        record = Partition(replica.machine.engine, 1, 0).tree(top)
+        assert (record.usage, record.deleted) == (Usage(0, 1, 100, 2), Usage(50 * count, count))
+    assert replica.do(r.Make(top, b"file", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
+    assert replica.do(r.Acquire(top, False)).grant is None
+    assert not write(replica, replica.make(b"file", parent=other), 100)
+    replica.wait(Partition(replica.machine.engine, 1, 0).state.keep // 1000 + 1)
+    replica.do(r.Sweep())
+    assert Partition(replica.machine.engine, 1, 0).tree(top).deleted == Usage()
+    assert not write(replica, replica.make(b"file", parent=top), 100)
+    assert not problems(replica)

@@ -67,6 +67,8 @@ def acquire(partition: Partition, session: Session, number: int, wanted: r.Acqui
     xattrs = _xattrs(partition, inode)
     if xattrs is None or not inode.links or partition.doomed(inode) or partition.get(keys.key(keys.LOCKS, inode.node)):
         return r.AcquireReply()
+    if partition.has_too_much_deleted(inode.tree):
+        return r.AcquireReply()
     state = partition.state
     inode.lease = next((n for n, each in state.leases.items() if (each.session, each.tree) == (number, inode.tree)), 0)
     if not inode.lease:
@@ -135,6 +137,8 @@ def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Repla
         return r.ReplayReply(applied=reached, journal_open=not wanted.last)
     lease.used_bytes += size
     lease.used_files += files
+    if partition.has_too_much_deleted(lease.tree):  # Without a grant, the mount ends the lease.
+        return r.ReplayReply(applied=reached, journal_open=True)
     return r.ReplayReply(applied=reached, journal_open=True, grant=_renew(partition, wanted.lease, wanted.numbers))
 
 
@@ -153,9 +157,9 @@ def _apply(stored: Keys, partition: Partition, lease: int, changes: list[r.Journ
         step.store_inodes()
         earlier.take(step.keys)
         size, files, charged = size + step.more_bytes, files + step.more_files, step.charged or charged
+    partition.keys.update(earlier.changes)  # This comes first, because both change the quota directory's record.
     if charged is not None:
         partition.count(charged, size, files, checked=False)
-    partition.keys.update(earlier.changes)
     return size, files
 
 
