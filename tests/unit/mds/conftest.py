@@ -1,5 +1,4 @@
-"""An MDS in memory: the real services over a dict instead of etcd, a clock that is told the time, chunkservers that
-are a few lines each."""
+"""An in-memory MDS: the real services on a dict instead of etcd, with a manual clock and fake chunkservers."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ from curve_storage.wire.messages import MessageType, split_group
 
 
 class EarlyClock(ManualClock):
-    """Before 1970, so that epochs and generations count from 1."""
+    """A clock set before 1970, so that time-derived epochs and generations start at 1."""
 
     ahead = 0.0
 
@@ -43,7 +42,7 @@ class Signer:
 
 
 class Disk:
-    """A chunkserver: what it holds, who leads, and the frames it has been sent."""
+    """A fake chunkserver that registers, sends heartbeats and executes MDS orders."""
 
     def __init__(self, cluster: MiniCluster, number: int, zone: str, capacity: int) -> None:
         self.cluster = cluster
@@ -135,7 +134,7 @@ class MiniCluster:
         self.term_number = 0
 
     async def lead(self, *, background: bool = False, settled: Callable[[], Any] | None = None) -> Term:
-        """A new MDS becomes leader: it knows only what is stored."""
+        """Start a new MDS leader that knows only the persisted state."""
         if self.term_number:
             self.store.leader = False
             self.term.close()
@@ -155,10 +154,11 @@ class MiniCluster:
         return self.term
 
     async def call(self, address: str, type: int, meta: bytes, timeout: float) -> None:
-        """The transport of FENCE and DELETE_VOLUME."""
+        """Deliver a FENCE or DELETE_VOLUME request to a fake chunkserver."""
         disk = next((d for d in self.disks if d.address == address and d.up), None)
         if disk is None:
-            self.clock.advance(0.3)  # nothing else moves this clock while callers try again
+            # Advance the clock, because nothing else does while the caller retries.
+            self.clock.advance(0.3)
             raise Unavailable("connection refused", where=address)
         body = msgspec.msgpack.decode(meta)
         key = split_group(body["group"])
@@ -173,7 +173,7 @@ class MiniCluster:
         self.frames.append((MessageType(type), key, body))
 
     def sync(self) -> None:
-        """Replicas as the groups make them."""
+        """Recompute each chunkserver's replica reports from the Raft groups."""
         for disk in self.disks:
             disk.replicas = {}
             for key, holders in self.holders.items():
@@ -182,7 +182,7 @@ class MiniCluster:
                     disk.replicas[key] = Replica(leader=leader == disk.id, term=epoch, epoch=epoch, voters=members)
 
     def lose(self, disk: Disk) -> None:
-        """It falls silent, and others lead what it led."""
+        """Take a chunkserver offline and move its leaderships to other members."""
         disk.up = False
         for key, (epoch, members, leader) in self.groups.items():
             if leader == disk.id:
@@ -206,7 +206,7 @@ class MiniCluster:
                     await disk.beat()
 
     async def drive(self, rounds: int = 40) -> None:
-        """Heartbeats and scheduler rounds until nothing is under way."""
+        """Run heartbeats and scheduler rounds until no operation is running."""
         for _ in range(rounds):
             await self.beats()
             if not self.term.scheduling.round() and not self.term.core.operators.running:
@@ -214,7 +214,7 @@ class MiniCluster:
                 return
 
     def words(self) -> tuple[str, list[str]]:
-        """Health, and the codes of its reasons."""
+        """Return the cluster health and its reason codes."""
         reasons = health.judge(self.term.core)
         return health.word(reasons), [reason.code for reason in reasons]
 

@@ -1,4 +1,4 @@
-"""The table of who may call what, and what a certificate's names mean."""
+"""Tests for MDS authorization rules and for deriving roles from certificate names."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_every_call_of_the_mds_has_a_rule() -> None:
 
 
 @pytest.mark.parametrize("caller", [NODE, SERVER])
-def test_a_call_without_a_rule_is_for_administrators(caller: Caller) -> None:
+def test_method_without_rule_requires_administrator(caller: Caller) -> None:
     assert admit(ADMINISTRATOR, "/curve.mds.v1.Admin/New", None) == ADMINISTRATOR
     for peer, on_behalf in ((caller, None), (ADMINISTRATOR, caller.uri)):
         with pytest.raises(PermissionDenied, match="does not allow New"):
@@ -46,7 +46,9 @@ def test_a_call_without_a_rule_is_for_administrators(caller: Caller) -> None:
         (["curve:node:a", "curve:administrator"], None, None),
     ],
 )
-def test_roles_by_names(names: list[str], lenient: Caller | None, strict: Caller | None) -> None:
+def test_role_is_derived_from_certificate_names(
+    names: list[str], lenient: Caller | None, strict: Caller | None
+) -> None:
     for require_role, expected in ((False, lenient), (True, strict)):
         if expected is None:
             with pytest.raises(Unauthenticated):

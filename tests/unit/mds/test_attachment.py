@@ -81,7 +81,7 @@ async def test_fencing_reaches_every_copyset_before_the_answer(pooled: Cluster) 
         await open_(pooled, "/a", epoch=9)
 
 
-async def test_no_quorum_is_named_and_the_fencing_is_made_good_later(pooled: Cluster) -> None:
+async def test_fence_without_quorum_names_copyset_and_completes_on_retry(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1")
     opened = await open_(pooled, "/a")
@@ -136,7 +136,7 @@ async def test_the_fence_follows_the_leader(pooled: Cluster) -> None:
     assert len(pooled.fences()) == 6
 
 
-async def test_generations(pooled: Cluster) -> None:
+async def test_each_open_for_write_increments_generation(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1")
     first = await open_(pooled, "/a")
@@ -154,7 +154,7 @@ async def test_generations(pooled: Cluster) -> None:
     assert (await open_(pooled, "/a")).session.generation == 3
 
 
-async def test_a_late_attempt_does_not_fence_its_own_opener(pooled: Cluster) -> None:
+async def test_delayed_open_attempt_does_not_fence_its_own_client(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1")
 
@@ -187,7 +187,7 @@ async def test_read_only_attach(pooled: Cluster) -> None:
 
 
 @pytest.mark.parametrize("read_only", [False, True])
-async def test_attaching_in_the_other_way_leaves_the_holder_as_it_is(pooled: Cluster, read_only: bool) -> None:
+async def test_reattach_with_other_access_mode_is_rejected(pooled: Cluster, read_only: bool) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     held = await attach(pooled, "/a", "n1", read_only=read_only)
     with pytest.raises(FailedPrecondition, match="already"):
@@ -217,7 +217,7 @@ async def test_sessions_expire_and_come_back(pooled: Cluster) -> None:
         await pooled.term.attachments.refresh(12345, opened.session.id)
 
 
-async def test_nobody_is_missed_for_the_time_in_which_the_mds_did_not_listen(pooled: Cluster) -> None:
+async def test_mds_pause_does_not_count_towards_liveness_timeouts(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     await open_(pooled, "/a")
     await pooled.beats(1)
@@ -244,7 +244,7 @@ async def test_sessions_survive_a_change_of_leader(pooled: Cluster) -> None:
     assert (await allocate(pooled, opened, GiB)).index == 1
 
 
-async def test_allocation(pooled: Cluster) -> None:
+async def test_segment_allocation_is_idempotent_and_balanced(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", 3 * GiB)
     opened = await open_(pooled, "/a")
     assert pooled.term.segments.get(made.id, 5) is None
@@ -263,7 +263,7 @@ async def test_allocation(pooled: Cluster) -> None:
 
 
 @pytest.mark.parametrize("width", [1, 4])
-async def test_a_segment_lies_on_as_many_copysets_as_are_set(cluster: Cluster, width: int) -> None:
+async def test_segment_spans_configured_number_of_copysets(cluster: Cluster, width: int) -> None:
     cluster.config = cluster.config.model_copy(update={"copysets_per_segment": width})
     await cluster.lead()
     await cluster.with_pool()
@@ -275,7 +275,7 @@ async def test_a_segment_lies_on_as_many_copysets_as_are_set(cluster: Cluster, w
     assert len(set.union(*copysets)) == min(3 * width, len(cluster.groups)), "on others, while there are any"
 
 
-async def test_chunk_ids_are_never_given_twice_over_changes_of_leader(pooled: Cluster) -> None:
+async def test_chunk_ids_stay_unique_across_leader_changes(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", 20 * GiB)
     opened = await open_(pooled, "/a")
     ids: list[int] = []
@@ -287,7 +287,7 @@ async def test_chunk_ids_are_never_given_twice_over_changes_of_leader(pooled: Cl
     assert len(ids) == len(set(ids)) == 8 * CHUNKS_PER_SEGMENT
 
 
-async def test_allocation_without_leaders_says_so(pooled: Cluster) -> None:
+async def test_allocation_without_copyset_leaders_raises_unavailable(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     opened = await open_(pooled, "/a")
     for disk in pooled.disks:
@@ -297,7 +297,7 @@ async def test_allocation_without_leaders_says_so(pooled: Cluster) -> None:
         await allocate(pooled, opened)
 
 
-async def test_segments_given_back_go_with_the_volume(pooled: Cluster) -> None:
+async def test_deallocated_segments_are_deleted_with_the_volume(pooled: Cluster) -> None:
     term = pooled.term
     made = await term.namespace.create_volume("/a", 2 * GiB)
     opened = await open_(pooled, "/a")
@@ -308,7 +308,8 @@ async def test_segments_given_back_go_with_the_volume(pooled: Cluster) -> None:
     again = await allocate(pooled, opened)
     ids = [{chunk for chunk, _ in segment.chunks()} for segment in (first, again)]
     assert not ids[0] & ids[1]
-    assert await term.cleaner.round() == 0 and not pooled.frames  # the volume lives: its writers must not be ended
+    # No delete may be sent while the volume exists, because that would fence its writers.
+    assert await term.cleaner.round() == 0 and not pooled.frames
     await term.attachments.close(made.id, opened.session.id)
     await term.namespace.delete("/a", 0, force=True)
     assert await term.cleaner.round() == 1
@@ -345,7 +346,7 @@ async def test_removal_waits_for_the_copysets_and_then_frees(pooled: Cluster) ->
 
 
 async def test_a_second_machine_of_the_same_name_fences_the_first(pooled: Cluster) -> None:
-    """Everywhere, before it hears that it has the volume; also in copysets it has not written to yet."""
+    """Every copyset of the volume is fenced before the second machine's open returns."""
     await pooled.term.namespace.create_volume("/a", 4 * GiB)
     epoch = (await attach(pooled, "/a", "node-2")).epoch
     old = await open_(pooled, "/a", epoch=epoch, host="machine-1")
@@ -365,8 +366,8 @@ async def test_a_second_machine_of_the_same_name_fences_the_first(pooled: Cluste
         await open_(pooled, "/a", host="machine-1")
 
 
-async def test_a_machine_opens_with_the_epoch_it_was_attached_with_as_often_as_it_likes(pooled: Cluster) -> None:
-    """Kubernetes keeps what the first attachment was told, also when the node was replaced twice since."""
+async def test_machine_can_reopen_with_original_attach_epoch(pooled: Cluster) -> None:
+    """Kubernetes keeps the epoch of the first attachment even after the node has been replaced twice."""
     await pooled.term.namespace.create_volume("/a", GiB)
     epoch = (await attach(pooled, "/a", "node-2")).epoch
     seen = []
@@ -375,7 +376,7 @@ async def test_a_machine_opens_with_the_epoch_it_was_attached_with_as_often_as_i
         await pooled.lead()
     assert seen[0] == seen[1] < seen[2] == seen[3] < seen[4]
     assert (await open_(pooled, "/a", epoch=epoch, host="machine-3", write=False)).session.epoch == seen[4]
-    # Released and attached, it is free for all again.
+    # After release and reattach, any machine may open the volume.
     await pooled.term.attachments.release("/a", 0, node="node-2")
     again = await attach(pooled, "/a", "node-2")
     assert again.epoch > seen[4]
@@ -384,15 +385,15 @@ async def test_a_machine_opens_with_the_epoch_it_was_attached_with_as_often_as_i
     assert (await open_(pooled, "/a", epoch=again.epoch, host="machine-1")).session.epoch == again.epoch
 
 
-async def test_who_does_not_say_which_machine_it_is_opens_as_before(pooled: Cluster) -> None:
+async def test_open_without_machine_id_keeps_epoch(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     epoch = (await attach(pooled, "/a", "node-2")).epoch
     for host in ("", "machine-1", "", "machine-1"):
         assert (await open_(pooled, "/a", epoch=epoch, host=host)).session.epoch == epoch
 
 
-async def test_no_token_for_writing_outlasts_the_attachment_to_another_node(pooled: Cluster) -> None:
-    """An epoch in which nobody has opened the volume is handed on: nobody may get a writer's token without opening."""
+async def test_write_token_is_not_valid_after_attach_to_another_node(pooled: Cluster) -> None:
+    """An unused epoch is reused for the next node, so a write token must never be issued without an open."""
     made = await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1")
     tokens = []
@@ -404,14 +405,14 @@ async def test_no_token_for_writing_outlasts_the_attachment_to_another_node(pool
 
 
 @pytest.mark.parametrize("numbers", [f"1.{-(10**30)}", "1.-1", "-1.0", f"0.{1 << 32}"])
-async def test_a_session_that_is_made_up_does_not_end_the_term(pooled: Cluster, numbers: str) -> None:
+async def test_invalid_session_id_is_rejected_without_losing_leadership(pooled: Cluster, numbers: str) -> None:
     made = await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1")
     with pytest.raises(InvalidArgument, match="is not a valid session ID"):
         await pooled.term.attachments.refresh(made.id, f"r.{numbers}.{0:016x}", "n1")
 
 
-async def test_a_record_that_cannot_be_encoded_does_not_end_the_term(pooled: Cluster) -> None:
+async def test_unencodable_record_does_not_end_leadership(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", GiB)
     with pytest.raises(OverflowError):
         await pooled.term.core.state.commit(replace(made, generation=1 << 64))

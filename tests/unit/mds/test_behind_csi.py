@@ -1,4 +1,4 @@
-"""The CSI controller on the MDS's own services and rules: space, growth, and volumes held elsewhere."""
+"""Tests for the CSI controller against the real MDS services: capacity, expansion and attachment conflicts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ DRIVER = "block.csi.curve.io"
 
 
 class Leading:
-    """The only MDS there is."""
+    """A stub election in which this MDS is the only member and the leader."""
 
     def __init__(self, term: Term, address: str) -> None:
         self._term, self._address = term, address
@@ -77,7 +77,7 @@ def block() -> csi.VolumeCapability:
 
 @pytest.fixture
 def clock() -> ManualClock:
-    """Of our time: messages have no room for others."""
+    """Use a present-day clock, because messages cannot encode times before 1970."""
     return ManualClock()
 
 
@@ -123,7 +123,7 @@ async def test_reported_capacity_is_what_can_be_created(
     assert largest == 0
 
 
-async def test_growth_beyond_the_space_can_be_taken_back(driver: Driver) -> None:
+async def test_oversized_expansion_can_be_retried_with_smaller_size(driver: Driver) -> None:
     volume = await driver.create("grows", GiB)
     with pytest.raises(aio.AioRpcError) as refused:
         await driver.grow(volume, 50 * 1024 * GiB)
@@ -132,9 +132,7 @@ async def test_growth_beyond_the_space_can_be_taken_back(driver: Driver) -> None
     assert await driver.grow(volume, 2 * GiB) == 2 * GiB
 
 
-async def test_a_volume_held_by_a_node_that_is_gone_is_freed_as_the_message_says(
-    driver: Driver, pooled: Cluster
-) -> None:
+async def test_command_in_attach_error_releases_volume_from_lost_node(driver: Driver, pooled: Cluster) -> None:
     volume = await driver.create("held", GiB)
     first = await driver.attach(volume, "n1")
     entry = next(e for e in pooled.term.core.tables.entries.values() if e.name == "held")

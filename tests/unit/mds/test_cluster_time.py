@@ -1,4 +1,4 @@
-"""One machine with a wrong time of day misleads nobody, be it the MDS's own."""
+"""Tests that one wrong clock, including the MDS's own, does not affect cluster time."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ Cluster = Any
         ([-7200, 0, 7200], 0), ([5, -20, 10], 0), ([100, 5000, -4000, 90000], 0),
     ],
 )  # fmt: skip
-def test_more_than_half_must_agree(offsets: list[float], correction: float) -> None:
+def test_clock_correction_requires_majority(offsets: list[float], correction: float) -> None:
     assert agreed(offsets) == correction
 
 
-def test_it_takes_more_than_half_of_all_servers() -> None:
+def test_clock_majority_is_counted_over_all_servers() -> None:
     own = ManualClock()
     time = CommonTime(own)
     time.hear("s1", own.wall() + 7200, lambda: 3)
@@ -39,7 +39,7 @@ def test_it_takes_more_than_half_of_all_servers() -> None:
     assert time.correction == 7200, "the others were silent: what they said still holds"
 
 
-def test_many_servers_are_looked_at_together_once_a_second() -> None:
+def test_clock_correction_is_recomputed_once_per_second_in_large_cluster() -> None:
     own, looks = ManualClock(), 0
 
     def count() -> int:
@@ -56,7 +56,7 @@ def test_many_servers_are_looked_at_together_once_a_second() -> None:
     assert time.correction == 7200
 
 
-def test_what_was_not_heard_for_long_does_not_count() -> None:
+def test_stale_clock_reports_are_ignored() -> None:
     own = ManualClock()
     time = CommonTime(own)
     time.hear("s1", own.wall() + 7200)
@@ -67,7 +67,7 @@ def test_what_was_not_heard_for_long_does_not_count() -> None:
 
 
 async def tell(cluster: Cluster, ahead_ms: int, disks: Any = None) -> None:
-    """A heartbeat of each, whose clocks differ from the MDS's by so much."""
+    """Send a heartbeat from each chunkserver with a clock `ahead_ms` ahead of the MDS."""
     for disk in disks or cluster.disks:
         disk.state = replace(disk.state, now_ms=int(cluster.clock.wall() * 1000) + ahead_ms)
         await disk.beat()
@@ -93,7 +93,7 @@ async def test_an_mds_that_is_a_year_ahead_does_not_empty_the_recycle_bin(pooled
     assert volume.id not in pooled.term.core.tables.entries, "its time is up by the others' clocks"
 
 
-async def test_chunkservers_are_told_the_common_time_once_it_is_known(pooled: Cluster) -> None:
+async def test_chunkservers_receive_cluster_time_once_it_is_known(pooled: Cluster) -> None:
     pooled.clock.ahead = -7200.0
     await pooled.lead()
     now_ms = int(pooled.clock.wall() * 1000) + 7_200_000
@@ -113,7 +113,7 @@ async def test_the_status_names_the_server_whose_clock_is_wrong(pooled: Cluster)
 
 
 async def test_the_first_upgraded_chunkserver_does_not_set_the_time_of_all(pooled: Cluster) -> None:
-    """Those of release 0.1 do not tell theirs."""
+    """Chunkservers of release 0.1 do not report their time."""
     volume = await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.term.namespace.delete("/a", 0, force=False)
     await pooled.beats()
@@ -123,7 +123,7 @@ async def test_the_first_upgraded_chunkserver_does_not_set_the_time_of_all(poole
     assert pooled.term.core.time.correction == 0
 
 
-async def test_nothing_is_deleted_by_a_time_that_the_few_chunkservers_there_are_dispute(pooled: Cluster) -> None:
+async def test_recycle_bin_is_not_purged_while_clocks_disagree(pooled: Cluster) -> None:
     await tell(pooled, 0)
     volume = await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.term.namespace.delete("/a", 0, force=False)

@@ -1,4 +1,4 @@
-"""A chunkserver's disk that was set back, to a snapshot of its virtual machine for example, does not join again."""
+"""Tests that a disk that was rolled back, for example to a VM snapshot, cannot rejoin the cluster."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ DAY = 24 * HOUR
 
 
 async def at(cluster: Cluster, now_ms: int, kept_ms: int) -> None:
-    """The cluster's time of day is `now_ms`, and the first disk has `kept_ms`."""
+    """Set the cluster time to `now_ms` and the first disk's persisted timestamp to `kept_ms`."""
     cluster.clock.ahead += now_ms / 1000 - cluster.clock.wall()
     disk = cluster.disks[0]
     disk.state = replace(disk.state, kept_ms=kept_ms)
 
 
-async def test_a_disk_that_was_set_back_is_refused(pooled: Cluster) -> None:
+async def test_rolled_back_disk_is_rejected(pooled: Cluster) -> None:
     disk = pooled.disks[0]
     await at(pooled, 10 * DAY, 10 * DAY)
     await disk.beat()
@@ -34,14 +34,16 @@ async def test_a_disk_that_was_set_back_is_refused(pooled: Cluster) -> None:
     await at(pooled, 10 * DAY, 9 * DAY)
     with pytest.raises(FailedPrecondition, match=r"rolled back by 24\.0 hours"):
         await disk.register()
-    await disk.beat()  # its first heartbeats are no excuse
+    # A heartbeat must not clear the rejection.
+    await disk.beat()
     with pytest.raises(FailedPrecondition, match="lost acknowledged writes"):
         await disk.register()
-    await pooled.term.topology.set_state(disk.id, READWRITE)  # nothing better is left
+    # An administrator can accept the disk as a last resort.
+    await pooled.term.topology.set_state(disk.id, READWRITE)
     await disk.register()
 
 
-async def test_a_disk_that_is_as_it_was_comes_back_whenever_it_likes(pooled: Cluster) -> None:
+async def test_intact_disk_can_rejoin_after_any_downtime(pooled: Cluster) -> None:
     disk = pooled.disks[0]
     for now, kept in ((DAY, DAY), (DAY + HOUR, DAY + HOUR), (90 * DAY, DAY + HOUR), (91 * DAY, 0)):
         await at(pooled, now, kept)
@@ -50,10 +52,10 @@ async def test_a_disk_that_is_as_it_was_comes_back_whenever_it_likes(pooled: Clu
 
 
 @pytest.mark.parametrize("days", [(3, 1, 4), (3, 1, 3), (3, 900, 4), (3, 900, 4, 0, 5)])
-async def test_wrong_clocks_are_no_disk_that_was_set_back_and_hide_none(
+async def test_clock_errors_neither_trigger_nor_hide_rollback_detection(
     days: tuple[int, ...], pooled: Cluster, tmp_path: Path
 ) -> None:
-    """The cluster's time at each start of a chunkserver; 0: the file with the disk's age has rotted."""
+    """`days` is the cluster time at each chunkserver start. 0 means that the timestamp file is corrupt."""
     disk, file = pooled.disks[0], tmp_path / "metadata.json"
     with ThreadPoolExecutor(1) as io:
         for day in days:

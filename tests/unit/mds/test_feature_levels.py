@@ -1,4 +1,4 @@
-"""The cluster's feature level: who holds it back, when it rises, and whom it keeps out."""
+"""Tests for raising the cluster feature level and rejecting daemons below it."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_level_rises_a_day_after_the_last_daemon_was_upgraded(cluster) -> 
     assert levels.note() == "" and levels.prospect() is None
 
 
-async def test_new_leader_goes_on_counting_but_not_after_one_that_knows_no_levels(cluster) -> None:  # type: ignore[no-untyped-def]
+async def test_level_countdown_survives_failover_except_via_old_release(cluster) -> None:  # type: ignore[no-untyped-def]
     await registered(cluster, [LEVEL])
     members = {"m1": LEVEL}
     await pass_time(cluster, levels_of(cluster, members).round, DAY / 2)
@@ -87,7 +87,7 @@ async def test_level_can_be_held_back_and_raised_by_hand(cluster) -> None:  # ty
     assert cluster.term.core.tables.level == LEVEL, "it is stored"
 
 
-async def test_chunkserver_below_the_level_is_refused_with_what_to_do(pooled) -> None:  # type: ignore[no-untyped-def]
+async def test_chunkserver_below_cluster_level_is_rejected_with_remedy(pooled) -> None:  # type: ignore[no-untyped-def]
     disk = pooled.disks[0]
     disk.state = Beat()
     term = pooled.term
@@ -122,7 +122,7 @@ async def test_mds_that_does_not_know_the_level_does_not_lead(cluster) -> None: 
         await cluster.lead()
 
 
-def test_features_wait_for_their_level() -> None:
+def test_features_are_disabled_below_their_level() -> None:
     level = FeatureLevel()
     assert not level.allows(Feature.STOP_AT_UNKNOWN)
     with pytest.raises(FailedPrecondition, match=r"feature level 2 is required .*, but the cluster is at level 1"):
@@ -133,7 +133,7 @@ def test_features_wait_for_their_level() -> None:
     assert max(feature.level for feature in Feature) == LEVEL
 
 
-async def test_replicas_that_wait_for_a_newer_version_are_named_and_do_not_lead(pooled) -> None:  # type: ignore[no-untyped-def]
+async def test_halted_replicas_are_reported_and_not_made_leader(pooled) -> None:  # type: ignore[no-untyped-def]
     core = pooled.term.core
     assert health.counts(core).healthy == 6
     disk = pooled.disks[0]

@@ -1,4 +1,4 @@
-"""Carrying FENCE to a copyset: what one member refuses, another may take."""
+"""Tests for delivering FENCE to a copyset when individual members fail."""
 
 from __future__ import annotations
 
@@ -44,22 +44,21 @@ class _Wire:
         Internal("checkpoint failed: MemoryError"),
     ],
 )
-async def test_a_member_that_refuses_for_itself_is_passed_over(refusal: Exception) -> None:
-    """Its clock jumped, say, or its disk has failed: the others elect a leader among themselves, and the attachment
-    must not fail for good."""
+async def test_fence_tries_next_member_after_member_local_error(refusal: Exception) -> None:
+    """A clock jump or disk failure on one member must not fail the attachment permanently."""
     wire = _Wire({"a:1": refusal, "b:1": None, "c:1": NotLeader("not here")})
     await CopysetCaller(wire, lambda key: TARGET, SystemClock()).fence(7, 2, [(1, 1)], 5.0)
     assert wire.asked == ["a:1", "b:1"]
 
 
-async def test_a_token_that_everybody_refuses_is_named_when_the_time_is_up() -> None:
+async def test_fence_timeout_reports_token_rejection() -> None:
     refusal = Unauthenticated("the token has expired")
     wire = _Wire(dict.fromkeys(("a:1", "b:1", "c:1"), refusal))
     with pytest.raises(Unavailable, match="the token has expired"):
         await CopysetCaller(wire, lambda key: TARGET, SystemClock()).fence(7, 2, [(1, 1)], 0.2)
 
 
-async def test_a_leader_that_lives_and_is_not_reached_is_replaced() -> None:
+async def test_fence_requests_leader_transfer_when_leader_is_unreachable() -> None:
     """One broken link must not keep a volume from being attached elsewhere."""
     clock = ManualClock()
     told: list[tuple[str, dict[str, object]]] = []
@@ -82,7 +81,7 @@ async def test_a_leader_that_lives_and_is_not_reached_is_replaced() -> None:
     assert clock.monotonic() < 1000 + 5
 
 
-async def test_a_leader_that_was_away_long_ago_keeps_its_leadership() -> None:
+async def test_past_unreachability_does_not_trigger_leader_transfer() -> None:
     clock = ManualClock()
     asked: list[tuple[str, int]] = []
     away = True

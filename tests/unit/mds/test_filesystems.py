@@ -21,7 +21,7 @@ async def with_metaservers(cluster: Any) -> Any:
     return cluster.term.filesystems
 
 
-async def test_what_is_missing_is_named(cluster: Any) -> None:
+async def test_filesystem_create_reports_missing_prerequisites(cluster: Any) -> None:
     known = cluster.term.filesystems
     with pytest.raises(FailedPrecondition, match="feature-level raise"):
         await known.create("a", "/store", {}, "")
@@ -33,7 +33,7 @@ async def test_what_is_missing_is_named(cluster: Any) -> None:
             await known.create(name, store, {}, "")
 
 
-async def test_a_creation_may_be_repeated_and_counts_when_it_is_finished(cluster: Any) -> None:
+async def test_filesystem_create_is_idempotent_and_usable_only_when_finished(cluster: Any) -> None:
     known = await with_metaservers(cluster)
     first = await known.create("a", "/store", {}, "")
     assert await known.create("a", "/store", {}, "") == first
@@ -46,7 +46,7 @@ async def test_a_creation_may_be_repeated_and_counts_when_it_is_finished(cluster
     assert (await known.create("b", "/store", {}, "")).partitions != first.partitions
 
 
-async def test_options_of_the_store_are_replaced_whole_and_only_of_the_one_meant(cluster: Any) -> None:
+async def test_store_options_are_replaced_only_for_matching_filesystem(cluster: Any) -> None:
     known = await with_metaservers(cluster)
     first = await known.finish_creation((await known.create("a", "s3://b", {"region": "r", "key": "1"}, "")).id)
     await known.set_store_options(first.id, {"key": "2"})
@@ -55,7 +55,7 @@ async def test_options_of_the_store_are_replaced_whole_and_only_of_the_one_meant
         await known.set_store_options(first.id + 1, {})
 
 
-async def test_a_mount_keeps_it_from_being_deleted_and_never_meets_its_namesake(cluster: Any) -> None:
+async def test_mount_blocks_deletion_and_cannot_join_recreated_filesystem(cluster: Any) -> None:
     known = await with_metaservers(cluster)
     first = await known.finish_creation((await known.create("a", "/store", {}, "")).id)
     assert await known.open_mount("a", MOUNT, again=False) == await known.open_mount("a", MOUNT, again=True)

@@ -1,4 +1,4 @@
-"""What the MDS says of the cluster's health: each reason when it is true, and not before."""
+"""Tests that each cluster health reason is reported exactly when it applies."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from curve_storage.mds.view.reports import Online, Replica
 Cluster = Any
 
 
-async def test_what_does_not_report_after_the_grace_is_said(pooled: Cluster) -> None:
+async def test_silent_chunkserver_is_reported_after_grace_period(pooled: Cluster) -> None:
     pooled.disks[2].up = False
     await pooled.lead()
     await pooled.beats(11)
@@ -20,7 +20,7 @@ async def test_what_does_not_report_after_the_grace_is_said(pooled: Cluster) -> 
     assert pooled.term.core.monitor.online(3, pooled.clock.monotonic()) is Online.UNSTABLE
 
 
-async def test_health_words(pooled: Cluster) -> None:
+async def test_health_state_follows_chunkserver_failures(pooled: Cluster) -> None:
     assert pooled.words() == ("healthy", [])
     for disk in pooled.disks[:2]:
         disk.up = False
@@ -38,8 +38,7 @@ async def test_health_words(pooled: Cluster) -> None:
     assert pooled.words() == ("degraded", ["pool_nearly_full"])
 
 
-async def test_a_drain_with_nowhere_to_go_is_said(pooled: Cluster) -> None:
-    """Three chunkservers in three zones: nothing would ever move, nor say why."""
+async def test_drain_without_target_is_reported_as_stuck(pooled: Cluster) -> None:
     await pooled.term.topology.set_state(2, PENDING)
     await pooled.drive()
     assert pooled.words() == ("degraded", ["drain_stuck"])
@@ -49,7 +48,7 @@ async def test_a_drain_with_nowhere_to_go_is_said(pooled: Cluster) -> None:
     assert pooled.words() == ("healthy", [])
 
 
-async def test_a_machine_that_moves_to_another_zone_shares_no_copyset_with_it(cluster: Cluster) -> None:
+async def test_zone_change_does_not_leave_two_replicas_in_one_zone(cluster: Cluster) -> None:
     await cluster.with_pool(disks=6, copysets=12)
     moved = cluster.disks[0]
     moved.zone = cluster.disks[1].zone
@@ -65,7 +64,7 @@ async def test_a_machine_that_moves_to_another_zone_shares_no_copyset_with_it(cl
     assert all(len({zones[m] for m in members}) == 3 for _, members, _ in cluster.groups.values())
 
 
-async def test_a_lost_disk_that_is_drained_is_not_said_to_wait(cluster: Cluster) -> None:
+async def test_lost_disk_being_drained_is_reported_as_draining(cluster: Cluster) -> None:
     await cluster.with_pool(disks=4, copysets=4)
     cluster.disks[0].up = False
     await cluster.beats(6)
@@ -75,7 +74,7 @@ async def test_a_lost_disk_that_is_drained_is_not_said_to_wait(cluster: Cluster)
     assert "is being drained" in reason.message and "rebuilt elsewhere" not in reason.message
 
 
-async def test_a_drain_that_gets_on_is_no_trouble(cluster: Cluster) -> None:
+async def test_progressing_drain_is_healthy(cluster: Cluster) -> None:
     await cluster.with_pool(disks=6, copysets=12)
     await cluster.term.topology.set_state(1, PENDING)
     for _ in range(80):
@@ -84,7 +83,7 @@ async def test_a_drain_that_gets_on_is_no_trouble(cluster: Cluster) -> None:
     assert not cluster.term.core.tables.copysets_of.get(1)
 
 
-async def test_a_scheduler_that_was_left_off_is_said_when_it_is_needed(cluster: Cluster) -> None:
+async def test_disabled_scheduler_is_reported_when_needed(cluster: Cluster) -> None:
     await cluster.with_pool(disks=4, copysets=8)
     for name in ("recover", "copyset"):
         await cluster.term.scheduling.switch(name, False)
@@ -101,7 +100,7 @@ async def test_a_scheduler_that_was_left_off_is_said_when_it_is_needed(cluster: 
     assert "scheduler_off" not in cluster.words()[1]
 
 
-async def test_a_handover_is_no_outage(pooled: Cluster) -> None:
+async def test_leader_transfer_is_not_reported_as_outage(pooled: Cluster) -> None:
     """The old leader reports first; the copyset is not called unavailable before the new one had time to."""
     key = min(pooled.groups)
     _, members, leader = pooled.groups[key]
@@ -118,6 +117,6 @@ async def test_a_handover_is_no_outage(pooled: Cluster) -> None:
     assert pooled.words()[0] == "unavailable"
 
 
-async def test_no_pool_is_a_reason(cluster: Cluster) -> None:
+async def test_cluster_without_pool_is_degraded(cluster: Cluster) -> None:
     await cluster.add_disks(3)
     assert cluster.words() == ("degraded", ["no_pool"])

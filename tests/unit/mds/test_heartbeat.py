@@ -1,4 +1,4 @@
-"""Registration, pools, heartbeats, orders, health: the services together on scripted chunkservers."""
+"""Tests for registration, pools, heartbeats and recovery, using fake chunkservers."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_registration_is_idempotent_and_guards_the_identity(cluster: Clust
     assert disk.id == first
 
 
-async def test_a_lost_first_answer_can_be_asked_for_again(cluster: Cluster) -> None:
+async def test_registration_can_be_retried_after_lost_reply(cluster: Cluster) -> None:
     wish = Registration(uuid="u", secret="", address="h:1", server="s", zone="z")
     first = await cluster.term.topology.register(wish)
     assert (await cluster.term.topology.register(wish)) == first
@@ -55,7 +55,7 @@ async def test_a_lost_first_answer_can_be_asked_for_again(cluster: Cluster) -> N
         await cluster.term.topology.register(replace(wish, uuid="other", secret="x"))
 
 
-async def test_addresses_move_with_their_chunkservers(pooled: Cluster) -> None:
+async def test_chunkserver_address_changes_are_propagated(pooled: Cluster) -> None:
     one, two, _ = pooled.disks
     one.address, two.address = two.address, "10.0.9.9:8200"
     await one.beat()
@@ -68,7 +68,7 @@ async def test_addresses_move_with_their_chunkservers(pooled: Cluster) -> None:
     assert pooled.term.core.tables.address_of(two.id) == "10.0.9.9:8200"
 
 
-async def test_places_are_checked(cluster: Cluster) -> None:
+async def test_registration_rejects_conflicting_zone_or_poolset(cluster: Cluster) -> None:
     register = cluster.term.topology.register
     await register(Registration(uuid="a", secret="", address="h:1", server="s", zone="z1"))
     with pytest.raises(FailedPrecondition, match="server s is in zone z1"):
@@ -95,7 +95,7 @@ async def test_pool_creation_names_what_is_missing_and_is_idempotent(cluster: Cl
     assert len(cluster.term.core.tables.copysets) == 5
 
 
-async def test_a_creation_cut_short_is_taken_up(cluster: Cluster) -> None:
+async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
     await cluster.add_disks(3)
     await cluster.term.topology.create_pool("p", copysets=250)
     # As if the MDS had died after the first transaction of copysets.
@@ -132,7 +132,7 @@ async def test_create_is_ordered_until_it_is_reported(cluster: Cluster) -> None:
     assert cluster.words() == ("healthy", [])
 
 
-async def test_an_established_copyset_is_never_made_again(pooled: Cluster) -> None:
+async def test_established_copyset_is_never_recreated(pooled: Cluster) -> None:
     """A replica that vanished must not come back with a vote and an empty log."""
     key = min(pooled.groups)
     victim = next(d for d in pooled.disks if d.id != pooled.groups[key][2])
@@ -150,7 +150,7 @@ async def test_an_established_copyset_is_never_made_again(pooled: Cluster) -> No
     assert pooled.words() == ("healthy", [])
 
 
-async def test_membership_is_believed_only_from_a_newer_epoch(pooled: Cluster) -> None:
+async def test_membership_is_accepted_only_from_leader_with_newer_epoch(pooled: Cluster) -> None:
     await pooled.add_disks(1)
     key = min(pooled.groups)
     _, members, leader = pooled.groups[key]
@@ -168,8 +168,8 @@ async def test_membership_is_believed_only_from_a_newer_epoch(pooled: Cluster) -
     assert pooled.term.core.tables.copysets[key].members == (1, 2, 4)
 
 
-async def test_an_epoch_that_was_never_committed_is_taken_back(pooled: Cluster) -> None:
-    """Or no order would fit that copyset any more, and a lost member never be replaced."""
+async def test_uncommitted_membership_epoch_is_rolled_back(pooled: Cluster) -> None:
+    """Otherwise no order would match the copyset's epoch, and a lost member could never be replaced."""
     await pooled.add_disks(1)
     key = min(pooled.groups)
     first, second = pooled.disks[:2]
@@ -183,12 +183,12 @@ async def test_an_epoch_that_was_never_committed_is_taken_back(pooled: Cluster) 
     assert pooled.term.core.tables.copysets[key].members == (1, 2, 4)
 
 
-async def test_a_failure_before_those_that_are_kept_is_not_stored_with_each_heartbeat(pooled: Cluster) -> None:
+async def test_old_disk_failure_is_not_stored_again_on_each_heartbeat(pooled: Cluster) -> None:
     record = msgspec.structs.replace(pooled.term.core.tables.chunkservers[1], disk_failures=(20, 30, 40))
     assert failing_disks.failed(record, 10, "by a clock that was behind", 50) is record
 
 
-async def test_the_higher_term_is_the_leader(pooled: Cluster) -> None:
+async def test_leader_report_with_higher_term_wins(pooled: Cluster) -> None:
     key = min(pooled.groups)
     monitor = pooled.term.core.monitor
     leader = monitor.leaders[key].leader
@@ -200,7 +200,7 @@ async def test_the_higher_term_is_the_leader(pooled: Cluster) -> None:
     assert key not in monitor.servers[stale.id].leads
 
 
-async def test_ghosts_are_removed_only_when_the_leader_says_so(pooled: Cluster) -> None:
+async def test_orphan_replica_is_removed_only_after_leader_report(pooled: Cluster) -> None:
     await pooled.add_disks(1)
     key = min(pooled.groups)
     ghost = pooled.disks[3]
@@ -251,7 +251,7 @@ async def test_an_offline_chunkserver_is_replaced(cluster: Cluster) -> None:
         assert len({zones[m] for m in record.members}) == 3
 
 
-async def test_a_replacement_whose_leader_died_is_completed_where_there_is_no_other_place(pooled: Cluster) -> None:
+async def test_interrupted_replacement_resumes_on_only_available_chunkserver(pooled: Cluster) -> None:
     """Four chunkservers, one of them lost; the fourth holds the copy that a former leader had begun."""
     await pooled.add_disks(1)
     lost = next(d for d in pooled.disks if d.zone == pooled.disks[3].zone)
@@ -269,8 +269,8 @@ async def test_a_replacement_whose_leader_died_is_completed_where_there_is_no_ot
     assert [(step.kind, step.target, step.old) for step in steps] == [(StepKind.CHANGE_PEER, 4, lost.id)]
 
 
-async def test_a_leader_of_release_0_1_is_not_waited_for_to_end_a_copy(pooled: Cluster) -> None:
-    """It takes no such order, and a member that is lost meanwhile could not be replaced."""
+async def test_scheduler_does_not_wait_for_0_1_leader_to_cancel_copy(pooled: Cluster) -> None:
+    """Release 0.1 does not support that order, so waiting would block the replacement of a lost member."""
     await pooled.add_disks(1)
     key, (_, members, leader) = min(pooled.groups.items())
     half = Replica(leader=False, term=2, epoch=1, voters=members, learners=(4,))
@@ -297,8 +297,8 @@ async def test_one_copy_at_a_time_to_a_chunkserver(cluster: Cluster) -> None:
     assert not [s for s in cluster.term.scheduling.round() if s.kind is StepKind.CHANGE_PEER]
 
 
-async def test_a_disk_that_goes_on_failing_is_drained(cluster: Cluster) -> None:
-    """Its chunkserver says so before it ends and in its next life; one failure may pass."""
+async def test_repeatedly_failing_disk_is_drained(cluster: Cluster) -> None:
+    """The chunkserver reports a failure before it exits and after it restarts. A single failure is tolerated."""
     await cluster.with_pool(disks=4, copysets=8)
     bad = cluster.disks[0]
 
@@ -329,8 +329,8 @@ async def test_a_disk_that_goes_on_failing_is_drained(cluster: Cluster) -> None:
     assert admin() == READWRITE
 
 
-async def test_what_makes_all_disks_fail_drains_none(cluster: Cluster) -> None:
-    """The storage behind them is away for a minute: each start of their processes fails anew."""
+async def test_simultaneous_failure_of_all_disks_drains_none(cluster: Cluster) -> None:
+    """The shared backing storage is down for a minute, so every chunkserver restart fails."""
     await cluster.with_pool(disks=6, copysets=8)
     for at in (10_000, 25_000, 50_000):
         for disk in cluster.disks:
@@ -349,7 +349,7 @@ async def test_what_makes_all_disks_fail_drains_none(cluster: Cluster) -> None:
     assert len([reason for reason in health.judge(core) if "Other disks failed" in reason.message]) == 0, "long past"
 
 
-async def test_an_administrator_can_say_that_a_disk_is_good(cluster: Cluster) -> None:
+async def test_administrator_can_reactivate_failed_disk(cluster: Cluster) -> None:
     await cluster.with_pool(disks=4, copysets=8)
     bad = cluster.disks[0]
     for at in (1, 2, 3):
@@ -381,7 +381,7 @@ async def test_a_disk_that_failed_and_stays_away_is_replaced_at_once(cluster: Cl
     assert cluster.words() == ("degraded", ["disk_error"])
 
 
-async def test_a_new_mds_retires_nobody_before_it_has_heard_what_is_being_moved(pooled: Cluster) -> None:
+async def test_new_leader_retires_no_chunkserver_before_receiving_reports(pooled: Cluster) -> None:
     await pooled.add_disks(1)
     await pooled.term.topology.set_state(4, PENDING)
     await pooled.lead()
@@ -400,7 +400,8 @@ async def test_draining_empties_and_retires(cluster: Cluster) -> None:
         await cluster.term.topology.set_state(1, RETIRED)
     await cluster.drive(80)
     assert await cluster.term.topology.retire_drained() == [1]
-    for _ in range(3):  # told that it is retired, it is still told to delete what it has left
+    # A retired chunkserver still receives orders to delete its remaining replicas.
+    for _ in range(3):
         assert (await cluster.disks[0].beat()).retired
     assert not cluster.disks[0].replicas
     with pytest.raises(FailedPrecondition, match="retired"):
@@ -412,7 +413,7 @@ async def test_draining_empties_and_retires(cluster: Cluster) -> None:
     assert unknown.value.todo.endswith("curve chunkserver list"), "the list of servers has no numbers of chunkservers"
 
 
-async def test_who_drains_a_lost_disk_need_not_wait(pooled: Cluster) -> None:
+async def test_draining_lost_disk_starts_rebuild_immediately(pooled: Cluster) -> None:
     """Three disks in three zones, and a new one in the place of one that has just gone."""
     lost = pooled.disks[0]
     lost.up = False
@@ -429,7 +430,7 @@ async def test_who_drains_a_lost_disk_need_not_wait(pooled: Cluster) -> None:
     assert not pooled.term.core.tables.copysets_of[lost.id]
 
 
-async def test_after_a_change_of_leader_nothing_is_rash(pooled: Cluster) -> None:
+async def test_new_leader_schedules_nothing_during_grace_period(pooled: Cluster) -> None:
     await pooled.lead()
     assert pooled.words()[1] == ["collecting_reports"]
     assert not pooled.term.scheduling.round()
@@ -442,7 +443,7 @@ async def test_after_a_change_of_leader_nothing_is_rash(pooled: Cluster) -> None
     assert pooled.words() == ("healthy", [])
 
 
-async def test_rapid_leader_and_switches(cluster: Cluster) -> None:
+async def test_rapid_leader_balancing_and_scheduler_switches(cluster: Cluster) -> None:
     await cluster.with_pool(disks=3, copysets=12)
     for key, (epoch, members, _) in list(cluster.groups.items()):
         cluster.groups[key] = (epoch, members, 1)

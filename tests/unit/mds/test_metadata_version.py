@@ -1,4 +1,4 @@
-"""An MDS whose etcd went back in time, by a restored backup or lost data, does not serve; every other one does."""
+"""Tests that the MDS refuses to serve when etcd has been rolled back, and only then."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ else:
 
 @pytest.fixture
 def mini(cluster: Cluster) -> type[Cluster]:
-    """The class, for a cluster with a clock of its own."""
+    """Return the cluster class, to create a cluster with a different clock."""
     return type(cluster)
 
 
@@ -41,13 +41,13 @@ async def restore(cluster: Cluster, backup: dict[str, bytes]) -> None:
 
 
 async def changed(cluster: Cluster) -> None:
-    """What the background work and the heartbeats do within some seconds of a change."""
+    """Run the background work and heartbeats that follow a metadata change."""
     await cluster.term.lineage.stamp()
     await cluster.beats(2)  # the first ones after a change of leader confirm it
 
 
 async def refused(cluster: Cluster, path: str) -> None:
-    """No chunkserver is given orders, nothing is answered or changed, and the reason is told."""
+    """Assert that the MDS issues no orders, rejects requests and reports the reason."""
     for disk in cluster.disks:
         with pytest.raises(Unavailable, match="older than the data"):
             await disk.beat()
@@ -83,10 +83,8 @@ async def test_a_restored_backup_is_not_served(pooled: Cluster) -> None:
     assert pooled.term.namespace.find_volume("/a", 0).attached_node == "n1"
 
 
-async def test_a_leader_that_stays_finds_the_newest_metadata_when_they_are_back(
-    pooled: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its lease is in the backup and in the newest data: etcd's exchange does not end its term."""
+async def test_leader_reloads_when_newest_metadata_returns(pooled: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader's lease exists in both data sets, so swapping etcd's data does not end its term."""
     monkeypatch.setattr(term, "STAMP_INTERVAL", 0.01)
     await changed(pooled)
     backup = dict(pooled.pairs)
@@ -116,7 +114,7 @@ async def test_a_leader_that_stays_finds_the_newest_metadata_when_they_are_back(
     assert pooled.term.namespace.find_volume("/a", 0)
 
 
-async def test_a_backup_that_lacks_nothing_is_served(pooled: Cluster) -> None:
+async def test_up_to_date_backup_is_served(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     await changed(pooled)
     await restore(pooled, dict(pooled.pairs))
@@ -148,7 +146,7 @@ async def test_a_chunkserver_that_was_away_comes_back(pooled: Cluster) -> None:
     await pooled.term.lineage.confirmed(0)
 
 
-def test_old_marks_are_told_from_foreign_ones_when_the_terms_before_are_forgotten() -> None:
+def test_metadata_versions_older_than_term_history_are_classified_correctly() -> None:
     terms = [(term, 10 * term) for term in range(100, 100 + KEPT_TERMS)]
     newest = terms[-1][1] + 3
     for mark, expected in (
@@ -164,15 +162,15 @@ def test_old_marks_are_told_from_foreign_ones_when_the_terms_before_are_forgotte
     assert missing(terms[1:], newest, Mark("c", 7, 999)), "all terms are known: this is none of them"
 
 
-async def test_marks_of_other_clusters_and_older_versions_say_nothing(pooled: Cluster) -> None:
+async def test_metadata_versions_from_other_clusters_or_old_releases_are_ignored(pooled: Cluster) -> None:
     pooled.disks[0].mark = Mark()
     pooled.disks[1].mark = Mark("another cluster", 5, 1 << 40)
     await pooled.beats()
     await pooled.term.lineage.confirmed(0)
 
 
-async def test_the_last_word_of_a_failed_disk_confirms_nothing(pooled: Cluster) -> None:
-    """It has no mark. The disk may have seen later metadata all the same."""
+async def test_disk_failure_report_does_not_confirm_metadata(pooled: Cluster) -> None:
+    """The report carries no metadata version, although the disk may have seen a newer one."""
     await pooled.term.namespace.create_volume("/a", GiB)
     backup = dict(pooled.pairs)
     await pooled.term.namespace.create_volume("/b", GiB)
@@ -201,7 +199,7 @@ async def test_a_new_leader_waits_for_chunkservers(pooled: Cluster) -> None:
     await pooled.term.lineage.confirmed(0)  # it does not answer: two of three are enough
 
 
-async def test_most_chunkservers_lost_for_good_are_not_waited_for(pooled: Cluster) -> None:
+async def test_new_leader_stops_waiting_for_permanently_lost_chunkservers(pooled: Cluster) -> None:
     await pooled.lead()
     pooled.clock.advance(60.0)
     with pytest.raises(Unavailable, match="0 of 3"):
@@ -215,8 +213,8 @@ async def test_most_chunkservers_lost_for_good_are_not_waited_for(pooled: Cluste
     await pooled.term.lineage.confirmed(0)  # the copies of the others are to be made anew
 
 
-async def test_without_any_old_disk_new_ones_may_join(pooled: Cluster) -> None:
-    """All were replaced. A new disk is no witness, however soon it comes."""
+async def test_new_disks_can_join_after_all_old_disks_are_lost(pooled: Cluster) -> None:
+    """A new disk cannot confirm the metadata, however early it registers."""
     for disk in pooled.disks:
         disk.up = False
     await pooled.lead()
@@ -229,8 +227,8 @@ async def test_without_any_old_disk_new_ones_may_join(pooled: Cluster) -> None:
     await pooled.term.lineage.confirmed(0)
 
 
-async def test_refused_metadata_leave_no_marks(pooled: Cluster) -> None:
-    """An old directory of etcd is tried first, and a chunkserver that was away is the first to report."""
+async def test_rejected_metadata_does_not_update_versions_on_disks(pooled: Cluster) -> None:
+    """The MDS starts on old etcd data, and a chunkserver that was offline reports first."""
     absent = pooled.disks[0]
     await changed(pooled)
     absent.up = False
@@ -248,7 +246,7 @@ async def test_refused_metadata_leave_no_marks(pooled: Cluster) -> None:
     await pooled.term.lineage.confirmed(0)
 
 
-async def test_a_leader_that_has_no_space_for_its_stamp_serves(
+async def test_leader_serves_when_etcd_is_too_full_for_version_update(
     pooled: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
@@ -274,8 +272,8 @@ async def test_a_leader_that_has_no_space_for_its_stamp_serves(
     await refused(pooled, "/a")
 
 
-async def test_sessions_have_their_time_from_the_confirmation_on(pooled: Cluster) -> None:
-    """Nobody could renew them before."""
+async def test_session_ttl_starts_when_metadata_is_confirmed(pooled: Cluster) -> None:
+    """Clients cannot renew their sessions before then."""
     entry = await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.term.attachments.open("/a", 0, epoch=0, write=True, client="database", timeout=1)
     await pooled.lead()
@@ -285,8 +283,8 @@ async def test_sessions_have_their_time_from_the_confirmation_on(pooled: Cluster
     assert pooled.term.sessions.live_writers(entry.id)
 
 
-async def test_what_a_lost_moment_gave_out_is_not_given_again(mini: type[Cluster], config: MdsConfig) -> None:
-    """Too short a moment for any mark: epochs, generations and chunk ids go by the time."""
+async def test_ids_are_not_reused_after_undetected_rollback(mini: type[Cluster], config: MdsConfig) -> None:
+    """Epochs, generations and chunk IDs are derived from time, which covers rollbacks too short to detect."""
     cluster = mini(config, ManualClock())
     await cluster.lead()
     await cluster.with_pool()
@@ -312,7 +310,7 @@ async def test_what_a_lost_moment_gave_out_is_not_given_again(mini: type[Cluster
     assert max((await use("n3"))[:2]) < 1 << 31
 
 
-async def test_a_session_newer_than_its_record(pooled: Cluster) -> None:
+async def test_session_newer_than_volume_record_is_fenced(pooled: Cluster) -> None:
     entry = await pooled.term.namespace.create_volume("/a", GiB)
     old = dict(pooled.pairs)
     opened = await pooled.term.attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1)
@@ -322,7 +320,7 @@ async def test_a_session_newer_than_its_record(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/b", GiB)  # a client's word counts for its volume only
 
 
-async def test_older_metadata_are_served_on_request(pooled: Cluster) -> None:
+async def test_older_metadata_is_served_when_administrator_accepts_it(pooled: Cluster) -> None:
     old = dict(pooled.pairs)
     await pooled.term.namespace.create_volume("/a", GiB)
     await changed(pooled)
@@ -335,8 +333,8 @@ async def test_older_metadata_are_served_on_request(pooled: Cluster) -> None:
     await pooled.beats()  # the disks have been told: these are the newest now
 
 
-async def test_older_metadata_take_in_disks_that_came_after_them(cluster: Cluster) -> None:
-    """Data have moved to them: without them copysets would have no quorum for good."""
+async def test_accepted_older_metadata_admits_disks_added_later(cluster: Cluster) -> None:
+    """Replicas have moved to those disks, so copysets would otherwise lose quorum permanently."""
     await cluster.with_pool(disks=4, copysets=6)
     old = dict(cluster.pairs)
     await cluster.add_disks(2)
@@ -359,8 +357,8 @@ async def test_older_metadata_take_in_disks_that_came_after_them(cluster: Cluste
     assert not any(reason.critical for reason in judge(cluster.term.core))
 
 
-async def test_what_one_disk_has_seen_is_given_up_in_time(pooled: Cluster) -> None:
-    """The others have gone on without it: to stop for it would lose more than it could bring back."""
+async def test_version_seen_by_only_one_disk_is_eventually_ignored(pooled: Cluster) -> None:
+    """The other disks have moved on, so stopping the cluster would lose more than it could recover."""
     await changed(pooled)
     old = dict(pooled.pairs)
     await pooled.term.namespace.create_volume("/lost", GiB)
@@ -384,7 +382,7 @@ async def test_what_one_disk_has_seen_is_given_up_in_time(pooled: Cluster) -> No
     await refused(pooled, "/later3")
 
 
-async def test_nothing_is_given_up_while_most_disks_are_silent(pooled: Cluster) -> None:
+async def test_newer_version_is_not_ignored_while_most_disks_are_silent(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     backup = dict(pooled.pairs)
     await pooled.term.namespace.create_volume("/b", GiB)
@@ -398,7 +396,7 @@ async def test_nothing_is_given_up_while_most_disks_are_silent(pooled: Cluster) 
             await disk.beat()
 
 
-async def test_after_older_metadata_were_served_nobody_brings_back_the_newer_ones(pooled: Cluster) -> None:
+async def test_newer_metadata_is_rejected_after_older_metadata_was_accepted(pooled: Cluster) -> None:
     old = dict(pooled.pairs)
     await pooled.term.namespace.create_volume("/a", GiB)
     await changed(pooled)
@@ -416,7 +414,7 @@ async def test_after_older_metadata_were_served_nobody_brings_back_the_newer_one
     await pooled.term.namespace.create_volume("/b", GiB)
 
 
-async def test_a_disk_that_the_metadata_do_not_know(pooled: Cluster) -> None:
+async def test_disk_missing_from_metadata_is_rejected(pooled: Cluster) -> None:
     cluster = pooled.term.core.tables.cluster
     assert cluster is not None
     wish = Registration("uuid-9", "secret", "10.0.0.9:8200", "server-9", "zone-9", mark=Mark("another"))
@@ -430,7 +428,7 @@ async def test_a_disk_that_the_metadata_do_not_know(pooled: Cluster) -> None:
         await pooled.term.namespace.create_volume("/a", GiB)
 
 
-async def test_a_registration_shows_the_mark_as_well(pooled: Cluster) -> None:
+async def test_registration_also_detects_metadata_rollback(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.lead()
     for disk in pooled.disks:
@@ -457,7 +455,7 @@ async def test_chunkservers_are_asked_to_report(pooled: Cluster, monkeypatch: py
 
 
 async def test_a_copyset_that_knows_a_later_epoch_ends_the_attachment(pooled: Cluster) -> None:
-    """What no mark can show: a change of the last seconds before the loss."""
+    """This catches changes made too shortly before the rollback for any disk to have recorded their version."""
     from curve_storage.errors import Fenced
 
     entry = await pooled.term.namespace.create_volume("/a", GiB)

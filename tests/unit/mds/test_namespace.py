@@ -23,7 +23,7 @@ from curve_storage.units import GiB
 Cluster = Any  # conftest.MiniCluster
 
 
-async def test_create_is_idempotent_and_compares(pooled: Cluster) -> None:
+async def test_create_volume_is_idempotent_and_rejects_different_parameters(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     first = await namespace.create_volume("/a", GiB, owner="ann")
     assert await namespace.create_volume("/a", GiB, owner="ann") == first
@@ -44,19 +44,19 @@ async def test_concurrent_creates_of_one_path_make_one_volume(pooled: Cluster) -
     ("size", "words"),
     [(GiB // 2, "below the minimum"), (GiB + 4096, "not a multiple"), (1 << 60, "above the maximum")],
 )
-async def test_sizes(pooled: Cluster, size: int, words: str) -> None:
+async def test_invalid_volume_sizes_are_rejected(pooled: Cluster, size: int, words: str) -> None:
     with pytest.raises(InvalidArgument, match=words) as caught:
         await pooled.term.namespace.create_volume("/a", size)
     assert caught.value.todo
 
 
 @pytest.mark.parametrize("path", ["", "a", "/a//b", "/a/../b", "/", "/RecycleBin/x", "/" + "x" * 256, "/a\x00b"])
-async def test_bad_paths(pooled: Cluster, path: str) -> None:
+async def test_invalid_paths_are_rejected(pooled: Cluster, path: str) -> None:
     with pytest.raises(InvalidArgument):
         await pooled.term.namespace.create_volume(path, GiB)
 
 
-async def test_missing_parents(pooled: Cluster) -> None:
+async def test_create_requires_parent_directory(pooled: Cluster) -> None:
     with pytest.raises(NotFound, match="does not exist"):
         await pooled.term.namespace.create_volume("/no/where", GiB)
     await pooled.term.namespace.create_volume("/some/where", GiB, create_parents=True)
@@ -64,12 +64,12 @@ async def test_missing_parents(pooled: Cluster) -> None:
         await pooled.term.namespace.create_volume("/some/where/else", GiB)
 
 
-async def test_no_pool_says_what_to_do(cluster: Cluster) -> None:
+async def test_create_without_pool_suggests_creating_one(cluster: Cluster) -> None:
     with pytest.raises(FailedPrecondition, match="curve pool create"):
         await cluster.term.namespace.create_volume("/a", GiB)
 
 
-async def test_space_is_promised_once(pooled: Cluster) -> None:
+async def test_concurrent_creates_do_not_overcommit_capacity(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     results = await asyncio.gather(
         *(namespace.create_volume(f"/v{i}", 30 * GiB) for i in range(5)), return_exceptions=True
@@ -112,7 +112,7 @@ async def test_recycle_bin_round_trip(pooled: Cluster) -> None:
         await namespace.recover("/never", 0, target_path="")
 
 
-async def test_recover_takes_the_latest(pooled: Cluster) -> None:
+async def test_recover_restores_most_recently_deleted_volume(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     ids = []
     for _ in range(3):
@@ -122,7 +122,7 @@ async def test_recover_takes_the_latest(pooled: Cluster) -> None:
     assert (await namespace.recover("/a", 0, target_path="")).id == ids[-1]
 
 
-async def test_retention(pooled: Cluster) -> None:
+async def test_recycled_volume_is_purged_after_retention(pooled: Cluster) -> None:
     term = pooled.term
     made = await term.namespace.create_volume("/a", GiB)
     await term.namespace.delete("/a", 0, force=False)
@@ -144,7 +144,7 @@ async def test_force_deletes_from_the_bin(pooled: Cluster) -> None:
         await term.namespace.recover("", made.id, target_path="")
 
 
-async def test_force_by_a_former_path_does_not_claim_to_have_deleted(pooled: Cluster) -> None:
+async def test_force_delete_by_former_path_fails_and_suggests_volume_id(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await namespace.create_volume("/a", GiB)
     await namespace.delete("/a", 0, force=False)
@@ -154,7 +154,7 @@ async def test_force_by_a_former_path_does_not_claim_to_have_deleted(pooled: Clu
     await namespace.delete("/a", 0, force=True)  # repeated
 
 
-async def test_rename(pooled: Cluster) -> None:
+async def test_rename_is_idempotent_and_rejects_existing_target(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await namespace.create_volume("/d/a", GiB, create_parents=True)
     await namespace.create_volume("/b", GiB)
@@ -172,7 +172,7 @@ async def test_rename(pooled: Cluster) -> None:
     assert pooled.term.core.tables.path(namespace.find("", made.id)) == "/z/e/g"
 
 
-async def test_directories(pooled: Cluster) -> None:
+async def test_directory_create_and_delete(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await namespace.create_directory("/x/y", create_parents=True)
     assert await namespace.create_directory("/x/y") == made
@@ -184,7 +184,7 @@ async def test_directories(pooled: Cluster) -> None:
         await namespace.delete("/x", 0, force=False)
 
 
-async def test_listing_pages(pooled: Cluster) -> None:
+async def test_directory_listing_is_paginated(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     for path in ("/b/2", "/b/1", "/a", "/b.x", "/c/d/e"):
         await namespace.create_volume(path, GiB, create_parents=True)
@@ -200,7 +200,7 @@ async def test_listing_pages(pooled: Cluster) -> None:
     assert [path_of(entry) for entry in flat] == ["/a", "/b", "/b.x", "/c"]
 
 
-async def test_update(pooled: Cluster) -> None:
+async def test_update_changes_labels_and_throttle(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     await namespace.create_volume("/a", GiB, labels={"k": "v", "old": "x"})
     changed = await namespace.update("/a", 0, throttle=(100, 0), labels={"old": "", "new": "y"})
@@ -208,7 +208,7 @@ async def test_update(pooled: Cluster) -> None:
     assert (await namespace.update("/a", 0, throttle=None, labels={})).iops == 100
 
 
-async def test_delete_refuses_what_is_used(pooled: Cluster) -> None:
+async def test_delete_rejects_attached_or_open_volume(pooled: Cluster) -> None:
     term = pooled.term
     made = await term.namespace.create_volume("/a", GiB)
     await term.attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=5)
@@ -238,7 +238,7 @@ async def test_everything_survives_a_change_of_leader(pooled: Cluster) -> None:
     assert new.id not in {made.id} | {e.id for e in pooled.term.core.tables.recycled()}
 
 
-async def test_an_unknown_outcome_ends_the_term(pooled: Cluster) -> None:
+async def test_commit_with_unknown_outcome_ends_leadership(pooled: Cluster) -> None:
     term = pooled.term
 
     async def lost(puts: Any, deletes: Any) -> None:

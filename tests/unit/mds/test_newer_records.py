@@ -1,4 +1,4 @@
-"""Metadata that a newer MDS has written: fields are kept, other records stop an older MDS before it leads."""
+"""Tests for metadata written by a newer MDS: unknown fields are kept, and unknown records prevent leading."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def test_earlier_release_reads_what_is_written_before_the_level_rises() -> None:
         old.decode(LevelRecord(level=2).key, encode(LevelRecord(level=2)))
 
 
-def test_fields_are_counted_as_they_are_written() -> None:
-    """That is how unknown ones are noticed, at no cost for the rest."""
+def test_field_count_table_matches_record_definitions() -> None:
+    """The decoder uses the count to detect unknown fields cheaply."""
     for name, cls in records.TABLES.items():
         assert records._FIELDS[name] == len(cls.__struct_fields__) - 1
         assert cls.__struct_fields__[0] == "newer" or "newer" in cls.__struct_fields__

@@ -1,4 +1,4 @@
-"""Silence of nodes as the MDS counts it, and the fencing of a silent one."""
+"""Tests for tracking node liveness at the MDS and fencing unresponsive nodes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_only_the_named_volumes_of_a_silent_node_are_fenced(pooled: Cluste
     assert len(term.presence.holders()["n1"].volumes) == 2, "it stays the holder"
 
 
-async def test_a_new_leader_has_heard_no_silence(pooled: Cluster) -> None:
+async def test_node_silence_restarts_after_leader_change(pooled: Cluster) -> None:
     opened = await written(pooled, "/a", "n1")
     await pooled.beats(40)
     assert pooled.term.presence.holders()["n1"].silent == 40
@@ -54,7 +54,7 @@ async def test_a_new_leader_has_heard_no_silence(pooled: Cluster) -> None:
         await term.presence.fence("n1", 30, [opened.entry.id], 3)
 
 
-async def test_a_reader_elsewhere_or_a_new_attachment_is_no_sign_of_life(pooled: Cluster) -> None:
+async def test_remote_reader_or_new_attachment_does_not_prove_node_alive(pooled: Cluster) -> None:
     await written(pooled, "/a", "n1")
     await pooled.beats(10)
     term = pooled.term
@@ -65,7 +65,7 @@ async def test_a_reader_elsewhere_or_a_new_attachment_is_no_sign_of_life(pooled:
     assert term.presence.holders()["n1"].silent == 10
 
 
-async def test_a_fence_that_failed_is_finished_by_the_next(pooled: Cluster) -> None:
+async def test_failed_node_fence_is_completed_on_retry(pooled: Cluster) -> None:
     opened = await written(pooled, "/a", "n1")
     await pooled.beats(30)
     for disk in pooled.disks:
@@ -78,14 +78,14 @@ async def test_a_fence_that_failed_is_finished_by_the_next(pooled: Cluster) -> N
     assert {each[:2] for each in pooled.fences()} == {(opened.entry.id, 2)}
 
 
-async def test_who_attached_is_known_only_of_that_attachment(pooled: Cluster) -> None:
+async def test_attached_by_label_is_cleared_on_release(pooled: Cluster) -> None:
     assert attached_by((await written(pooled, "/a", "n1")).entry) == "driver"
     attachments = pooled.term.attachments
     assert (await attachments.release("/a", 0, node="n1")).labels == {}
     assert attached_by(await attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=3)) == ""
 
 
-async def test_a_mount_of_a_file_system_that_is_not_adopted_yet(pooled: Cluster) -> None:
+async def test_mount_of_unadopted_filesystem_is_listed_without_name(pooled: Cluster) -> None:
     term = pooled.term
     await term.core.state.commit(MountRecord(id=7, filesystem=9, node="", path=""))
     (node,) = convert.nodes(term.core, term.presence.holders(), 0).nodes
@@ -93,7 +93,7 @@ async def test_a_mount_of_a_file_system_that_is_not_adopted_yet(pooled: Cluster)
 
 
 async def test_a_node_that_was_lost_before_it_opened_cannot_take_the_volume_back(pooled: Cluster) -> None:
-    """Its kubelet goes on staging when it returns, perhaps with a certificate that names no node."""
+    """Its kubelet resumes staging when it returns, possibly with a certificate that has no node name."""
     term, attachments = pooled.term, pooled.term.attachments
     await term.namespace.create_volume("/a", GiB)
     old = await attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=3)

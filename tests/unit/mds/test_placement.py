@@ -62,7 +62,7 @@ def arguments(count: int = 0, scatter: int = 0) -> dict[str, object]:
     }  # fmt: skip
 
 
-def test_what_is_missing_is_named() -> None:
+def test_placement_error_names_missing_zones() -> None:
     with pytest.raises(FailedPrecondition, match=r"3 zones .* there are 2 \(z1: 2, z2: 1\)"):
         plan(candidates(2, 1), **arguments())  # type: ignore[arg-type]
     with pytest.raises(FailedPrecondition, match="there are 0"):
@@ -79,7 +79,7 @@ def test_the_scatter_width_is_reached() -> None:
     assert len(made.copysets) >= copyset_count(27, 3, 4, 14)
 
 
-def test_allocation_is_round_robin_over_equals() -> None:
+def test_allocation_is_round_robin_for_equal_weights() -> None:
     allocator = SegmentAllocator(random.Random(3))
     weights = {(1, n): 10.0 for n in range(16)}
     first = allocator.choose(weights, 64)
@@ -99,7 +99,7 @@ def test_allocation_follows_free_space() -> None:
     assert [round(total[1, n] / 64) for n in (1, 2, 3)] == [10, 30, 60]
 
 
-def test_a_copyset_that_comes_back_does_not_get_everything() -> None:
+def test_returning_copyset_does_not_receive_all_allocations() -> None:
     allocator = SegmentAllocator(random.Random(3))
     both = {(1, 1): 1.0, (1, 2): 1.0}
     allocator.choose(both, 10)
@@ -108,9 +108,10 @@ def test_a_copyset_that_comes_back_does_not_get_everything() -> None:
     assert abs(Counter(allocator.choose(both, 64))[1, 1] - 32) <= 1
 
 
-def test_the_fullest_member_decides() -> None:
+def test_copyset_weight_is_set_by_fullest_member() -> None:
     assert copyset_weight({1: 10, 2: 5, 3: 99}, (1, 2, 3)) == 5
-    assert copyset_weight({1: 10}, (1, 2, 3)) == 1  # never nothing: thin volumes go on
+    # The weight is never zero, so that thin-provisioned volumes can still allocate.
+    assert copyset_weight({1: 10}, (1, 2, 3)) == 1
 
 
 @pytest.mark.parametrize(
@@ -126,11 +127,13 @@ def test_the_fullest_member_decides() -> None:
         ([], 3, 3, 0),
     ],
 )
-def test_usable(zones: list[int], replicas: int, distinct: int, result: int) -> None:
+def test_usable_capacity_accounts_for_zones_and_replicas(
+    zones: list[int], replicas: int, distinct: int, result: int
+) -> None:
     assert usable(zones, replicas, distinct) == result
 
 
-def test_promises() -> None:
+def test_provisioning_is_limited_by_capacity_and_overprovisioning_ratio() -> None:
     def check(wanted: int, ratio: float = 1.0) -> None:
         check_promise(poolset="p", capacity=10 * GiB, promised=8 * GiB, wanted=wanted, over_provisioning=ratio)
 

@@ -25,7 +25,7 @@ def holders(cluster: Any, pool: int) -> set[int]:
     return {disk for key, disks in cluster.holders.items() if key[0] == pool for disk in disks}
 
 
-async def test_the_replicas_go_even_if_a_chunkserver_returns_under_a_later_mds(pooled: Any) -> None:
+async def test_deleted_pool_replicas_are_removed_after_mds_failover(pooled: Any) -> None:
     pool = await second_pool(pooled)
     await pooled.term.namespace.create_volume("/a", GiB)
     await delete_pool(pooled.term.core, "second")
@@ -40,7 +40,7 @@ async def test_the_replicas_go_even_if_a_chunkserver_returns_under_a_later_mds(p
     assert (await second_pool(pooled)).id != pool.id
 
 
-async def test_a_pool_that_is_needed_is_not_deleted(pooled: Any) -> None:
+async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
     core = pooled.term.core
     with pytest.raises(FailedPrecondition, match="feature level 2"):  # version 0.1.0 would misread the tombstone
         await delete_pool(core, "default")

@@ -1,4 +1,4 @@
-"""Pools of volumes beside those of other services, on the same machines and under the same names."""
+"""Tests for block pools and pools of other kinds that share machines and names."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def test_records_without_a_kind_are_of_block_pools(monkeypatch: pytest.MonkeyPat
         assert record.kind == BLOCK
 
 
-async def test_other_kinds_wait_for_an_mds_of_the_release_before_to_be_gone(cluster: Any) -> None:
+async def test_non_block_pools_require_feature_level_2(cluster: Any) -> None:
     with pytest.raises(FailedPrecondition, match="feature level 2"):
         await cluster.add_disks(1, kind=META)
     with pytest.raises(FailedPrecondition, match="feature level 2"):
         await cluster.term.topology.create_pool("files", kind=META)
 
 
-async def test_each_kind_keeps_to_its_own_disks(cluster: Any) -> None:
+async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
     await cluster.term.core.state.commit(LevelRecord(level=LEVEL))
     await cluster.add_disks(4)
     await cluster.add_disks(4, capacity=900 * GiB, kind=META)
@@ -85,7 +85,7 @@ async def test_each_kind_keeps_to_its_own_disks(cluster: Any) -> None:
         assert not down & set(record.members), key
 
 
-async def test_a_disk_keeps_its_kind(cluster: Any) -> None:
+async def test_disk_cannot_change_its_kind(cluster: Any) -> None:
     await cluster.term.core.state.commit(LevelRecord(level=LEVEL))
     await cluster.add_disks(1)
     disk = cluster.disks[0]

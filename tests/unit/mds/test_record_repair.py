@@ -1,4 +1,4 @@
-"""A record that has rotted on one member of etcd: taken from another one, written anew, never replaced by an older."""
+"""Tests for repairing a record that is corrupt on one etcd member from another member's copy."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def rotten(value: bytes) -> bytes:
 
 
 def store(*others: Copy) -> MemoryStore:
-    """The member that is read has a rotten copy, as of revision 1."""
+    """Create a store whose queried member has a corrupt copy at revision 1."""
     made = MemoryStore({KEY: rotten(encode(NEW))})
     made.others[KEY] = list(others)
     return made
@@ -36,7 +36,7 @@ async def load(from_store: MemoryStore) -> ClusterState:
     return state
 
 
-async def test_the_next_intact_copy_is_served_written_anew_and_counted() -> None:
+async def test_corrupt_record_is_repaired_from_intact_copy_and_counted() -> None:
     damaged = store(Copy("b", 1, rotten(encode(NEW))), Copy("c", 1, encode(NEW)))
     before = repaired()
     assert (await load(damaged)).tables.entries == {16: NEW}
@@ -46,7 +46,7 @@ async def test_the_next_intact_copy_is_served_written_anew_and_counted() -> None
     assert damaged.commits == 1 and repaired() == before + 1
 
 
-async def test_of_two_intact_copies_the_newer_counts() -> None:
+async def test_repair_uses_newest_intact_copy() -> None:
     damaged = store(Copy("b", 2, encode(NEW)), Copy("c", 1, encode(OLD)))
     assert (await load(damaged)).tables.entries == {16: NEW}
 
@@ -61,7 +61,7 @@ async def test_of_two_intact_copies_the_newer_counts() -> None:
     ],
     ids=["others are older", "the newest of the others is damaged", "all damaged", "no other member"],
 )
-async def test_without_an_intact_copy_of_the_newest_it_is_named_and_not_served(others: list[Copy]) -> None:
+async def test_load_fails_without_intact_copy_of_newest_revision(others: list[Copy]) -> None:
     damaged = store(*others)
     pairs = dict(damaged.pairs)
     with pytest.raises(Corruption) as caught:
@@ -70,8 +70,8 @@ async def test_without_an_intact_copy_of_the_newest_it_is_named_and_not_served(o
     assert damaged.pairs == pairs and damaged.commits == 0
 
 
-async def test_a_key_that_only_one_member_has_makes_the_next_load_ask_another() -> None:
-    """The key itself has rotted there, so the record is missing under its true one."""
+async def test_key_present_on_one_member_makes_next_load_use_another_member() -> None:
+    """The key itself is corrupt on that member, so the record is missing under its real key."""
     nobody_else = store()
     with pytest.raises(Corruption):
         await load(nobody_else)

@@ -1,4 +1,4 @@
-"""The envelope of what is kept in etcd, the tables built from it, ids, locks."""
+"""Tests for the etcd record format, in-memory indexes, ID allocation and locks."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_garbage_is_corruption(value: bytes) -> None:
         decode(RECORDS[0].key, value)
 
 
-def test_a_value_under_another_key_is_found() -> None:
+def test_record_stored_under_wrong_key_fails_checksum() -> None:
     with pytest.raises(Corruption, match="checksum"):
         decode(RECORDS[1].key, encode(RECORDS[0]))
     with pytest.raises(Corruption, match="checksum"):
@@ -139,7 +139,7 @@ def test_indices_equal_those_of_a_fresh_load(changes: list[tuple[int, int, int, 
     assert index_of(tables) == index_of(fresh)
 
 
-async def test_ids_are_never_given_twice() -> None:
+async def test_allocated_ids_are_never_reused() -> None:
     store = MemoryStore()
     given_out: set[int] = set()
     for _ in range(3):
@@ -166,7 +166,7 @@ async def test_a_cancelled_commit_ends_the_term() -> None:
     assert ended and not state.tables.entries
 
 
-async def test_locks_are_exclusive_fair_and_leave_nothing() -> None:
+async def test_locks_are_exclusive_fair_and_cleaned_up() -> None:
     locks = KeyedLocks()
     inside: dict[int, int] = {}
 

@@ -1,4 +1,4 @@
-"""What the MDS makes of reports and of steps that chunkservers carry out: pure parts, without a cluster."""
+"""Tests for evaluating chunkserver reports and tracking scheduler operations, without a cluster."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from curve_storage.mds.view.model import Step, StepKind
 from curve_storage.mds.view.operations import Change, LeaderReport, Operators, Verdict, judge
 from curve_storage.mds.view.reports import Beat, Limits, Monitor, Online, Replica
 
-# ---- pure judgements
+# ---- Report evaluation
 
 
-def test_online_states() -> None:
+def test_silent_chunkserver_becomes_unstable_then_offline() -> None:
     monitor = Monitor(Limits(unhealthy_after=5, offline_after=60, grace=10), started=100)
     assert monitor.online(1, 109) is Online.ONLINE  # not heard of, but within the grace
     assert monitor.online(1, 111) is Online.UNSTABLE
@@ -61,14 +61,14 @@ TRANSFER = Step((1, 1), StepKind.TRANSFER_LEADER, 2)
         (Step((1, 1), StepKind.REMOVE_PEER, 3), report(epoch=2, voters=(1, 2)), Verdict.DONE),
     ],
 )
-def test_verdicts(step: Step, said: LeaderReport, verdict: Verdict) -> None:
+def test_operation_state_is_derived_from_leader_report(step: Step, said: LeaderReport, verdict: Verdict) -> None:
     operators = Operators(10, 100)
     assert operators.add(step, 1, now=0, wall=0)
     assert not operators.add(TRANSFER, 1, now=0, wall=0)  # one per copyset
     assert judge(operators.running[1, 1], said)[0] is verdict
 
 
-def test_an_old_failure_is_not_the_operators() -> None:
+def test_earlier_failure_is_not_attributed_to_new_operation() -> None:
     """The leader's FAILED may be about an earlier change: it counts only after this one was seen running."""
     operators = Operators(10, 100)
     operators.add(CHANGE, 1, now=0, wall=0)
@@ -80,7 +80,7 @@ def test_an_old_failure_is_not_the_operators() -> None:
     assert operators.add(CHANGE, 1, now=60, wall=0)
 
 
-def test_a_change_that_is_refused_again_and_again_is_given_up() -> None:
+def test_repeatedly_rejected_membership_change_is_abandoned() -> None:
     operators = Operators(10, 100)
     operators.add(CHANGE, 1, now=0, wall=0)
     outcomes = [operators.on_report((1, 1), report(change=Change.FAILED), n) for n in range(6)]
@@ -88,7 +88,7 @@ def test_a_change_that_is_refused_again_and_again_is_given_up() -> None:
     assert outcomes[5][1] is not None and outcomes[5][1].why == "no quorum"
 
 
-def test_operators_time_out() -> None:
+def test_operations_time_out() -> None:
     operators = Operators(10, 100)
     operators.add(TRANSFER, 1, now=0, wall=0)
     operators.add(Step((1, 2), StepKind.CHANGE_PEER, 4, 3), 1, now=0, wall=0)

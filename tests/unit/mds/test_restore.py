@@ -1,4 +1,4 @@
-"""A backup of the metadata is loaded, and brought up to what copysets and writers know."""
+"""Tests for restoring a metadata backup and reconciling it with copysets and live writers."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ else:
 
 
 class Scene:
-    """A cluster whose copysets remember chunks and writers, and tell them."""
+    """A cluster whose copysets record their chunks and writers and answer inventory requests."""
 
     def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
         self.cluster = cluster
@@ -90,7 +90,7 @@ class Scene:
         return segment
 
     def claim(self, opened: Opened, *segments: Segment) -> mds_pb2.ClaimVolumeRequest:
-        """To be made before the loss."""
+        """Build a writer's claim request. Call this before the metadata is lost."""
         entry = self.term.core.tables.entries[opened.entry.id]
         told = [
             mds_pb2.ClaimedSegment(
@@ -105,7 +105,7 @@ class Scene:
         await self.term.recovery.claim(writer_claims.proven(self.term.core, self.term.sessions, request), 0)
 
     async def interrupt(self, work: Awaitable[None], after: int) -> None:
-        """Another MDS leads after so many commits."""
+        """Run `work` and fail over to another MDS after `after` commits."""
         usual, last = MemoryStore.commit, self.cluster.store.commits + after
 
         async def commit(store: MemoryStore, puts: Mapping[str, bytes], deletes: Iterable[str]) -> None:
@@ -140,7 +140,8 @@ class Scene:
         with pytest.raises(Unavailable, match="being restored"):
             await self.term.lineage.confirmed(0)
         await self.term.recovery.end()
-        await self.cluster.lead()  # all of it is stored, and no mark speaks against it
+        # The result must be persisted and pass the rollback check of a new leader.
+        await self.cluster.lead()
         await self.cluster.beats(2)
         await self.term.lineage.confirmed(0)
 
@@ -155,13 +156,13 @@ def scene(pooled: Cluster, monkeypatch: pytest.MonkeyPatch) -> Scene:
     return Scene(pooled, monkeypatch)
 
 
-def test_a_chunk_id_tells_its_place() -> None:
+def test_chunk_id_encodes_segment_index() -> None:
     first = chunk_ids.first_chunk((1 << 37) - 1, 65535)
     assert (chunk_ids.index_of(first + 63), chunk_ids.serial_of(first + 63)) == (65535, (1 << 37) - 1)
     assert first + 63 < 1 << 62 and chunk_ids.index_of((3 << 30) << 20) is None
 
 
-async def test_a_writer_that_lives_goes_on_with_the_places_that_it_knows(scene: Scene) -> None:
+async def test_live_writer_keeps_its_segments_after_restore(scene: Scene) -> None:
     await scene.opened("/a")
     backup = dict(scene.cluster.pairs)
     await scene.term.namespace.extend("/a", 0, 4 * GiB)
@@ -199,7 +200,7 @@ async def test_a_volume_that_was_released_since_can_be_attached_elsewhere(scene:
 
 @pytest.mark.parametrize("of_a_store", [False, True])
 async def test_an_attachment_that_nobody_claims_is_reported(scene: Scene, of_a_store: bool) -> None:
-    """But object servers take their volume anew by themselves."""
+    """Object server volumes are exempt, because those servers reattach by themselves."""
     await scene.opened("/a")
     await scene.term.namespace.update("/a", 0, throttle=None, labels={"object-store": "f" * of_a_store})
     backup = dict(scene.cluster.pairs)
@@ -210,7 +211,7 @@ async def test_an_attachment_that_nobody_claims_is_reported(scene: Scene, of_a_s
     assert not scene.term.namespace.find_volume("/a", 0).attached_node
 
 
-async def test_only_the_last_writer_is_believed_and_only_of_its_own(scene: Scene) -> None:
+async def test_claim_is_accepted_only_from_last_writer_for_its_own_volume(scene: Scene) -> None:
     old, other = await scene.opened("/a"), await scene.opened("/b")
     foreign = await scene.write(other, 0, 0)
     backup, stale = dict(scene.cluster.pairs), scene.claim(old)
@@ -224,8 +225,8 @@ async def test_only_the_last_writer_is_believed_and_only_of_its_own(scene: Scene
             await scene.say(request)
 
 
-async def test_a_writer_whose_token_proves_nothing_ends(scene: Scene) -> None:
-    """The keyring was lost with etcd. The places that the writer remembers are chosen anew."""
+async def test_writer_with_unverifiable_token_is_fenced(scene: Scene) -> None:
+    """The keyring was lost with etcd, so the segments that the writer has cached are allocated again."""
     opened = await scene.opened("/a")
     backup = dict(scene.cluster.pairs)
     request = scene.claim(opened, await scene.write(opened, 0, 5))
@@ -236,7 +237,7 @@ async def test_a_writer_whose_token_proves_nothing_ends(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("cut_short", [False, True])
-async def test_a_writer_that_has_left_no_trace_may_come_later(scene: Scene, cut_short: bool) -> None:
+async def test_writer_without_written_chunks_can_claim_after_restore(scene: Scene, cut_short: bool) -> None:
     await scene.term.namespace.create_volume("/a", GiB)
     backup = dict(scene.cluster.pairs)
     opened = await scene.opened("/a")
@@ -249,7 +250,7 @@ async def test_a_writer_that_has_left_no_trace_may_come_later(scene: Scene, cut_
     assert scene.term.segments.get(opened.entry.id, 0) == segment
 
 
-async def test_a_segment_that_was_given_back_yields_to_its_successor(scene: Scene) -> None:
+async def test_deallocated_segment_is_replaced_by_newer_allocation(scene: Scene) -> None:
     opened = await scene.opened("/a")
     old, session = await scene.write(opened, 0), opened.session
     backup = dict(scene.cluster.pairs)
@@ -260,7 +261,7 @@ async def test_a_segment_that_was_given_back_yields_to_its_successor(scene: Scen
     assert list(scene.term.core.tables.freed) == [(old.volume, old.first_chunk)]
 
 
-async def test_unknown_volumes_are_kept_and_reported_and_no_id_comes_twice(scene: Scene) -> None:
+async def test_unknown_volumes_are_recovered_and_their_ids_not_reused(scene: Scene) -> None:
     backup = dict(scene.cluster.pairs)
     told, silent, unseen = [await scene.opened(path, 3 * GiB) for path in ("/told", "/silent", "/unseen")]
     await scene.write(silent, 1, 0)
@@ -275,7 +276,7 @@ async def test_unknown_volumes_are_kept_and_reported_and_no_id_comes_twice(scene
     assert new.entry.id > unseen.entry.id and (await scene.write(new, 0)).first_chunk > last.first_chunk
 
 
-async def test_chunks_that_do_not_tell_their_place_are_named_loudly(scene: Scene) -> None:
+async def test_chunks_without_encoded_position_are_reported(scene: Scene) -> None:
     opened = await scene.opened("/a")
     volume, segment = opened.entry.id, await scene.write(opened, 0, 0)
     backup = {key: value for key, value in scene.cluster.pairs.items() if "/segment/" not in key}
@@ -286,7 +287,7 @@ async def test_chunks_that_do_not_tell_their_place_are_named_loudly(scene: Scene
     assert scene.term.core.tables.freed[volume, 77].copysets == pack_ids([1])
 
 
-async def test_the_recycle_bin_waits_and_removals_go_on(scene: Scene) -> None:
+async def test_restore_holds_recycle_bin_and_resumes_deletions(scene: Scene) -> None:
     namespace = scene.term.namespace
     kept, used, gone = [(await namespace.create_volume(path, GiB)).id for path in ("/kept", "/used", "/gone")]
     for volume in (kept, used):
@@ -299,7 +300,7 @@ async def test_the_recycle_bin_waits_and_removals_go_on(scene: Scene) -> None:
     assert scene.term.namespace.find_volume("/used", 0) and scene.term.core.tables.entries[gone].status == DELETING
 
 
-async def test_chunkservers_and_pools_that_came_and_went(scene: Scene) -> None:
+async def test_restore_reconciles_added_and_removed_chunkservers_and_pools(scene: Scene) -> None:
     cluster = scene.cluster
     backup = dict(cluster.pairs)
     await cluster.add_disks(3)
@@ -316,7 +317,7 @@ async def test_chunkservers_and_pools_that_came_and_went(scene: Scene) -> None:
     assert cluster.disks[-1].id > 1000 and (await scene.term.topology.create_pool("third", copysets=3)).id > 1000
 
 
-async def test_a_copyset_that_does_not_answer_is_waited_for_or_named(scene: Scene) -> None:
+async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: Scene) -> None:
     cluster, backup = scene.cluster, dict(scene.cluster.pairs)
     for disk in cluster.disks[1:]:
         disk.up = False
@@ -331,7 +332,7 @@ async def test_a_copyset_that_does_not_answer_is_waited_for_or_named(scene: Scen
 
 
 @pytest.mark.parametrize("commits", range(1, 5))
-async def test_half_a_backup_is_never_served(scene: Scene, commits: int) -> None:
+async def test_partially_restored_backup_is_never_served(scene: Scene, commits: int) -> None:
     cluster = scene.cluster
     for number in range(101):
         await scene.term.namespace.create_directory(f"/d{number}")
@@ -350,7 +351,7 @@ async def test_half_a_backup_is_never_served(scene: Scene, commits: int) -> None
     assert len(scene.term.core.tables.entries) == 101
 
 
-async def test_what_is_refused(scene: Scene) -> None:
+async def test_restore_rejects_corrupt_foreign_or_unforced_backup(scene: Scene) -> None:
     cluster = scene.cluster
     await cluster.beats(2)
     backup = dict(cluster.pairs)
@@ -375,7 +376,7 @@ async def test_what_is_refused(scene: Scene) -> None:
     load_backup.admit(scene.term.core, mine, disks, force=False)
 
 
-def test_file_systems_and_mounts_follow_the_metaservers() -> None:
+def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:
     tables = Tables()
     for number, status in (
         (1, filesystems_pb2.FILESYSTEM_STATUS_CREATING),
@@ -401,7 +402,7 @@ def test_file_systems_and_mounts_follow_the_metaservers() -> None:
 
 
 @pytest.mark.parametrize("waits_for", ["chunkservers", "writers"])
-async def test_the_time_of_a_lease_in_doubt_is_nobodys_silence(scene: Scene, waits_for: str) -> None:
+async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: Scene, waits_for: str) -> None:
     cluster, leading = scene.cluster, asyncio.Event()
     brief = {"session_ttl": 0.01, "heartbeat": cluster.config.heartbeat.model_copy(update={"grace": 0.01})}
     cluster.config = cluster.config.model_copy(update=brief)
@@ -424,7 +425,7 @@ async def test_the_time_of_a_lease_in_doubt_is_nobodys_silence(scene: Scene, wai
     assert term.core.restoring.startswith(f"waiting for {waits_for}")
 
 
-async def test_a_writer_that_goes_on_may_open_again_as_it_was_attached(scene: Scene) -> None:
+async def test_surviving_writer_can_reopen_with_original_attach_epoch(scene: Scene) -> None:
     attached = (await scene.opened("/a")).session.epoch
     backup = dict(scene.cluster.pairs)
 

@@ -1,5 +1,4 @@
-"""Hundreds of chunkservers with the real tables, reports and schedulers: from a bad start they end in order, nothing is
-moved without need, and what is found through indices is what a look at everything finds."""
+"""Tests with hundreds of chunkservers: schedulers converge without needless moves, and indexes match full scans."""
 
 from __future__ import annotations
 
@@ -24,8 +23,10 @@ TOLERANCE = 0.05
 
 
 class Living(BigCluster):
-    """Chunkservers that do what they are told, at once. groups: epoch, members as they really are; held: who has a
-    replica."""
+    """Simulated chunkservers that execute orders immediately.
+
+    `groups` holds each copyset's actual epoch and members, and `held` tracks which chunkservers have replicas.
+    """
 
     def __init__(self, size: Size, seed: int) -> None:
         super().__init__(size, seed)
@@ -63,7 +64,7 @@ class Living(BigCluster):
         ).SerializeToString()  # fmt: skip
 
     async def round(self) -> None:
-        """A second in which everybody beats and obeys."""
+        """Simulate one second in which every chunkserver sends a heartbeat and executes its orders."""
         self.clock.advance(1)
         for number in sorted(self.term.core.tables.chunkservers.keys() - self.silent):
             reply = await self.beat(self.report(number, full=number in self.want_full))
@@ -121,8 +122,10 @@ class Living(BigCluster):
 
 
 async def scrambled(seed: int, zones: int, per_zone: int, replicas: int) -> tuple[Living, set[int], set[int], set[int]]:
-    """After a bad time: two chunkservers lost, one draining, three blank ones added, leaders anywhere. Returns the
-    cluster, the lost, the draining and the new."""
+    """Build a cluster with two lost, one draining and three empty chunkservers, and random leaders.
+
+    Returns the cluster and the lost, draining and new chunkservers.
+    """
     rng = random.Random(seed)
     cluster = Living(Size(zones, per_zone, replicas), seed)
     await cluster.start()
@@ -163,7 +166,7 @@ def limits_raised(config: MdsConfig) -> MdsConfig:
 
 
 def plain(cluster: BigCluster) -> View:
-    """The same picture without any index: every group made, every group looked at."""
+    """Build the scheduler's view by a full scan, without indexes."""
     indexed = lazy(cluster)
     return View(indexed.nodes, dict(indexed.groups.items()), dict(indexed.steps), per_node=1)
 
@@ -185,7 +188,9 @@ def wanted(picture: View) -> list[list[Step]]:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("seed", "zones", "per_zone", "replicas"), [(1, 6, 50, 6), (2, 12, 10, 9), (3, 9, 8, 20)])
-async def test_from_a_bad_start_everything_ends_in_order(seed: int, zones: int, per_zone: int, replicas: int) -> None:
+async def test_schedulers_converge_from_degraded_large_cluster(
+    seed: int, zones: int, per_zone: int, replicas: int
+) -> None:
     cluster, lost, draining, new = await scrambled(seed, zones, per_zone, replicas)
     core = cluster.term.core
     core.config = limits_raised(core.config)  # the number of rounds is not what is tested
@@ -234,7 +239,7 @@ async def test_from_a_bad_start_everything_ends_in_order(seed: int, zones: int, 
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_indices_find_what_a_look_at_everything_finds(seed: int) -> None:
+async def test_indexes_match_full_scan(seed: int) -> None:
     cluster, *_ = await scrambled(seed, 6, 10, 12)
     core = cluster.term.core
     rng = random.Random(seed)
@@ -304,15 +309,15 @@ async def test_chunks_are_counted_by_chunkserver_through_moves() -> None:
         assert core.tables.chunks_on[number] == chunks
 
 
-async def test_the_measurement_works() -> None:
-    """No verdict on time: that is for a quiet machine."""
+async def test_scale_benchmark_produces_results() -> None:
+    """Timings are not checked, because they need an idle machine."""
     rows: list[tuple[str, float, str]] = []
     cluster = await measure(Size(6, 10, 30), rows.append)
     assert len(rows) >= 12 and all(row[2] for row in rows)
     assert cluster.term.core.operators.running, "a lost chunkserver's copysets are being replaced"
 
 
-async def test_a_beat_without_news_costs_no_look_at_copysets_and_says_nothing() -> None:
+async def test_unchanged_heartbeat_scans_no_copysets_and_gets_empty_reply() -> None:
     cluster = BigCluster(Size(6, 5, 30))
     await cluster.start()
     for _ in range(2):

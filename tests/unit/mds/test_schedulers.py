@@ -1,4 +1,4 @@
-"""The schedulers on simulated clusters: from any start they end balanced, and they move nothing that need not move."""
+"""Tests that the schedulers balance simulated clusters from any state without needless moves."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Key = tuple[int, int]
 
 
 class Simulated:
-    """A cluster whose steps are all done between two rounds."""
+    """A simulated cluster in which every step completes before the next round."""
 
     def __init__(self, zones: list[int], per_node: int, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -65,7 +65,7 @@ class Simulated:
         assert all(count <= 2 for count in copies.values()), "more than two copies to one chunkserver at a time"
 
     def settle(self, *schedulers: object, limit: int = 2000) -> int:
-        """Rounds until none wants anything any more."""
+        """Run scheduler rounds until no scheduler proposes a step."""
         for number in range(limit):
             view = self.view()
             steps = [step for scheduler in schedulers for step in scheduler(view)]  # type: ignore[operator]
@@ -152,7 +152,7 @@ def test_leader_moves_are_limited_and_none_is_wasted() -> None:
     assert total == needed and set(cluster.led().values()) == {20}
 
 
-def test_leaders_are_not_given_to_what_just_came_back_or_drains() -> None:
+def test_leadership_avoids_recently_restarted_and_draining_chunkservers() -> None:
     cluster = Simulated([1, 1, 1], 30, 3)
     for key, group in cluster.groups.items():
         cluster.groups[key] = replace(group, leader=1)
@@ -203,7 +203,7 @@ def test_recovery_takes_the_most_endangered_first_and_keeps_quorum() -> None:
             assert not {1, 7} & set(group.members)
 
 
-def test_nowhere_to_go_is_said() -> None:
+def test_copysets_without_recovery_target_are_reported_as_stuck() -> None:
     cluster = Simulated([1, 1, 1], 6, 6)
     cluster.nodes[2] = replace(cluster.nodes[2], online=False, offline=True)
     for key, group in cluster.groups.items():
@@ -212,7 +212,7 @@ def test_nowhere_to_go_is_said() -> None:
     assert len(stuck(cluster.view())) == 6
 
 
-def test_a_lost_replica_makes_room_on_a_full_disk() -> None:
+def test_lost_replica_is_removed_to_free_space_on_full_disk() -> None:
     cluster = Simulated([1, 1, 1], 3, 7)
     cluster.nodes[2] = replace(cluster.nodes[2], writable=False)
     cluster.groups[1, 1] = replace(cluster.groups[1, 1], leader=1, lost=frozenset({2}))
@@ -220,7 +220,7 @@ def test_a_lost_replica_makes_room_on_a_full_disk() -> None:
     assert (step.kind, step.target) == (StepKind.REMOVE_PEER, 2)
 
 
-def test_a_lost_replica_leaves_and_comes_back() -> None:
+def test_lost_replica_is_removed_and_added_again() -> None:
     cluster = Simulated([1, 1, 1], 3, 7)
     key = (1, 1)
     cluster.groups[key] = replace(cluster.groups[key], leader=1, lost=frozenset({2}))
@@ -236,7 +236,7 @@ def test_a_lost_replica_leaves_and_comes_back() -> None:
     cluster.check_places()
 
 
-def test_a_replacement_whose_leader_died_goes_on_with_the_copy_it_had_begun() -> None:
+def test_interrupted_replacement_reuses_existing_learner() -> None:
     cluster = Simulated([2, 2, 2], 3, 7)
     key, group = next(iter(cluster.groups.items()))
     cluster.nodes[group.members[2]] = replace(cluster.nodes[group.members[2]], online=False, offline=True)
@@ -248,7 +248,7 @@ def test_a_replacement_whose_leader_died_goes_on_with_the_copy_it_had_begun() ->
     assert (step.kind, step.target, step.old) == (StepKind.CHANGE_PEER, learner, group.members[2])
 
 
-def test_a_copy_that_is_not_needed_any_more_goes() -> None:
+def test_unneeded_learner_is_removed() -> None:
     cluster = Simulated([2, 2, 2], 3, 7)
     key, group = next(iter(cluster.groups.items()))
     learner = min(set(cluster.nodes) - set(group.members))
@@ -287,7 +287,7 @@ def test_a_new_chunkserver_gets_its_share_and_no_more_is_moved() -> None:
 
 @settings(deadline=None, max_examples=25)
 @given(st.lists(st.integers(2, 5), min_size=3, max_size=5), st.integers(6, 16), st.integers(0, 1 << 30))
-def test_balance_ends_and_keeps_places_from_any_start(zones: list[int], per_node: int, seed: int) -> None:
+def test_balancing_terminates_and_respects_zones_from_any_start(zones: list[int], per_node: int, seed: int) -> None:
     cluster = Simulated(zones, per_node, seed)
     by_zone: dict[str, list[int]] = {}
     for node in cluster.nodes.values():
@@ -306,7 +306,7 @@ def test_balance_ends_and_keeps_places_from_any_start(zones: list[int], per_node
         assert max(loads) - min(loads) <= 1 + 0.05 * sum(after.values()) / len(after)
 
 
-def test_nothing_is_balanced_while_something_is_lost() -> None:
+def test_balancing_pauses_while_a_chunkserver_is_lost() -> None:
     cluster = Simulated([3, 3, 3], 12, 10)
     cluster.nodes[50] = Node(50, "z0", "s50")
     assert even(cluster.view())
@@ -314,7 +314,7 @@ def test_nothing_is_balanced_while_something_is_lost() -> None:
     assert not even(cluster.view())
 
 
-def test_surplus_is_removed_where_it_is_missed_least() -> None:
+def test_surplus_replica_is_removed_from_duplicated_zone() -> None:
     cluster = Simulated([2, 2, 2], 6, 11)
     key, group = next(iter(cluster.groups.items()))
     twin = next(
@@ -337,7 +337,7 @@ def test_leadership_is_not_given_to_a_member_that_some_client_does_not_reach() -
 
 
 @pytest.mark.parametrize(("zones", "target"), [(2, 4), (3, 3)])
-def test_a_disk_that_has_proved_too_small_yields_to_a_used_zone_where_the_pool_allows(zones: int, target: int) -> None:
+def test_recovery_reuses_zone_instead_of_too_small_disk_if_pool_allows(zones: int, target: int) -> None:
     nodes = [Node(1, "a", per_copyset=10), Node(2, "b"), Node(3, "c", free=5), Node(4, "a", free=100)]
     group = Group((1, 1), (1, 2, 9), 1, zones=zones)
     view = View({node.id: node for node in nodes}, {group.key: group}, tried={group.key: {3: 1000}})
@@ -345,7 +345,7 @@ def test_a_disk_that_has_proved_too_small_yields_to_a_used_zone_where_the_pool_a
 
 
 @pytest.mark.parametrize(("capacity", "targets"), [(20, [3]), (19, [])])
-def test_a_disk_as_large_as_the_full_ones_gets_its_last_replica(capacity: int, targets: list[int]) -> None:
+def test_recovery_uses_disk_of_same_size_as_full_members(capacity: int, targets: list[int]) -> None:
     nodes = [Node(1, "a", per_copyset=10), Node(2, "b", per_copyset=10), Node(3, "c", free=5, capacity=capacity)]
     groups = [Group((1, 1), (1, 2, 3), 1), Group((1, 2), (1, 2, 9), 1)]
     view = View({node.id: node for node in nodes}, {group.key: group for group in groups})
@@ -353,9 +353,7 @@ def test_a_disk_as_large_as_the_full_ones_gets_its_last_replica(capacity: int, t
 
 
 @pytest.mark.parametrize(("offline", "lost"), [(1, 2), (2, 1)])
-def test_a_damaged_replica_is_made_anew_in_its_place_beside_a_member_without_a_successor(
-    offline: int, lost: int
-) -> None:
+def test_damaged_replica_is_rebuilt_in_place_when_other_member_has_no_replacement(offline: int, lost: int) -> None:
     nodes = {n: Node(n, f"z{n}", online=n != offline, offline=n == offline) for n in range(1, 6)}
     group = Group((1, 1), (1, 2, 3, 4, 5), 3, replicas=5, zones=5, lost=frozenset({lost}))
     steps = recover(View(nodes, {group.key: group}))
@@ -363,7 +361,7 @@ def test_a_damaged_replica_is_made_anew_in_its_place_beside_a_member_without_a_s
 
 
 @pytest.mark.parametrize(("chunks", "targets"), [(5, [3]), (6, [])])
-def test_a_replica_is_as_large_as_its_share_of_the_chunks(chunks: int, targets: list[int]) -> None:
+def test_replica_size_is_estimated_from_its_share_of_chunks(chunks: int, targets: list[int]) -> None:
     nodes = [Node(n, f"z{n}", free=80, capacity=100, per_copyset=10, chunks=20) for n in (1, 2)]
     nodes.append(Node(3, "z3", free=5, capacity=5))
     group = Group((1, 1), (1, 2, 9), 1, chunks=chunks)
