@@ -1,0 +1,1 @@
+"""Unit tests for the block and file system CSI drivers."""

@@ -1,4 +1,4 @@
-"""When a node's certificate is replaced, how it is kept, and which pods make a file system published."""
+"""Tests for renewing and storing node certificates, and for finding where file systems are published."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_certificate_that_the_cluster_would_refuse_is_replaced() -> None:
 
 
 class Signer:
-    """In place of API server and operator. ahead: how much later its clock is than the node's."""
+    """A fake API server and operator that signs certificates. Its clock is `ahead` of the node's."""
 
     def __init__(self, folder: Path) -> None:
         self.now, self.ahead, self.asked = NOW, timedelta(0), 0
@@ -67,7 +67,7 @@ class Signer:
         return {"metadata": {"name": "r"}, "status": {"certificate": self._given}}
 
 
-async def test_a_node_leaves_a_stolen_authority_before_that_is_no_longer_trusted(tmp_path: Path) -> None:
+async def test_node_renews_certificate_before_compromised_ca_is_removed(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     await signer.plugin.look()
     signer.now += timedelta(days=2)
@@ -80,10 +80,11 @@ async def test_a_node_leaves_a_stolen_authority_before_that_is_no_longer_trusted
     assert tls.signed_by(signer.held, signer.authority) and signer.asked == 2
 
 
-async def test_a_certificate_from_the_future_replaces_no_good_one_and_does_not_stay(tmp_path: Path) -> None:
+async def test_future_dated_certificate_does_not_replace_valid_one(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     signer.ahead = timedelta(days=200)
-    await signer.plugin.look()  # with none, it is taken: the wrong clock may be the node's
+    # A node without a certificate accepts it, because the node's own clock may be the wrong one.
+    await signer.plugin.look()
     signer.ahead = timedelta(0)
     await signer.plugin.look()
     good = signer.held
@@ -94,7 +95,7 @@ async def test_a_certificate_from_the_future_replaces_no_good_one_and_does_not_s
     assert signer.held == good and signer.plugin.problem is None
 
 
-async def test_a_node_whose_clock_is_ahead_does_not_ask_all_the_time(
+async def test_node_with_fast_clock_does_not_renew_continuously(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     signer, slept = Signer(tmp_path), 0.0
@@ -133,7 +134,7 @@ def test_a_volume_host_uses_the_shared_certificate_until_its_node_has_one(tmp_pa
     assert len(list(folder.iterdir())) == 2, "no old key stays"
 
 
-def test_a_file_system_is_published_for_bound_claims_of_pods_that_live() -> None:
+def test_filesystem_is_published_for_bound_claims_of_live_pods() -> None:
     def pod(node: str, namespace: str = "a", phase: str = "Pending", **metadata: Any) -> Any:
         volumes = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "tmp", "ephemeral": {}}]
         spec = {"nodeName": node, "volumes": [*volumes, {"name": "other", "emptyDir": {}}]}

@@ -1,7 +1,7 @@
-"""What sidecars and kubelet conclude from the errors of both drivers, by the lists in their source.
+"""Tests for how the CSI sidecars and the kubelet interpret the drivers' gRPC status codes.
 
-Read in external-provisioner 6.3 (library 13.0), external-attacher 4.12, external-resizer 2.2 and Kubernetes 1.36.
-Of deleting, unpublishing, unstaging and questions they only ask whether the call has failed.
+The tables follow external-provisioner 6.3 (library 13.0), external-attacher 4.12, external-resizer 2.2 and Kubernetes
+1.36. For delete, unpublish, unstage and queries, callers check only whether the call failed.
 """
 
 from __future__ import annotations
@@ -19,10 +19,14 @@ from curve_storage import errors
 from curve_storage.rpc.errors import grpc_code
 
 Code = grpc.StatusCode
-ON = "goes on"  # the outcome is open: repeated as it was, and undone if nobody wants it any more
-FAILED = "failed"  # it has left nothing; tried again
-NEVER = "infeasible"  # tried again seldom; a size may be taken back
-ELSEWHERE = "no space there"  # the pod is scheduled anew
+# The outcome is unknown. The call is retried unchanged, and undone if it is no longer wanted.
+ON = "goes on"
+# The call had no effect and is retried.
+FAILED = "failed"
+# The call is rarely retried, and the requested size may be reduced.
+NEVER = "infeasible"
+# The pod is rescheduled.
+ELSEWHERE = "no space there"
 UNUSED = "not while in use"  # not tried again until the pod has ended
 ENDED = "the pod is ended"
 
@@ -63,7 +67,7 @@ TABLE: dict[type[errors.CurveError], tuple[str, ...]] = {
     errors.Aborted:            (ON,        ON,     ON,     ON,     ON,      ON),
     errors.DeadlineExceeded:   (ON,        ON,     ON,     ON,     ON,      ON),
     errors.Cancelled:          (ON,        ON,     ON,     ON,     ON,      ON),
-    # no rights, a defect, a damaged disk: an earlier try, or an earlier step, may have made the volume
+    # After a permission, internal or disk error, an earlier attempt or step may have created the volume.
     errors.CurveError:         (ON,        FAILED, FAILED, FAILED, FAILED,  FAILED),
 }
 # fmt: on
@@ -74,17 +78,17 @@ def conclusions(error: type[errors.CurveError]) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("error", [each for each in errors.all_errors().values() if "e2e." not in each.__module__])
-def test_conclusions(error: type[errors.CurveError]) -> None:
+def test_sidecars_interpret_each_error_as_intended(error: type[errors.CurveError]) -> None:
     assert conclusions(error) == next(TABLE[kind] for kind in error.__mro__ if kind in TABLE)
 
 
-def test_what_may_succeed_later_is_not_given_up() -> None:
+def test_retryable_errors_are_not_final_for_sidecars() -> None:
     for error in errors.all_errors().values():
         if error.retryable and error is not errors.PoolsetFull:
             assert set(conclusions(error)) == {ON}, error
 
 
-async def test_a_defect_after_a_volume_was_made_does_not_orphan_it() -> None:
+async def test_internal_error_after_create_does_not_orphan_volume() -> None:
     async def create(request: Any, context: Any) -> None:
         raise KeyError("surprise")
 

@@ -1,4 +1,4 @@
-"""The controller and the request log against real gRPC servers: a small MDS of the test behind the driver."""
+"""Tests for the CSI controller and its request log over real gRPC, with a fake MDS."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Mode = csi.VolumeCapability.AccessMode
 
 
 class SmallMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds_pb2_grpc.AdminServicer):
-    """Volumes in a dictionary, with the rules of the real one that the driver relies on."""
+    """A fake MDS that keeps volumes in a dict and enforces the rules that the driver relies on."""
 
     def __init__(self) -> None:
         self.volumes: dict[str, mds.Volume] = {}
@@ -163,7 +163,7 @@ async def test_create_is_idempotent_and_refuses_another_size(world: World) -> No
 
 
 @pytest.mark.parametrize("named", ["test", "a-word-of-earlier-times", "0a" * 16])
-async def test_a_class_of_another_cluster_gets_no_volume_here(world: World, named: str) -> None:
+async def test_storage_class_of_another_cluster_is_rejected(world: World, named: str) -> None:
     request = creation()
     request.parameters["clusterID"] = named
     if named == "0a" * 16:
@@ -173,7 +173,7 @@ async def test_a_class_of_another_cluster_gets_no_volume_here(world: World, name
         await world.controller.CreateVolume(request)
 
 
-async def test_publish_carries_the_epoch_and_holds_one_node(world: World) -> None:
+async def test_publish_returns_epoch_and_allows_only_one_node(world: World) -> None:
     volume = (await world.controller.CreateVolume(creation())).volume
     request = csi.ControllerPublishVolumeRequest(
         volume_id=volume.volume_id, node_id="n1", volume_capability=mountable()
@@ -197,7 +197,7 @@ async def test_publish_carries_the_epoch_and_holds_one_node(world: World) -> Non
     assert int(second.publish_context["epoch"]) > int(first.publish_context["epoch"])
 
 
-async def test_the_node_hears_whether_the_volume_was_ever_written(world: World) -> None:
+async def test_publish_context_reports_whether_volume_was_written(world: World) -> None:
     volume = (await world.controller.CreateVolume(creation())).volume
     request = csi.ControllerPublishVolumeRequest(
         volume_id=volume.volume_id, node_id="n1", volume_capability=mountable()
@@ -207,7 +207,7 @@ async def test_the_node_hears_whether_the_volume_was_ever_written(world: World) 
     assert (await world.controller.ControllerPublishVolume(request)).publish_context["written"] == "true"
 
 
-async def test_unknown_ids(world: World) -> None:
+async def test_calls_with_unknown_volume_ids(world: World) -> None:
     for unknown in ("nonsense", "1.other.default.1", "1.test.default.77"):
         await world.controller.DeleteVolume(csi.DeleteVolumeRequest(volume_id=unknown))
         await world.controller.ControllerUnpublishVolume(csi.ControllerUnpublishVolumeRequest(volume_id=unknown))
@@ -217,7 +217,7 @@ async def test_unknown_ids(world: World) -> None:
         assert await code_of(world.controller.ControllerExpandVolume(request)) == grpc.StatusCode.NOT_FOUND
 
 
-async def test_pages_and_their_token(world: World) -> None:
+async def test_list_volumes_paginates_and_rejects_bad_token(world: World) -> None:
     for number in range(5):
         await world.controller.CreateVolume(creation(f"pvc-{number}"))
     seen: list[str] = []
@@ -264,7 +264,7 @@ async def test_zone_topology_only_when_asked(world: World) -> None:
     assert [topology.segments[key] for topology in bound.accessible_topology] == ["z1", "z2"]
 
 
-async def test_identity(world: World) -> None:
+async def test_identity_service_reports_name_and_readiness(world: World) -> None:
     assert (await world.identity.GetPluginInfo(csi.GetPluginInfoRequest())).name == DRIVER
     assert (await world.identity.Probe(csi.ProbeRequest())).ready.value
 

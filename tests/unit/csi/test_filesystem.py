@@ -1,4 +1,4 @@
-"""What may be formatted and what must be left alone, with the system's own mkfs, blkid and fsck on sparse files."""
+"""Tests for deciding when a volume may be formatted, using real mkfs, blkid and fsck on sparse files."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def sound(device: Path, kind: str) -> bool:
 
 
 async def unfinished(device: Path, kind: str, words: Sequence[str] = (), *, written: bool = True) -> bool:
-    """Not blank, and yet a file system may be made there."""
+    """Return whether the device is not blank but may still be formatted."""
     if await blank_check.is_blank(str(device), everywhere=written):
         return False
     return await filesystem.probe(str(device), kind, words, written=written) == ""
 
 
 async def interrupted(device: Path, kind: str, words: Sequence[str] = ()) -> None:
-    """mkfs as far as its last write, the superblock."""
+    """Simulate a mkfs that was interrupted before its last write, the superblock."""
     await blank_check.begin(str(device))
     await run([*mkfs.command(kind, words), str(device)], deadline=60)
     put(device, 0, bytes(4 * KiB))
@@ -86,7 +86,7 @@ async def test_a_blank_volume_is_formatted_once(device: Path, kind: str) -> None
 
 
 @pytest.mark.parametrize("offset", [0, 100 * KiB, 7 * MiB, SIZE // 2 + 5, SIZE - 3 * MiB, SIZE - 1])
-async def test_data_without_a_signature_is_left_alone_wherever_it_is(device: Path, offset: int) -> None:
+async def test_data_without_signature_is_never_formatted(device: Path, offset: int) -> None:
     put(device, offset, b"!")
     with pytest.raises(FailedPrecondition, match="holds data"):
         await prepare(device)
@@ -94,7 +94,7 @@ async def test_data_without_a_signature_is_left_alone_wherever_it_is(device: Pat
     assert await blank_check.is_blank(str(device), everywhere=True)
 
 
-async def test_a_volume_without_allocated_space_is_read_only_where_signatures_are(device: Path) -> None:
+async def test_unallocated_volume_is_checked_only_at_signature_offsets(device: Path) -> None:
     for offset, expected in ((SIZE // 2, True), (SIZE - 5 * MiB, False)):
         put(device, offset, b"!")
         assert await blank_check.is_blank(str(device), everywhere=False) is expected
@@ -107,13 +107,13 @@ async def test_a_partition_table_is_left_alone(device: Path) -> None:
         await prepare(device)
 
 
-async def test_less_than_was_asked_for_is_not_blank(device: Path) -> None:
+async def test_short_read_is_not_treated_as_blank(device: Path) -> None:
     with pytest.raises(Unavailable, match="only 4096 of 8192 bytes were read"):
         await blank_check.read(str(device), SIZE - 4 * KiB, 8 * KiB)
 
 
 def superblock(device: Path, change: Callable[[bytearray], None]) -> None:
-    """Rewrites that of xfs with its checksum."""
+    """Modify the XFS superblock and update its checksum."""
     with device.open("rb") as file:
         sector = bytearray(file.read(512))
     change(sector)
@@ -122,7 +122,7 @@ def superblock(device: Path, change: Callable[[bytearray], None]) -> None:
     put(device, 0, bytes(sector))
 
 
-async def test_xfs_that_says_itself_that_it_was_never_finished_is_made_anew(device: Path) -> None:
+async def test_xfs_marked_in_progress_is_reformatted(device: Path) -> None:
     subprocess.run(["mkfs.xfs", "-q", "-K", "-L", "old", device], check=True)
 
     def begun(sector: bytearray) -> None:
@@ -134,7 +134,7 @@ async def test_xfs_that_says_itself_that_it_was_never_finished_is_made_anew(devi
     assert "LABEL" not in (await run(["blkid", "-p", "-o", "export", str(device)], deadline=30)).out
 
 
-async def test_a_damaged_xfs_superblock_is_no_unfinished_one(device: Path) -> None:
+async def test_corrupt_xfs_superblock_is_not_treated_as_unfinished(device: Path) -> None:
     subprocess.run(["mkfs.xfs", "-q", "-K", "-L", "old", device], check=True)
     put(device, 126, b"\1")  # without its checksum
     await prepare(device, "xfs")
@@ -143,22 +143,20 @@ async def test_a_damaged_xfs_superblock_is_no_unfinished_one(device: Path) -> No
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 8, 20, 100, 1024, 10240])
-async def test_mkfs_leaves_the_mark_alone_and_a_volume_that_grew_is_still_known(
-    device: Path, kind: str, size: int
-) -> None:
+async def test_format_marker_survives_mkfs_and_volume_growth(device: Path, kind: str, size: int) -> None:
     os.truncate(device, size * GiB)
     await interrupted(device, kind)
     os.truncate(device, (size + 1) * GiB)
     assert await unfinished(device, kind, written=False)
 
 
-async def test_what_mkfs_writes_is_known_for_volumes_larger_than_a_file_on_ext4() -> None:
+async def test_mkfs_write_ranges_are_found_for_volumes_over_16_tib() -> None:
     parts = await mkfs.written("ext4", [], 17 * TiB)
     assert parts[0][0] == 0
     assert parts[-1][0] > 16 * TiB
 
 
-async def test_what_mkfs_writes_may_be_more_than_a_command_line_holds(device: Path) -> None:
+async def test_blank_check_accepts_more_ranges_than_fit_on_command_line(device: Path) -> None:
     os.truncate(device, GiB)
     parts = [(start, start + 4 * KiB) for start in range(0, GiB, 8 * KiB)]
     put(device, 600 * MiB, b"!")
@@ -167,13 +165,13 @@ async def test_what_mkfs_writes_may_be_more_than_a_command_line_holds(device: Pa
     assert not await blank_check.is_blank(str(device), everywhere=True, but=parts)
 
 
-async def test_a_trial_that_fails_is_explained(device: Path) -> None:
+async def test_failed_mkfs_trial_run_reports_cause(device: Path) -> None:
     await interrupted(device, "ext4")
     with pytest.raises(Internal, match=r"a trial run of mkfs.*no_such_feature"):
         await prepare(device, options="-O no_such_feature")
 
 
-async def test_options_that_no_shell_can_read(device: Path) -> None:
+async def test_unparsable_mkfs_options_are_rejected(device: Path) -> None:
     with pytest.raises(InvalidArgument, match="mkfsOptions"):
         await prepare(device, options="-L 'my volume")
     assert await blank_check.is_blank(str(device), everywhere=True)
@@ -186,7 +184,7 @@ async def test_options_that_mkfs_refuses_can_be_corrected(device: Path) -> None:
     assert sound(device, "ext4")
 
 
-async def test_only_a_tool_that_stands_still_is_ended() -> None:
+async def test_tool_is_killed_only_when_it_makes_no_progress() -> None:
     works = "import time\nend = time.monotonic() + 2.5\nwhile time.monotonic() < end: pass\nprint('done')"
     assert (await run(["python3", "-c", works], deadline=1, standstill=True)).out == "done\n"
     with pytest.raises(DeadlineExceeded, match="made no progress for"):
@@ -213,7 +211,7 @@ OTHERS: dict[str, Callable[[Path], object]] = {
 
 @pytest.mark.parametrize("other", OTHERS)
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
-async def test_what_came_after_an_interrupted_mkfs_is_not_overwritten(device: Path, kind: str, other: str) -> None:
+async def test_data_written_after_interrupted_mkfs_is_not_overwritten(device: Path, kind: str, other: str) -> None:
     await interrupted(device, kind)
     assert await unfinished(device, kind)
     OTHERS[other](device)
@@ -252,7 +250,7 @@ async def test_mkfs_interrupted_again_after_the_volume_has_grown(device: Path, k
 
 
 @pytest.mark.parametrize("options", ["-E stride=16,stripe-width=64", "-FEdiscard", "-L x -E nodiscard -E stride=16"])
-async def test_extended_options_of_a_class_do_not_take_the_mark_away(device: Path, options: str) -> None:
+async def test_extended_mkfs_options_preserve_format_marker(device: Path, options: str) -> None:
     words = shlex.split(options)
     await interrupted(device, "ext4", words)
     assert await unfinished(device, "ext4", words)
@@ -261,7 +259,7 @@ async def test_extended_options_of_a_class_do_not_take_the_mark_away(device: Pat
     assert ("RAID stride:              16" in told) is ("stride" in options)
 
 
-async def test_unfinished_xfs_without_checksums_is_made_anew(device: Path) -> None:
+async def test_unfinished_xfs_without_checksums_is_reformatted(device: Path) -> None:
     await prepare(device, "xfs", "-m crc=0 -L old")
     put(device, 126, b"\1")
     assert await filesystem.probe(str(device), "xfs") == "xfs"
@@ -274,8 +272,7 @@ async def test_unfinished_xfs_without_checksums_is_made_anew(device: Path) -> No
 
 
 async def test_ext4_whose_growth_was_interrupted_is_repaired_with_all_files(device: Path, tmp_path: Path) -> None:
-    """resize2fs is killed at several moments, as the node's end does it, and the claim may grow again before it is
-    staged."""
+    """resize2fs is killed at various points, as by a node crash, and the PVC may grow again before staging."""
     source, state = tmp_path / "source", tmp_path / "state"
     source.mkdir()
     for number in range(50):
@@ -303,7 +300,7 @@ async def test_ext4_whose_growth_was_interrupted_is_repaired_with_all_files(devi
     assert killed
 
 
-async def test_a_kind_that_only_the_attributes_name_gives_way_to_what_is_there(device: Path) -> None:
+async def test_existing_filesystem_overrides_type_from_volume_attributes(device: Path) -> None:
     await prepare(device, "ext4")
     with pytest.raises(AlreadyExists):
         await prepare(device, "xfs")

@@ -1,4 +1,4 @@
-"""Ids, parameters and capabilities of the file system's driver, and how it gives a volume to a group."""
+"""Tests for the file system driver's volume IDs, parameters, capabilities and fsGroup handling."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ CLUSTER = "0a1b2c3d-0a1b-0a1b-0a1b-0a1b2c3d4e5f"
 
 
 @given(name=st.text(min_size=1, max_size=128) | st.from_regex("[a-z]{40,128}", fullmatch=True), own=st.booleans())
-def test_every_name_has_an_id_that_is_read_back(name: str, own: bool) -> None:
+def test_volume_id_round_trips_for_any_name(name: str, own: bool) -> None:
     made = volume_id.make(CLUSTER, "shared.1", name, dedicated=own)
     assert volume_id.parse(str(made)) == made and made.dedicated == own
 
 
-def test_ids_written_by_hand() -> None:
+def test_static_volume_ids_are_parsed() -> None:
     assert volume_id.parse("/shared") == ("", "shared", "")
     assert volume_id.parse("/shared/my data") == ("", "shared", "my data")
 
 
 @pytest.mark.parametrize("text", ["shared", "/shared/..", "/../x", "/shared/a/b", "/shared/", "1.c/shared", "1.c.p.1f"])
-def test_no_id_leads_elsewhere(text: str) -> None:
+def test_volume_id_cannot_escape_its_directory(text: str) -> None:
     with pytest.raises(NotFound):
         volume_id.parse(text)
 
@@ -59,7 +59,7 @@ def test_the_attributes_that_kubernetes_and_the_driver_add_are_accepted() -> Non
     validation.refuse_unknown_attributes(dict.fromkeys(added, "x"), parameters.ATTRIBUTES)
 
 
-def test_no_claim_is_made_in_the_file_system_of_another() -> None:
+def test_pvc_cannot_use_filesystem_dedicated_to_another_pvc() -> None:
     with pytest.raises(InvalidArgument, match="dedicated to a single PVC"):
         volume_id.make(CLUSTER, "csi.pvc-1", "data", dedicated=False)
 
@@ -81,7 +81,7 @@ def test_bad_parameters_name_the_key(raw: dict[str, str]) -> None:
         ("wheel", {"mount": {"volume_mount_group": "wheel"}}),
     ],
 )
-def test_what_cannot_be_served_is_named(word: str, how: dict[str, object]) -> None:
+def test_unsupported_request_error_names_the_cause(word: str, how: dict[str, object]) -> None:
     with pytest.raises(InvalidArgument, match=word):
         capabilities.check([csi.VolumeCapability(access_mode={"mode": Mode.MULTI_NODE_MULTI_WRITER}, **how)])
 
@@ -92,7 +92,7 @@ def test_sizes_are_whole_mebibytes() -> None:
         capacity.choose(csi.CapacityRange(required_bytes=2**63 - 1), "MiB")
 
 
-def test_regrouping_follows_no_link_and_enters_no_directory_that_is_right(tmp_path: Path) -> None:
+def test_fsgroup_change_skips_symlinks_and_correct_directories(tmp_path: Path) -> None:
     root, outside = tmp_path / "volume", tmp_path / "outside"
     for file in (root / "a" / "b" / "file", root / "done" / "file", outside / "file"):
         file.parent.mkdir(parents=True, mode=0o700)
@@ -107,8 +107,8 @@ def test_regrouping_follows_no_link_and_enters_no_directory_that_is_right(tmp_pa
 
 
 @pytest.mark.parametrize(("whole", "mode"), [(False, 0o660), (True, 0o600)])
-def test_a_pod_with_a_whole_file_system_leaves_the_claims_in_it_alone(tmp_path: Path, whole: bool, mode: int) -> None:
-    """Such as one that makes backups, and has an fsGroup."""
+def test_fsgroup_on_whole_filesystem_does_not_change_pvc_directories(tmp_path: Path, whole: bool, mode: int) -> None:
+    """An example is a backup pod that has an fsGroup."""
     key = tmp_path / "pvc-of-another" / "key"
     key.parent.mkdir(mode=0o700)
     key.touch(0o600)
@@ -116,7 +116,7 @@ def test_a_pod_with_a_whole_file_system_leaves_the_claims_in_it_alone(tmp_path: 
     assert stat.S_IMODE(key.stat().st_mode) == mode and tmp_path.stat().st_mode & 0o2770 == 0o2770
 
 
-async def test_a_class_of_another_cluster_gets_no_claim_here() -> None:
+async def test_storage_class_of_another_cluster_is_rejected() -> None:
     backend = AsyncMock(**{"cluster_id.return_value": CLUSTER})
     shared = csi.VolumeCapability(
         mount=csi.VolumeCapability.MountVolume(), access_mode=Mode(mode=Mode.MULTI_NODE_MULTI_WRITER)

@@ -1,4 +1,4 @@
-"""Calls at an API server that has gone with its machine."""
+"""Tests for the Kubernetes API client when an API server becomes unreachable."""
 
 from __future__ import annotations
 
@@ -25,10 +25,8 @@ from curve_storage.errors import Aborted, CurveError, NotFound, PermissionDenied
 from tests.support.service_account import after_a_minute, serving_context
 
 
-async def test_a_watch_does_not_wait_its_whole_time_for_a_connection(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The Service leads there for a while yet; the next connection may reach another."""
+async def test_watch_uses_short_connect_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The Service keeps routing to a lost API server for a while, and a new connection may reach another one."""
     monkeypatch.setattr(client, "CONNECT_TIMEOUT", 0.05)
     (tmp_path / "ca.crt").write_bytes(authority.new_authority("kubernetes", datetime.now(UTC)).bundle())
     (tmp_path / "token").write_text("token")
@@ -39,9 +37,7 @@ async def test_a_watch_does_not_wait_its_whole_time_for_a_connection(
                 await anext(api.watch("/api/v1/pods", {}, 60))
 
 
-async def test_a_connection_for_objects_is_kept_until_it_is_silent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_connection_is_reused_until_it_stops_responding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     context = serving_context(tmp_path)
     (tmp_path / "token").write_text("first")
 
@@ -100,7 +96,7 @@ def plain(port: int | None) -> Access:
 
 
 async def test_the_connection_that_worked_last_is_used_next() -> None:
-    """Taken in turns, each of those that a burst has left to a lost API server would cost a round its five seconds."""
+    """With round-robin reuse, each pooled connection to a lost API server would cost a five-second timeout."""
     together = asyncio.Barrier(4)
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -118,8 +114,8 @@ async def test_the_connection_that_worked_last_is_used_next() -> None:
 
 
 @pytest.mark.parametrize("refusals", [1, 100])
-async def test_the_end_of_a_jobs_pod_is_told_although_a_call_fails(refusals: int) -> None:
-    """Nobody looks at the pod again, and its Job would wait for it. The node's volumes do not wait for ever."""
+async def test_job_pod_status_update_is_retried_before_deletion(refusals: int) -> None:
+    """The Job would otherwise wait for the pod forever. Retries are bounded so that volumes are still released."""
     told: list[str] = []
     tried = Counter[str]()
 
@@ -140,7 +136,7 @@ async def test_the_end_of_a_jobs_pod_is_told_although_a_call_fails(refusals: int
 
 
 @pytest.mark.parametrize("size", [600_000, 5_000_000])
-async def test_a_pause_after_a_large_answer_is_no_silence(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_time_after_large_response_is_not_a_timeout(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def answer(request: web.BaseRequest) -> web.Response:
         response = web.json_response({"text": "x" * size if request.path == "/large" else ""})
         response.enable_compression()  # as the API server does with large ones
@@ -175,7 +171,7 @@ async def test_calls_and_watches_have_the_same_errors(status: int, kind: type[Cu
         await api.close()
 
 
-async def test_a_node_that_cannot_be_read_is_not_one_that_is_gone() -> None:
+async def test_node_read_error_is_not_treated_as_deleted_node() -> None:
     statuses = [503, 200, 404, 403]
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -191,7 +187,7 @@ async def test_a_node_that_cannot_be_read_is_not_one_that_is_gone() -> None:
 
 
 @pytest.mark.parametrize(("status", "longest"), [(403, 10), (200, 25)])
-async def test_only_the_signers_refusal_makes_a_node_wait_long(
+async def test_only_signer_denial_causes_long_backoff(
     status: int, longest: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []

@@ -1,4 +1,4 @@
-"""How many volumes a node may have, and that the kubelet is told."""
+"""Tests for the per-node volume limit."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from curve_storage.units import GiB
 
 
 @pytest.mark.parametrize(("memory", "volumes"), [(GiB, 8), (8 * GiB, 21), (64 * GiB, 170), (1024 * GiB, 256)])
-def test_by_memory(memory: int, volumes: int) -> None:
+def test_volume_limit_depends_on_node_memory(memory: int, volumes: int) -> None:
     assert volumes_per_node(memory) == volumes
     assert volumes == 8 or volumes * VOLUME_MEMORY <= memory / 4, "pods need the rest"
 
 
-async def test_the_kubelet_is_told(tmp_path: Path) -> None:
+async def test_node_get_info_reports_volume_limit(tmp_path: Path) -> None:
     host = VolumeHost(str(tmp_path / "host.sock"))
     try:
         service = NodeService(host, FixedNodes({"n1": ""}), "n1", "block.csi.curve.io", max_volumes=21)

@@ -26,7 +26,7 @@ def watch(kubelets: Kubelets, seconds: range, nodes: int, stopped: Collection[in
 @pytest.mark.parametrize(
     ("nodes", "stopped", "trusted"), [(2, 1, True), (3, 1, True), (3, 2, False), (9, 3, True), (10, 5, False)]
 )
-def test_not_too_many_may_have_stopped(nodes: int, stopped: int, trusted: bool) -> None:
+def test_recovery_is_suspended_when_too_many_kubelets_stop(nodes: int, stopped: int, trusted: bool) -> None:
     kubelets = Kubelets(calm=30)
     watch(kubelets, range(20), nodes, range(stopped))
     assert not kubelets.stopped("n0")
@@ -35,14 +35,14 @@ def test_not_too_many_may_have_stopped(nodes: int, stopped: int, trusted: bool) 
     assert (kubelets.trusted, kubelets.crowded) == (trusted, not trusted)
 
 
-def test_a_time_without_the_api_server_is_no_silence() -> None:
+def test_api_server_outage_does_not_count_as_kubelet_silence() -> None:
     kubelets = Kubelets(calm=30)
     watch(kubelets, range(15), 3, {0})
     watch(kubelets, range(100, 105), 3, {0})
     assert not kubelets.stopped("n0") and not kubelets.trusted
 
 
-def test_the_last_to_come_back_from_a_partition_get_their_time() -> None:
+def test_nodes_get_grace_period_after_partition_heals() -> None:
     kubelets = Kubelets(calm=30)
     watch(kubelets, range(60), 5, range(5))
     watch(kubelets, range(60, 88), 5, {0})
@@ -88,11 +88,11 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
         (read(BLOCK, inline={"name": "time", "hostPath": {}}), ""),
     ],
 )
-def test_which_pods_move(pod: Pod, stays: str) -> None:
+def test_pod_eligibility_for_failover(pod: Pod, stays: str) -> None:
     assert stays in pod.stays and bool(stays) == bool(pod.stays)
 
 
-def test_pods_that_are_none_of_our_business() -> None:
+def test_finished_pods_and_pods_without_curve_volumes_are_ignored() -> None:
     assert read() is read(volume("other", "x")) is read(BLOCK, status={"phase": "Succeeded"}) is None
 
 
@@ -105,7 +105,7 @@ def pod(name: str, volumes: Collection[int] = (), filesystems: Collection[str] =
     return Pod("default", name, name, frozenset(volumes), frozenset(filesystems), **more)
 
 
-def test_nothing_is_fenced_that_only_staying_pods_use() -> None:
+def test_volumes_used_only_by_unmovable_pods_are_not_fenced() -> None:
     moving, agent = pod("db", [1], ["shared"]), pod("agent", [], ["shared"], stays="daemon")
     bare, tied = pod("bare", [2], ["own"], owner=False, stays="bare"), pod("tied", [2, 3])
     plan = pod_policy.plan([moving, agent, bare, tied], {1, 2, 3, 4}, {"shared", "own", "unused"})
@@ -114,7 +114,7 @@ def test_nothing_is_fenced_that_only_staying_pods_use() -> None:
     assert [each for each, _ in plan.left] == [agent, bare, tied]
 
 
-def test_what_cannot_be_fenced_holds_up_only_its_own_pods() -> None:
+def test_failed_fence_blocks_only_pods_that_use_it() -> None:
     db, both, web = pod("db", [1]), pod("both", [2], ["shared"]), pod("web", [3], ["other"])
     wanted = pod_policy.plan([db, both, web], {1, 2, 3}, {"shared", "other"})
     assert pod_policy.without(wanted, [], []) == wanted
@@ -131,6 +131,6 @@ def test_a_mount_is_dead_when_the_kubelet_has_it_and_the_mds_has_not() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["--recover=disk=x", "--recover=block", "--node-loss-after=30"])
-def test_wrong_options(wrong: str) -> None:
+def test_invalid_recovery_options_are_rejected(wrong: str) -> None:
     with pytest.raises(ConfigError):
         parse(["controller", "--endpoint=unix:///s", "--client=c", wrong])

@@ -1,4 +1,4 @@
-"""The rounds of recovery between a pretended Kubernetes and a pretended MDS, for what takes minutes or two clusters."""
+"""Tests for the node recovery loops against a fake Kubernetes API and a fake MDS."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MOUNT = mds.HeldMount(id=7, filesystem="shared", path="/mounts/shared/mount")
 
 
 class World:
-    """Kubernetes' API, the MDS and the clock in one. running: nodes that renew their Lease."""
+    """A fake Kubernetes API, MDS and clock. `running` holds the nodes that renew their Lease."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -52,13 +52,13 @@ class World:
         return self.stored.setdefault(f"{folder}/{name}", {"metadata": metadata, **parts})
 
     def claim(self, kind: str) -> None:
-        """Named as its kind: of volume 1, or of the file system `shared`."""
+        """Create a PVC named after `kind`, bound to volume 1 or to the file system `shared`."""
         handle = "1.c.default.1" if kind == "block" else "/shared"
         self.put(VOLUMES, kind, spec={"csi": {"driver": DRIVERS[kind], "volumeHandle": handle}})
         self.put("/api/v1/namespaces/default/persistentvolumeclaims", kind, spec={"volumeName": kind})
 
     def pod(self, kind: str, *, owner: str = "StatefulSet", use: str = "volumeMounts", name: str = "pod") -> None:
-        """It runs on n1. A policy forbids to delete one that is named `protected`."""
+        """Create a pod on node n1. A policy forbids deleting a pod named `protected`."""
         self.claim(kind)
         volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": kind}}]
         spec = {"volumes": volumes, "containers": [{use: [{"name": "data"}]} if use else {}]}
@@ -123,7 +123,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
 
 @pytest.mark.parametrize("kind", DRIVERS)
 @pytest.mark.parametrize("use", ["", "volumeMounts", "volumeDevices"])
-async def test_a_claim_that_no_container_uses_is_no_dead_mount(world: World, kind: str, use: str) -> None:
+async def test_unused_claim_is_not_treated_as_dead_mount(world: World, kind: str, use: str) -> None:
     """Kubernetes attaches it, and the kubelet never stages it."""
     world.pod(kind, use=use)
     world.hold("n1", volumes=[mds.HeldVolume(id=1, epoch=1)])
@@ -141,7 +141,9 @@ async def test_a_claim_that_no_container_uses_is_no_dead_mount(world: World, kin
         ("n1", 0, "", False),  # which has a node of the same name
     ],
 )
-async def test_which_volumes_are_forgotten(world: World, node: str, silent: int, has: str, released: bool) -> None:
+async def test_stale_attachments_are_released_only_when_safe(
+    world: World, node: str, silent: int, has: str, released: bool
+) -> None:
     if has:
         getattr(world, has)("block")
     world.hold(node, silent_ms=1000 * silent, volumes=[mds.HeldVolume(id=1, epoch=1, opened=True, by=DRIVERS["block"])])
@@ -151,8 +153,8 @@ async def test_which_volumes_are_forgotten(world: World, node: str, silent: int,
 
 
 @pytest.mark.parametrize("filesystem", ["shared", ""])
-async def test_a_mount_that_a_restore_has_found_may_be_anybodys(world: World, filesystem: str) -> None:
-    """Until it is heard; and its file system has no name until that is adopted."""
+async def test_unidentified_mount_after_restore_prevents_pod_deletion(world: World, filesystem: str) -> None:
+    """The mount's node is unknown until it reports, and its file system has no name until it is adopted."""
     world.pod("fs")
     world.hold("n1", mounts=[MOUNT])
     await world.watch(world.dead_mounts, 4)
@@ -165,8 +167,8 @@ async def test_a_mount_that_a_restore_has_found_may_be_anybodys(world: World, fi
     assert not world.has_pod
 
 
-async def test_the_mount_of_a_daemon_set_goes_with_its_deleted_node(world: World) -> None:
-    """As an autoscaler does it. Else each such node would keep one of the file system's mounts for ever."""
+async def test_daemonset_mount_is_released_when_node_is_deleted(world: World) -> None:
+    """Otherwise every node that an autoscaler removes would leak a mount."""
     world.pod("fs", owner="DaemonSet")
     world.hold("n1", silent_ms=60_000, mounts=[MOUNT])
     world.hold("of-another-kubernetes", silent_ms=60_000, mounts=[mds.HeldMount(id=8, path=MOUNT.path)])
@@ -194,8 +196,8 @@ async def test_a_node_that_is_back_between_fence_and_release_has_dead_mounts(wor
     assert not world.has_pod
 
 
-async def test_a_new_leader_of_the_mds_does_not_make_a_lost_node_come_back(world: World) -> None:
-    """Its silence begins anew. Without its mount nobody would look at the node again, and its pods would stay."""
+async def test_mds_failover_does_not_make_lost_node_appear_alive(world: World) -> None:
+    """Failover resets the node's silence timer. Releasing its mount then would leave its pods stranded."""
     world.pod("fs")
     world.hold("n1", silent_ms=60_000, mounts=[MOUNT])
     world.running.remove("n1")
@@ -210,7 +212,7 @@ async def test_a_new_leader_of_the_mds_does_not_make_a_lost_node_come_back(world
     assert not world.has_pod and world.released == [MOUNT.id]
 
 
-async def test_a_pod_that_may_not_be_deleted_keeps_no_other_volume_on_a_lost_node(world: World) -> None:
+async def test_undeletable_pod_does_not_block_failover_of_other_volumes(world: World) -> None:
     world.pod("fs", name="protected")
     world.pod("block")
     world.put(ATTACHMENTS, world.objects.attachment_name("1.c.default.1", "n1"))
@@ -222,7 +224,7 @@ async def test_a_pod_that_may_not_be_deleted_keeps_no_other_volume_on_a_lost_nod
     assert {reason for name, reason in world.reasons if name == "protected"} == {"CurvePodNotMoved"}
 
 
-async def test_a_pod_that_may_not_be_deleted_keeps_no_other_with_its_dead_mount(world: World) -> None:
+async def test_undeletable_pod_does_not_block_restart_of_other_pods(world: World) -> None:
     world.pod("block", name="protected")
     world.pod("block")
     world.hold("n1", volumes=[mds.HeldVolume(id=1, epoch=1)])

@@ -116,7 +116,7 @@ def test_one_operation_per_volume() -> None:
         pass
 
 
-def test_who_is_refused_hears_what_takes_so_long() -> None:
+def test_concurrent_operation_is_aborted_with_current_step_in_message() -> None:
     locks = OperationLocks()
     with locks.hold("v", "NodeStageVolume") as doing:
         doing("checking the file system")
@@ -126,7 +126,7 @@ def test_who_is_refused_hears_what_takes_so_long() -> None:
             locks.hold("v", "NodeStageVolume").__enter__()
 
 
-def test_health_in_both_forms() -> None:
+def test_volume_health_is_reported_in_both_csi_formats() -> None:
     good = health.volume_condition(mds.StatusReply(health="healthy"))
     assert not good.abnormal and not health.volume_health("v", good).health_statuses
     bad = health.volume_condition(

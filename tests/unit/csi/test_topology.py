@@ -1,5 +1,4 @@
-"""Where volumes can be used: what nodes say with and without zones, what volumes are bound to, and how the
-external-provisioner and the kubelet take it."""
+"""Tests for CSI topology with and without zones, as the external-provisioner and the kubelet interpret it."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ def label(node: dict[str, str]) -> dict[str, str]:
 
 
 async def registered(socket: Path) -> str:
-    """The name that the kubelet is told."""
+    """Return the driver name that the registration socket reports to the kubelet."""
     channel = unix_channel(socket)
     stub = pluginregistration_pb2_grpc.RegistrationStub(channel)
     info = await stub.GetInfo(registration.InfoRequest(), wait_for_ready=True)
@@ -41,7 +40,7 @@ async def registered(socket: Path) -> str:
     return str(info.name)
 
 
-async def test_a_node_without_a_zone_names_a_segment(tmp_path: Path) -> None:
+async def test_node_without_zone_still_reports_topology_segment(tmp_path: Path) -> None:
     """Without one the external-provisioner makes no volume: `no topology key found for node`."""
     volumes = VolumeHost(str(tmp_path / "host.sock"))
     try:
@@ -55,7 +54,7 @@ async def test_a_node_without_a_zone_names_a_segment(tmp_path: Path) -> None:
         await volumes.close()
 
 
-def test_a_node_is_registered_again_whatever_becomes_of_its_zone() -> None:
+def test_node_registration_succeeds_after_zone_change() -> None:
     node = label({"kubernetes.io/hostname": "n1"})
     node = label({**node, topology.ZONE: "z1"})
     assert node[COPY] == "z1"
@@ -67,7 +66,7 @@ def test_a_node_is_registered_again_whatever_becomes_of_its_zone() -> None:
 
 @pytest.mark.parametrize("key", [topology.ZONE, COPY])
 def test_allowed_topologies_may_name_either_zone_key(key: str) -> None:
-    """The provisioner wants the selected node's segments to contain those that the class allows, and hands these on."""
+    """The provisioner passes on the StorageClass's allowed segments, which the selected node must have."""
     allowed = {key: "z1"}
     assert allowed.items() <= topology.segments({topology.ZONE: "z1"}, DRIVER).items()
     assert topology.zones([allowed], DRIVER) == [allowed]
@@ -79,7 +78,7 @@ def test_a_volume_is_bound_to_the_zones_that_are_asked_for() -> None:
     assert topology.zones(nodes[3:], DRIVER) == [], "no zone to be bound to: usable everywhere"
 
 
-async def test_the_kubelet_is_asked_again_when_the_node_gets_a_zone(tmp_path: Path) -> None:
+async def test_driver_reregisters_when_node_gets_a_zone(tmp_path: Path) -> None:
     labels: dict[str, str] = {}
     reads = 0
 
@@ -110,8 +109,8 @@ async def test_the_kubelet_is_asked_again_when_the_node_gets_a_zone(tmp_path: Pa
     assert not socket.exists()
 
 
-async def test_a_node_whose_first_look_failed_is_registered_anew(tmp_path: Path) -> None:
-    """Its zone may have come between the kubelet's question and the first look that succeeds."""
+async def test_driver_reregisters_after_failed_first_node_lookup(tmp_path: Path) -> None:
+    """The zone may have been set between the kubelet's query and the first successful lookup."""
     made = Registration(tmp_path, DRIVER, "/csi/csi.sock")
     reads = 0
 
@@ -181,9 +180,7 @@ async def test_a_failed_registration_is_tried_again(tmp_path: Path) -> None:
         await made.close()
 
 
-async def test_it_is_said_when_the_kubelet_has_none_of_the_folders(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_missing_kubelet_directory_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     said: asyncio.Queue[str] = asyncio.Queue()
     monkeypatch.setattr(log, "error", lambda text, hint: said.put_nowait(hint))
     made = [Registration(tmp_path / name, "d", "/csi/csi.sock") for name in "ab"]

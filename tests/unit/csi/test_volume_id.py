@@ -1,3 +1,5 @@
+"""Tests for block volume IDs and the paths derived from PV names."""
+
 from __future__ import annotations
 
 import pytest
@@ -31,7 +33,7 @@ def test_empty_id_is_invalid() -> None:
 
 
 @pytest.mark.parametrize("word", ["a.b", "", "a/b", "x" * 49])
-def test_bad_words_are_refused(word: str) -> None:
+def test_invalid_id_components_are_rejected(word: str) -> None:
     with pytest.raises(InvalidArgument):
         volume_id.make("cluster", word, 1)
 
@@ -45,7 +47,7 @@ def test_path_of_plain_and_odd_names() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 129])
-def test_bad_names(name: str) -> None:
+def test_invalid_volume_names_are_rejected(name: str) -> None:
     with pytest.raises(InvalidArgument):
         volume_id.path_for(name)
 
