@@ -1,6 +1,7 @@
-"""Every value of every chart with another than its default: what no test switches on, only users find out about.
+"""Tests that render every value of every chart with a non-default setting.
 
-That a real API server takes the results: tests/integration/operator/test_least_privilege.py."""
+tests/integration/operator/test_least_privilege.py checks that a real API server accepts the results.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +53,7 @@ NEEDED = {"--enable-capacity": {"POD_NAME", "NAMESPACE"}}
 
 
 def described(node: Any, path: Leaf = ()) -> Iterator[tuple[Leaf, Any, bool]]:
-    """Leaves of a schema, with their default there and whether they must be given."""
+    """Yield each leaf of a schema with its default and whether it is required."""
     for key, child in node["properties"].items():
         if "properties" in child:
             yield from described(child, (*path, key))
@@ -71,7 +72,7 @@ def inner(node: Any, path: Leaf = ()) -> Iterator[Leaf]:
 
 
 def holders(node: Any, leaf: Leaf) -> list[dict[str, Any]]:
-    """The mappings in which it is given."""
+    """Return the mappings that set `leaf`."""
     found = [node]
     for key in leaf[:-1]:
         found = [each for one in found for each in (one or () if key == "[]" else [(one or {}).get(key)])]
@@ -80,7 +81,7 @@ def holders(node: Any, leaf: Leaf) -> list[dict[str, Any]]:
 
 @cache
 def leaves(chart: str) -> dict[Leaf, tuple[list[Any], bool]]:
-    """Of schema and values.yaml → its defaults, and whether it must be given."""
+    """Map each leaf of the schema and of values.yaml to its defaults and whether it is required."""
     defaults = yaml.safe_load((CHARTS / chart / "values.yaml").read_text())
     schema = json.loads((CHARTS / chart / "values.schema.json").read_text())
     found = {leaf: (None, False) for leaf in inner(defaults)} | {leaf: (*rest,) for leaf, *rest in described(schema)}
@@ -97,7 +98,7 @@ def changes(chart: str, case: Any, leaf: Leaf) -> bool:
 
 @cache
 def results(chart: str) -> list[tuple[Any, list[dict[str, Any]]]]:
-    """Each case and the defaults, with their objects."""
+    """Return each test case, and the defaults, with the rendered objects."""
     given = [{}, *cases(chart)]
     return list(zip(given, map(objects, render_each(chart, given)), strict=True))
 
@@ -117,7 +118,7 @@ def test_every_value_has_a_case(chart: str) -> None:
 
 @pytest.mark.parametrize("chart", NAMES)
 def test_every_value_has_an_effect(chart: str) -> None:
-    """Taken out of its case alone, the manifests are others. A cluster's spec is handed on whole."""
+    """Removing the value from its test case must change the manifests. A cluster's `spec` is passed through whole."""
     given = written(chart)
     tried: list[tuple[Leaf, int, Any]] = []
     for leaf, (_, required) in leaves(chart).items():
@@ -155,7 +156,7 @@ def read_files(items: list[dict[str, Any]]) -> set[str]:
     return {name for name, _ in files}
 
 
-def test_operator_daemons_and_drivers_accept_what_a_cluster_is_given() -> None:
+def test_operator_daemons_and_drivers_accept_rendered_cluster_settings() -> None:
     made = []
     for _, items in results("curve-cluster"):
         for item in items:
@@ -178,7 +179,7 @@ def test_operator_daemons_and_drivers_accept_what_a_cluster_is_given() -> None:
 
 
 @pytest.mark.parametrize("chart", ["curve-operator", "curve-csi"])
-def test_containers_are_told_what_they_understand(chart: str) -> None:
+def test_containers_get_valid_config_and_required_environment(chart: str) -> None:
     assert bool(read_files([item for _, items in results(chart) for item in items])) == (chart == "curve-csi")
     for container in containers(chart):
         command, arguments = container.get("command", [""]), container.get("args", [])
@@ -193,8 +194,8 @@ def test_containers_are_told_what_they_understand(chart: str) -> None:
             _parser().parse_args(arguments)
 
 
-def test_sidecars_know_their_options() -> None:
-    """Asked for their version, they read the options first and end with an error for an unknown one."""
+def test_sidecars_accept_their_rendered_options() -> None:
+    """Sidecars parse all options before printing their version, and fail on an unknown one."""
     commands = {(each["name"], *each["args"]) for each in containers("curve-csi") if "command" not in each}
     assert commands
     for name, *arguments in commands:

@@ -1,4 +1,4 @@
-"""The charts: values fit their schemas, schemas refuse typos; with Helm at hand, variants render to sound objects."""
+"""Tests for the charts' value schemas and, if Helm is installed, for the objects that they render."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def schema(chart: str) -> Any:
 
 
 def manifests(chart: str, *settings: str, given: Any = None, flags: tuple[str, ...] = ()) -> str:
-    """given: values as a file has them."""
+    """Render a chart to text. `given` holds values as in a values file."""
     command = [helm(), "template", "release", str(CHARTS / chart), "--namespace", "curve", "--values", "-", *flags]
     for setting in settings:
         command += ["--set", setting]
@@ -101,7 +101,7 @@ def test_typos_are_refused(chart: str, wrong: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("chart", NAMES)
-def test_lint(chart: str) -> None:
+def test_charts_pass_helm_lint(chart: str) -> None:
     done = subprocess.run(
         [helm(), "lint", "--strict", str(CHARTS / chart)], capture_output=True, text=True, timeout=60, check=False
     )
@@ -110,7 +110,7 @@ def test_lint(chart: str) -> None:
 
 @pytest.mark.parametrize("chart", NAMES)
 def test_values_of_the_release_before_still_render(chart: str, tmp_path: Path) -> None:
-    """`helm upgrade --reuse-values` takes the old chart's defaults for the new one's: whatever is new is missing."""
+    """`helm upgrade --reuse-values` applies the old chart's defaults, so all new values are missing."""
     before = Path(__file__).with_name("values_of_0.1.0") / f"{chart}.yaml"
     reused = tmp_path / chart
     shutil.copytree(CHARTS / chart, reused)
@@ -135,7 +135,7 @@ def test_crd_is_in_the_operator_chart_and_kept() -> None:
     ]
 
 
-def test_operator_is_restricted_and_may_do_what_it_does() -> None:
+def test_operator_is_restricted_and_has_required_rbac() -> None:
     documents = render("curve-operator", "watchNamespaces={*}")
     ((_, spec),) = pods(documents)
     assert spec["securityContext"]["runAsNonRoot"]
@@ -187,7 +187,7 @@ def test_operator_is_restricted_and_may_do_what_it_does() -> None:
         ),
     ],
 )
-def test_deletion_is_protected_by_what_the_api_server_offers(flags: tuple[str, ...], version: str) -> None:
+def test_deletion_protection_uses_available_admission_policy_version(flags: tuple[str, ...], version: str) -> None:
     found = [item for item in render("curve-operator", flags=flags) if "AdmissionPolicy" in item["kind"]]
     assert [item["apiVersion"] for item in found] == [f"admissionregistration.k8s.io/{version}"] * 8 * bool(version)
     without = render("curve-operator", "deletionProtection.enabled=false", flags=flags)
@@ -205,7 +205,7 @@ def test_deletion_is_protected_by_what_the_api_server_offers(flags: tuple[str, .
         ({"currentNamespaceOnly": False, "watchNamespaces": ["a"]}, ["curve", "a"]),
     ],
 )
-def test_the_operator_has_rights_where_it_serves(given: Any, served: list[str]) -> None:
+def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) -> None:
     from curve_operator.main import _parser
 
     documents = render("curve-operator", "crds.enabled=false", given=given)
@@ -226,7 +226,7 @@ def test_the_operator_has_rights_where_it_serves(given: Any, served: list[str]) 
 
 
 @pytest.mark.parametrize("chart", ["curve-operator", "curve-cluster"])
-def test_a_quota_for_priority_classes_comes_by_itself_on_gke_only(chart: str) -> None:
+def test_priority_class_quota_is_enabled_automatically_only_on_gke(chart: str) -> None:
     def quotas(flag: str, *settings: str) -> bool:
         return "kind: ResourceQuota" in manifests(chart, *settings, flags=(flag,))
 
@@ -234,7 +234,7 @@ def test_a_quota_for_priority_classes_comes_by_itself_on_gke_only(chart: str) ->
     assert not quotas("--kube-version=1.33.5") and not quotas("--kube-version=1.33.5-gke.1", "priorityClassQuota=never")
 
 
-def test_node_side() -> None:
+def test_node_daemonsets_have_expected_settings() -> None:
     documents = render("curve-csi")
     sets = {item["metadata"]["name"]: item for item in documents if item["kind"] == "DaemonSet"}
     assert set(sets) == {"curve-csi-node", "curve-volumehost", "curve-keeper"}
@@ -264,7 +264,7 @@ def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None
         assert "runAsUser" not in container["securityContext"]
 
 
-def test_driver_object() -> None:
+def test_csidriver_object_has_expected_settings() -> None:
     driver, shared = [item for item in render("curve-csi") if item["kind"] == "CSIDriver"]
     assert driver["metadata"]["name"] == "block.csi.curve.io"
     assert driver["spec"]["attachRequired"] is True
@@ -287,7 +287,7 @@ def test_each_driver_can_be_left_out(off: str, on: str, sidecars: int) -> None:
     assert f"/var/lib/kubelet/plugins/{name}" in [one.get("hostPath", {}).get("path") for one in volumes]
 
 
-def test_the_command_in_a_volume_hosts_pod_finds_it_in_any_data_dir() -> None:
+def test_cli_in_volume_host_pod_finds_socket_in_custom_data_dir() -> None:
     (host,) = dict(pods(render("curve-csi", "dataDir=/srv/other")))["curve-volumehost"]["containers"]
     assert {"name": "CURVE_VOLUMEHOST", "value": "/srv/other/volumehost/host.sock"} in host["env"]
 
@@ -316,7 +316,7 @@ def test_the_example_of_a_second_cluster_shares_no_global_name_with_the_first() 
     assert {each["provisioner"] for each in second if each["kind"] == "StorageClass"} == names(second, "CSIDriver")
 
 
-def test_configuration_of_the_volume_host_is_one_it_reads() -> None:
+def test_rendered_volume_host_config_is_valid() -> None:
     from curve_storage.config import parse
     from curve_storage.volumehost.config import VolumeHostConfig
 
@@ -342,7 +342,7 @@ def test_configuration_of_the_volume_host_is_one_it_reads() -> None:
         ("drivers.block=false", "fs-controller", {"fs"}, 30),
     ],
 )
-def test_one_controller_looks_after_lost_nodes(setting: str, who: str, kinds: set[str], after: int) -> None:
+def test_exactly_one_controller_runs_node_recovery(setting: str, who: str, kinds: set[str], after: int) -> None:
     from curve_csi.options import parse
 
     documents = render("curve-csi", setting)
@@ -355,7 +355,7 @@ def test_one_controller_looks_after_lost_nodes(setting: str, who: str, kinds: se
 
 
 @pytest.mark.parametrize("role", ["controller", "node"])
-def test_command_lines_are_ones_the_driver_reads(role: str) -> None:
+def test_rendered_driver_arguments_are_valid(role: str) -> None:
     from curve_csi.options import parse
 
     spec = dict(pods(render("curve-csi")))[f"curve-csi-{role}"]
@@ -415,8 +415,8 @@ def containers(documents: list[dict[str, Any]]) -> Iterator[tuple[str, dict[str,
             yield f"{name}/{container['name']}", container
 
 
-def test_options_of_a_sidecar_may_name_its_pod() -> None:
-    """By the names of every release so far: Kubernetes leaves an unknown one as it is, and the sidecar takes that."""
+def test_sidecar_arguments_can_reference_pod_variables() -> None:
+    """All variable names from earlier releases must work, because Kubernetes leaves unknown references unexpanded."""
     named = {"POD_NAME": "metadata.name", "POD_NAMESPACE": "metadata.namespace", "NAMESPACE": "metadata.namespace"}
     sidecars = [one for name, one in containers(render("curve-csi")) if name.startswith("curve-csi-controller/")][1:]
     assert len(sidecars) == 3

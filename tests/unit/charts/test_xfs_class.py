@@ -1,4 +1,4 @@
-"""The class with xfs that the chart curve-cluster makes beside the one with ext4."""
+"""Tests for the XFS StorageClass that the curve-cluster chart creates next to the ext4 one."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ def classes(**given: Any) -> list[dict[str, Any]]:
         ({"storageClasses": [{"name": "a", "parameters": {"fstype": "xfs"}}]}, ["a"]),
     ],
 )
-def test_every_install_has_a_class_with_xfs_and_none_has_two(given: dict[str, Any], made: list[str]) -> None:
+def test_every_install_has_exactly_one_xfs_class(given: dict[str, Any], made: list[str]) -> None:
     assert [item["metadata"]["name"] for item in classes(**given)] == made
 
 
-def test_it_keeps_volumes_as_its_model_does_without_the_options_of_ext4() -> None:
+def test_xfs_class_copies_base_class_without_ext4_options() -> None:
     parameters = {"fsType": "ext4", "mkfsOptions": "-O fast_commit", "poolset": "ssd"}
     fast = {"name": "fast", "default": True, "reclaimPolicy": "Retain", "mountOptions": ["data=journal"]}
     model, twin = classes(storageClasses=[{**fast, "parameters": parameters}])
