@@ -1,4 +1,4 @@
-"""The bare path is no cheat: what it answers is on two replicas, and what it reads is what was written."""
+"""Tests that the baseline data path is a fair comparison: acknowledged writes are on two replicas."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def run(role: Any, *arguments: Any) -> threading.Thread:
 
 @pytest.fixture
 def leader(tmp_path: Path) -> Iterator[tuple[socket.socket, socket.socket, socket.socket]]:
-    """The door's end, and those of the two followers."""
+    """Start a leader and yield the client's socket and the two followers' sockets."""
     ends = [socket.socketpair() for _ in range(3)]
     for ours, _ in ends:
         ours.settimeout(10)
@@ -54,7 +54,7 @@ def leader(tmp_path: Path) -> Iterator[tuple[socket.socket, socket.socket, socke
 
 
 @pytest.mark.parametrize("size", [4 * KiB, 256 * KiB], ids=["through the log", "at its place"])
-def test_a_write_is_answered_when_a_follower_has_it(leader: tuple[socket.socket, ...], size: int) -> None:
+def test_write_is_acknowledged_after_a_follower_has_it(leader: tuple[socket.socket, ...], size: int) -> None:
     door, first, second = leader
     data = os.urandom(size)
     door.sendall(request(WRITE, 7, 4096, size, data)[:100])  # it may come in pieces
@@ -71,7 +71,7 @@ def test_a_write_is_answered_when_a_follower_has_it(leader: tuple[socket.socket,
     assert receive(door, 28 + size)[28:] == data
 
 
-def test_a_follower_has_the_data_when_it_answers(tmp_path: Path) -> None:
+def test_follower_stores_data_before_acknowledging(tmp_path: Path) -> None:
     ours, theirs = socket.socketpair()
     ours.settimeout(10)
     thread = run(baseline.follow, baseline.Replica(tmp_path, "follower", 4 * MiB), theirs)

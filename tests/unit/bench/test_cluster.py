@@ -1,4 +1,4 @@
-"""Places of benchmarks: removed at the end, and by the next one where the maker was killed."""
+"""Tests for cleaning up benchmark workspaces, including those left by killed runs."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ with workspace(Path(sys.argv[1]), lambda text: None) as directory:
 """
 
 
-def test_a_place_goes_with_its_block(tmp_path: Path) -> None:
+def test_workspace_is_removed_on_exit(tmp_path: Path) -> None:
     with workspace(tmp_path, print) as directory:
         assert directory.parent == tmp_path and directory.is_dir()
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_a_killed_maker_left_is_swept_and_nothing_else(tmp_path: Path) -> None:
+def test_sweep_removes_only_workspaces_of_dead_processes(tmp_path: Path) -> None:
     foreign = tmp_path / f"{PREFIX}notes"
     foreign.mkdir()
     root = Path(__file__).resolve().parents[3]

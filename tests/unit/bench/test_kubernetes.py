@@ -1,4 +1,4 @@
-"""Reading a watch, and the moments in it."""
+"""Tests for parsing a Kubernetes watch stream and timing its events."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bench.kubernetes import Figures, Watch, documents, is_bound, is_ready, labe
 from e2e.smoke.workload import claim
 
 
-def test_documents_come_as_soon_as_they_are_whole() -> None:
+def test_watch_documents_are_yielded_as_soon_as_complete() -> None:
     text = "".join(json.dumps({"n": n, "text": "} {"}, indent=1) + "\n" for n in range(3))
     pieces = [text[n : n + 5] for n in range(0, len(text), 5)]
     read = 0
@@ -26,25 +26,25 @@ def test_documents_come_as_soon_as_they_are_whole() -> None:
     assert [item["n"] for item in stream] == [1, 2]
 
 
-def test_a_cut_document_is_dropped() -> None:
+def test_truncated_watch_document_is_dropped() -> None:
     pieces = ['{"n": 1}{"n"', ""]
     assert list(documents(lambda _most: pieces.pop(0))) == [{"n": 1}]
 
 
-def test_conditions() -> None:
+def test_bound_and_ready_conditions_are_detected() -> None:
     assert is_bound({"status": {"phase": "Bound"}}) and not is_bound({"status": {}})
     assert is_ready({"status": {"conditions": [{"type": "Ready", "status": "True"}]}})
     assert not is_ready({"status": {"conditions": [{"type": "Ready", "status": "False"}]}}) and not is_ready({})
 
 
-def test_the_first_moment_counts() -> None:
+def test_watch_records_first_time_condition_holds() -> None:
     watch = Watch(is_bound)
     for name, phase, moment in (("a", "Pending", 1.0), ("a", "Bound", 2.0), ("a", "Bound", 5.0), ("b", "Bound", 3.0)):
         watch.see({"metadata": {"name": name}, "status": {"phase": phase}}, moment)
     assert watch.last(["a"], 0.0) == 2.0 and watch.last(["a", "b"], 0.0) == 3.0
 
 
-def test_what_does_not_come_is_named() -> None:
+def test_watch_timeout_names_missing_objects() -> None:
     watch = Watch(is_bound)
     with pytest.raises(RuntimeError, match="1 of 1, such as a: not within 0 s"):
         watch.last(["a"], 0.0)
@@ -55,11 +55,11 @@ def test_what_does_not_come_is_named() -> None:
     assert time.monotonic() - started < 30
 
 
-def test_what_is_made_carries_the_label() -> None:
+def test_created_objects_carry_benchmark_label() -> None:
     assert labelled(claim("x"))["metadata"] == {"name": "x", "namespace": "default", "labels": {"curve-bench": ""}}
 
 
-def test_the_table_judges_the_worst() -> None:
+def test_table_compares_worst_value_with_goal() -> None:
     from rich.console import Console
 
     console = Console(width=120)

@@ -1,4 +1,4 @@
-"""How long requests waited, and what counts as reaching a goal."""
+"""Tests for measuring request latency and I/O stalls, and for evaluating goals."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bench.block.stalls import Goal
 from bench.harness.latency_probe import Probe, waits
 
 
-def test_a_gap_is_seen_by_the_waiting_request_and_by_the_standstill() -> None:
+def test_io_gap_counts_as_slow_request_and_as_stall() -> None:
     spans = [(n / 10, n / 10 + 0.1) for n in range(10)] + [(1.0, 3.5)] + [(3.5, 3.6), (3.6, 4.0)]
     found = waits(spans, 0.0, 4.0)
     assert found.slowest == pytest.approx(2.5)
@@ -19,19 +19,19 @@ def test_a_gap_is_seen_by_the_waiting_request_and_by_the_standstill() -> None:
     assert found.usual == pytest.approx(0.1)
 
 
-def test_one_blocked_request_is_no_standstill() -> None:
+def test_single_blocked_request_is_not_a_stall() -> None:
     spans = [(0.0, 5.0)] + [(n / 10, n / 10 + 0.1) for n in range(50)]
     found = waits(spans, 0.0, 5.0)
     assert found.slowest == pytest.approx(5.0) and found.standstill == pytest.approx(0.1)
 
 
-def test_only_the_window_counts() -> None:
+def test_requests_outside_window_are_ignored() -> None:
     spans = [(0.0, 9.0), (10.0, 10.1), (10.1, 10.2), (30.0, 39.0)]
     found = waits(spans, 10.0, 10.2)
     assert found.slowest == pytest.approx(0.1) and found.requests == 2
 
 
-def test_nothing_at_all_is_a_standstill_of_the_whole_window() -> None:
+def test_window_without_requests_is_one_long_stall() -> None:
     assert waits([], 1.0, 4.0).standstill == pytest.approx(3.0)
 
 
@@ -46,7 +46,7 @@ def test_nothing_at_all_is_a_standstill_of_the_whole_window() -> None:
         (Goal(0.0, 0.0), 0.3, 0.1, "missed"),
     ],
 )
-def test_words_for_goals(goal: Goal, worst: float, before: float, word: str) -> None:
+def test_goal_result_depends_on_worst_value(goal: Goal, worst: float, before: float, word: str) -> None:
     assert goal.word(worst, before) == word
 
 

@@ -1,4 +1,4 @@
-"""What is read from perf, py-spy and /proc."""
+"""Tests for parsing the output of perf, py-spy and /proc."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from bench.harness import proc_stats, profilers
 from curve_storage.playground.processes import Identity, identity
 
 
-def test_perf_stat() -> None:
+def test_perf_stat_output_is_parsed() -> None:
     text = (
         "# started on Sat Nov 28\n\n"
         "1200,,raw_syscalls:sys_enter,100,100.00,,\n"
@@ -21,7 +21,7 @@ def test_perf_stat() -> None:
     assert profilers.parse_perf_stat("perf: no such process\n") == {}
 
 
-def test_perf_script() -> None:
+def test_perf_script_output_is_parsed() -> None:
     text = (
         "  17 ffffffff81 finish_task_switch.isra.0 ([kernel.kallsyms])\n"
         "  17   7f00aa11 _PyEval_EvalFrameDefault (/usr/lib/libpython3.11.so.1.0)\n"
@@ -40,7 +40,7 @@ def test_perf_script() -> None:
     assert profilers.shares(found["volume"].__class__(), 3) == []
 
 
-def test_stacks() -> None:
+def test_py_spy_stacks_are_parsed() -> None:
     text = "run (a.py:1);send (b.py:2) 3\nrun (a.py:1) 1\nrun (a.py:1);run (a.py:1);send (b.py:2) 2\n\n"
     assert profilers.parse_stacks(text) == {"send (b.py:2)": 5, "run (a.py:1)": 1}
 
@@ -51,20 +51,20 @@ def test_stat_with_a_name_in_parentheses() -> None:
     assert proc_stats.parse_stat(f"12 (a) b) {' '.join(fields)}") == (3.0, 1.0)
 
 
-def test_switches() -> None:
+def test_context_switches_are_parsed() -> None:
     assert proc_stats.parse_switches("Name:\tx\nvoluntary_ctxt_switches:\t7\nnonvoluntary_ctxt_switches:\t2\n") == (
         7,
         2,
     )
 
 
-def test_busy_time_leaves_waiting_out() -> None:
+def test_cpu_busy_time_excludes_idle_and_iowait() -> None:
     ticks = os.sysconf("SC_CLK_TCK")
     line = "cpu " + " ".join(str(n * ticks) for n in (5, 1, 4, 100, 50, 2, 3, 1, 0, 0))
     assert proc_stats.machine_busy(line + "\ncpu0 1 1 1 1\n") == 16
 
 
-def test_what_was_spent_is_by_name() -> None:
+def test_resource_usage_is_grouped_by_process_name() -> None:
     a, b, new = Identity(1, 1), Identity(2, 1), Identity(3, 1)
     before = {a: proc_stats.Tally(1, 1, 10, 1), b: proc_stats.Tally(0, 0, 0, 0)}
     after = {a: proc_stats.Tally(2, 1.5, 30, 1), b: proc_stats.Tally(1, 0, 5, 2), new: proc_stats.Tally(9, 9, 9, 9)}

@@ -44,12 +44,12 @@ def test_goals_where_less_is_better(value: float, word: str) -> None:
     assert goals.word_at_most(footprint.IDLE_CPU, value) == word
 
 
-def test_a_goal_without_a_figure_has_no_word() -> None:
+def test_missing_goal_or_value_has_no_result() -> None:
     assert goals.word(None, 5) == "" and goals.word(goals.FUSE_OF_NBD, None) == ""
     assert (goals.short(2000), goals.short(1500), goals.short(500)) == ("2k", "1.5k", "500")
 
 
-def test_every_goal_is_of_a_job() -> None:
+def test_every_goal_refers_to_a_job() -> None:
     assert set(goals.GOALS) <= {job.key for job in JOBS}
 
 
@@ -59,7 +59,7 @@ def test_ratios_of_durable_writes_are_to_the_durable_disk() -> None:
     assert history.ratios({"nbd": 5.0}) == {}
 
 
-def test_the_table_says_what_is_reached() -> None:
+def test_table_shows_met_and_missed_goals() -> None:
     lines = text(block.table(RESULTS, SHOWN)).splitlines()
     write = next(line for line in lines if line.startswith("write_4k_qd32"))
     read = next(line for line in lines if line.startswith("read_4k_qd32"))
@@ -67,7 +67,7 @@ def test_the_table_says_what_is_reached() -> None:
     assert "missed" in read and "40 %" in read and "80 %" in read
 
 
-def test_the_table_of_peers_has_multiples() -> None:
+def test_peer_comparison_table_shows_ratios() -> None:
     shown = text(report.table(RESULTS, SHOWN, ["curve", "ceph", "gluster"]))
     write = next(line for line in shown.splitlines() if line.startswith("write_4k_qd32"))
     assert "8.0 ×" in write and "2,500" in write
@@ -76,7 +76,7 @@ def test_the_table_of_peers_has_multiples() -> None:
     assert "ceph (ceph version 16)" in report.durability(["ceph"], {"ceph": "ceph version 16"})
 
 
-def test_peers_keep_to_their_directory(tmp_path: Path) -> None:
+def test_peer_system_configs_stay_inside_their_directory(tmp_path: Path) -> None:
     text = ceph.configuration(tmp_path, "11111111-2222", disk=4096)
     assert f"osd data = {tmp_path}/osd$id" in text and "bluestore block size = 4096" in text
     paths = [line.split(" = ")[1] for line in text.splitlines() if " = /" in line]
@@ -85,12 +85,12 @@ def test_peers_keep_to_their_directory(tmp_path: Path) -> None:
     assert f"option working-directory {tmp_path}/work" in text and text.endswith("end-volume\n")
 
 
-def test_targets_of_fio() -> None:
+def test_fio_arguments_match_target_type() -> None:
     assert block_jobs.target_arguments("rbd", "pool/image")[-2:] == ["--pool=pool", "--rbdname=image"]
     assert block_jobs.target_arguments("file", "/x") == ["--ioengine=libaio", "--direct=1", "--filename=/x"]
 
 
-def test_history(tmp_path: Path) -> None:
+def test_history_entry_records_time_and_ratios(tmp_path: Path) -> None:
     line = history.entry({"cores": 2}, {"commit": "abc", "changed": False}, RESULTS, moment=0.0)
     assert line["time"] == "1970-01-01T00:00:00Z"
     assert line["disk"] == {
@@ -137,7 +137,7 @@ def test_comparison_takes_ratios_within_rounds() -> None:
     assert "1.100" in text(compare.table([found], ("A 1", "B 2")))
 
 
-def test_a_checkout_comes_before_what_is_installed(tmp_path: Path) -> None:
+def test_compared_checkout_takes_precedence_over_installed_package(tmp_path: Path) -> None:
     package = tmp_path / "storage_daemon" / "curve_storage"
     package.mkdir(parents=True)
     (package / "__init__.py").write_text("")
@@ -148,7 +148,7 @@ def test_a_checkout_comes_before_what_is_installed(tmp_path: Path) -> None:
         compare.verify(tmp_path)
 
 
-def test_highest_memory() -> None:
+def test_peak_memory_is_merged_per_process() -> None:
     a = {"chunkserver1": {"rss": 5, "pss": 4}}
     b = {"chunkserver1": {"rss": 4, "pss": 6}, "chunkserver2": {"rss": 1}}
     assert footprint.highest(a, b) == {"chunkserver1": {"rss": 5, "pss": 6}, "chunkserver2": {"rss": 1}}
