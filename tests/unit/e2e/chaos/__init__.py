@@ -1,0 +1,1 @@
+"""Unit tests for the chaos test's fault schedule and checkers."""

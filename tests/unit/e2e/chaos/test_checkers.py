@@ -1,4 +1,4 @@
-"""What judges a chaos run can fail: the shadow copy, the stalls, the NBD client that repeats, the disk that obeys."""
+"""Tests that the chaos checkers detect failures, and for the retrying NBD client and the fault-injecting disk."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def shadow() -> Shadow:
 
 
 def written(one: Shadow) -> Span:
-    """The next write, acknowledged."""
+    """Perform and acknowledge the next write."""
     while (span := one.take()).version is None:
         one.check(span, b"".join(content(SALT, block, one._acknowledged.get(block, 0)) for block in span.blocks))
     one.acknowledge(span)
     return span
 
 
-def test_what_was_acknowledged_must_be_there() -> None:
+def test_shadow_copy_detects_lost_acknowledged_write() -> None:
     one = shadow()
     span = written(one)
     assert span.version is not None
@@ -59,7 +59,7 @@ def test_what_was_acknowledged_must_be_there() -> None:
             one.check(read, wrong)
 
 
-def test_a_write_under_way_may_be_there_or_not_but_only_one_of_them_stays() -> None:
+def test_in_flight_write_may_be_old_or_new_but_must_not_flip() -> None:
     one = shadow()
     while (span := one.take()).version is None:
         one.check(span, bytes(span.count * BLOCK_SIZE))
@@ -70,7 +70,7 @@ def test_a_write_under_way_may_be_there_or_not_but_only_one_of_them_stays() -> N
         one.check(read, bytes(BLOCK_SIZE))
 
 
-def test_no_block_is_given_to_two() -> None:
+def test_concurrent_writes_never_share_a_block() -> None:
     one = Shadow([(0, 64)], SALT, "test")
     taken: set[int] = set()
     for _ in range(4):
@@ -119,7 +119,7 @@ def test_a_load_reports_an_io_error(tmp_path: Path) -> None:
     assert load.problems and not load.problems[0].lost
 
 
-def test_stalls_are_those_of_the_window() -> None:
+def test_stalls_are_clipped_to_time_window() -> None:
     waits = Waits()
     waits.note(1.0, 1.01)  # too short to be noted
     waits.note(2.0, 5.0)
@@ -133,12 +133,12 @@ def test_stalls_are_those_of_the_window() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "slow", "slow x", "eio 0.5", "eio 2 read", "eio 0.5 everything", "ok now"])
-def test_a_mode_that_is_none_is_refused(text: str) -> None:
+def test_unknown_fault_mode_is_rejected(text: str) -> None:
     with pytest.raises(InvalidArgument, match="no mode"):
         Mode.parse(text.split())
 
 
-async def test_a_faulty_disk_fails_what_it_is_told(tmp_path: Path) -> None:
+async def test_faulty_disk_fails_configured_operations(tmp_path: Path) -> None:
     disk = FaultyDevice(FileDevice(file_of(tmp_path / "file", 4)), random.Random(1))
     await disk.write(0, memoryview(b"x" * BLOCK_SIZE))
     disk.mode = Mode.parse(["eio", "1", "write,sync"])
@@ -156,7 +156,7 @@ async def test_a_faulty_disk_fails_what_it_is_told(tmp_path: Path) -> None:
     await disk.flush()
 
 
-async def test_nbd_requests_survive_their_server(tmp_path: Path) -> None:
+async def test_nbd_requests_survive_server_restart(tmp_path: Path) -> None:
     device = FileDevice(file_of(tmp_path / "file", 16))
 
     async def server() -> NbdServer:
@@ -184,7 +184,7 @@ async def test_nbd_requests_survive_their_server(tmp_path: Path) -> None:
     await second.stop()
 
 
-def test_the_verdict() -> None:
+def test_run_summary_reports_pass_or_failure() -> None:
     options = Options(Path("/x"), 1, 5, 13)
     done = Outcome(Fault(1, 0.0, KINDS[0], "chunkserver1", 1.0, 0.5), started=10.0, cured=11.0, restored=12.0)
     done.waits = {"/v": 1.5}

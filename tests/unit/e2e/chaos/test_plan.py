@@ -1,4 +1,4 @@
-"""The schedule of faults: everything from the seed, never two replicas at once, every kind in its turn."""
+"""Tests that the fault schedule is reproducible, covers every fault kind and never hits two replicas at once."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_an_hour_has_two_hundred_faults_of_all_kinds(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_one_fault_of_a_domain_at_a_time(seed: int) -> None:
-    """So a majority of every copyset can serve: no chunkserver is hit before the last one had time to recover."""
+    """A copyset must keep its majority, so no chunkserver is hit before the previous one has recovered."""
     for domain in Domain:
         end = 0.0
         for fault in plan.make(seed, HOUR, 13, TARGETS):
@@ -40,7 +40,7 @@ def test_one_fault_of_a_domain_at_a_time(seed: int) -> None:
                 end = fault.at + fault.seconds + fault.kind.settle
 
 
-def test_domains_overlap() -> None:
+def test_faults_of_different_domains_overlap() -> None:
     faults = plan.make(1, HOUR, 13, TARGETS)
     pairs = itertools.pairwise(faults)
     assert sum(later.at < earlier.at + earlier.seconds for earlier, later in pairs) > 10

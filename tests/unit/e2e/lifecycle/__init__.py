@@ -1,0 +1,1 @@
+"""Unit tests for the lifecycle test's helpers."""

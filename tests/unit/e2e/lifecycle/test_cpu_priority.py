@@ -1,4 +1,4 @@
-"""Who gets processors first in the year."""
+"""Tests for choosing which processes get CPU priority during the lifecycle test."""
 
 from __future__ import annotations
 
@@ -20,5 +20,5 @@ from e2e.lifecycle.cpu_priority import serves
         ("", False),
     ],
 )
-def test_only_what_io_waits_for(command: str, expected: bool) -> None:
+def test_only_io_path_processes_get_cpu_priority(command: str, expected: bool) -> None:
     assert serves(command.split()) is expected

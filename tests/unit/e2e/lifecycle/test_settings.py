@@ -1,4 +1,4 @@
-"""`make year` changes every field that running daemons are restarted for."""
+"""Tests that the lifecycle test changes every setting that restarts daemons."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ELSEWHERE = {
 }
 
 
-def test_no_field_is_left_out() -> None:
+def test_lifecycle_test_changes_every_restart_triggering_field() -> None:
     rolled = {edit.field for edit in EDITS if edit.why == ROLLED and "[" not in edit.field}
     changed = {name for name in rolled if reduce(lambda at, key: at.get(key, {}), name.split("."), settings.CLUSTER)}
     assert rolled - changed == set(ELSEWHERE)

@@ -1,4 +1,4 @@
-"""The judge of `make year` sees what is lost and what has waited."""
+"""Tests that the lifecycle test's checker detects lost writes and stalls."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from e2e.lifecycle import write_log, writer
 FIRST = "10.0 found 0 0 \n10.5 acknowledged 1 0.1 0.1\n14.0 acknowledged 2 3.25 3.0\n"
 
 
-def test_a_pod_that_died_has_waited_until_its_successor_wrote() -> None:
+def test_stall_of_crashed_pod_lasts_until_successor_writes() -> None:
     notes = write_log.parse(["50.0 found 3 0 \n51.0 acknowledged 4 0.2 0.1\n52.0 ackn", FIRST])
     assert not write_log.losses(notes), "a write may be there that was not acknowledged any more"
     assert write_log.longest(write_log.waits(notes), 0, 20) == 3.0
@@ -21,7 +21,7 @@ def test_a_pod_that_died_has_waited_until_its_successor_wrote() -> None:
     assert write_log.longest(write_log.waits(notes), 20, 60) == 37.0
 
 
-def test_a_pod_that_ended_in_order_has_moved() -> None:
+def test_clean_pod_exit_counts_as_move_not_stall() -> None:
     waits = write_log.waits(
         write_log.parse([FIRST + "15.0 ended 2 0 \n", "25.0 found 2 0 \n27.5 acknowledged 3 2.2 2\n"])
     )
@@ -36,7 +36,7 @@ def test_missing_writes_and_errors_are_losses() -> None:
 
 
 @pytest.mark.parametrize("call", ["mkdir", "fsync", "rename", "close"])
-def test_a_call_that_waits_is_in_the_stall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+def test_blocked_call_counts_towards_stall(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
     now, usual = [0.0], getattr(os, call)
 
     def slow(*arguments: object) -> None:
@@ -50,7 +50,7 @@ def test_a_call_that_waits_is_in_the_stall(tmp_path: Path, monkeypatch: pytest.M
     assert watch.longest == 5
 
 
-def test_the_program_notices_that_cold_data_are_gone(tmp_path: Path) -> None:
+def test_workload_detects_missing_cold_data(tmp_path: Path) -> None:
     writer.keep_cold(writer.Files(tmp_path, "a"), new=True)
     writer.keep_cold(writer.Files(tmp_path, "a"), new=False)
     (tmp_path / "a/0").unlink()
@@ -58,7 +58,7 @@ def test_the_program_notices_that_cold_data_are_gone(tmp_path: Path) -> None:
         writer.keep_cold(writer.Files(tmp_path, "a"), new=False)
 
 
-def test_the_program_notices_old_and_damaged_records(tmp_path: Path) -> None:
+def test_workload_detects_stale_and_corrupt_records(tmp_path: Path) -> None:
     files = writer.Files(tmp_path, "a")
     files.put(1, writer.Stopwatch())
     writer.check(files.get(1), 1, 5)

@@ -1,4 +1,4 @@
-"""Room on the disk: said before anything is started, and not a share that makes a large disk count as full."""
+"""Tests for the free space preflight check and the kubelet's eviction thresholds."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from e2e.testcluster.paths import Places
 
 @pytest.fixture
 def places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Places:
-    """On a machine that has everything else."""
+    """Provide the test cluster's paths on a machine that passes all other preflight checks."""
     monkeypatch.setattr(preflight.os, "geteuid", lambda: 0)
     monkeypatch.setattr(cgroups, "check", lambda: None)
     monkeypatch.setattr(Path, "exists", lambda _: True)
     return Places(tmp_path)
 
 
-def test_too_little_room_is_told_with_figures_and_what_to_do(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_insufficient_space_error_includes_sizes_and_remedy(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=20 * GiB))
     preflight.check(places)
     with pytest.raises(NoSpace) as refused:
@@ -36,12 +36,12 @@ def test_too_little_room_is_told_with_figures_and_what_to_do(places: Places, mon
     assert "e2e.testcluster down" in text and "CURVE_CACHE" in text
 
 
-def test_enough_room(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_preflight_passes_with_enough_space(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=preflight.FREE_SPACE + ROOM))
     preflight.check(places, ROOM)
 
 
-def test_the_kubelet_evicts_at_amounts_below_what_up_asks_for() -> None:
+def test_kubelet_eviction_thresholds_are_below_preflight_minimum() -> None:
     settings = kubelet_configuration("node-1")
     assert settings["imageGCHighThresholdPercent"] == 100
     for name, value in settings["evictionHard"].items():

@@ -1,4 +1,4 @@
-"""The Go builder: what makes a program stale, and what its failures say. `go` itself is replaced by a script."""
+"""Tests for rebuild detection and error messages of the Go builder, with a script in place of `go`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ TOOL = Program("mytool", "module", "./tool", aliases=("alias",))
 
 @pytest.fixture
 def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A module folder, and a `go` first on PATH that notes its calls."""
+    """Create a module directory and put a fake `go` that logs its calls first on PATH."""
     module = tmp_path / "sources/module"
     (module / "tool").mkdir(parents=True)
     (module / "go.mod").write_text("module m\n\nrequire example.org/a v1.2.3\n")
@@ -79,7 +79,7 @@ def test_builds_once_under_its_own_name_with_aliases(builder: GoBuilder, tmp_pat
 
 
 @pytest.mark.parametrize("file", ["go.mod", "go.sum", "tool/main.go"])
-def test_a_changed_source_makes_it_stale(builder: GoBuilder, sources: Path, tmp_path: Path, file: str) -> None:
+def test_changed_source_triggers_rebuild(builder: GoBuilder, sources: Path, tmp_path: Path, file: str) -> None:
     builder.ensure([TOOL])
     with (sources / "module" / file).open("a") as text:
         text.write("// changed\n")
@@ -87,21 +87,23 @@ def test_a_changed_source_makes_it_stale(builder: GoBuilder, sources: Path, tmp_
     assert builds(tmp_path) == 2
 
 
-def test_another_go_makes_it_stale(builder: GoBuilder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_different_go_version_triggers_rebuild(
+    builder: GoBuilder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     builder.ensure([TOOL])
     monkeypatch.setenv("GO_VERSION", "go1.27.0")
     builder.ensure([TOOL])
     assert builds(tmp_path) == 2
 
 
-def test_a_lost_file_makes_it_stale(builder: GoBuilder, tmp_path: Path) -> None:
+def test_missing_binary_triggers_rebuild(builder: GoBuilder, tmp_path: Path) -> None:
     builder.ensure([TOOL])
     (tmp_path / "cache/bin/alias").unlink()
     builder.ensure([TOOL])
     assert builds(tmp_path) == 2
 
 
-def test_without_go_what_is_built_still_serves(builder: GoBuilder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_binaries_are_usable_without_go(builder: GoBuilder, monkeypatch: pytest.MonkeyPatch) -> None:
     builder.ensure([TOOL])
     monkeypatch.setattr(shutil, "which", lambda _: None)
     builder.ensure([TOOL])
@@ -158,7 +160,7 @@ def test_kubernetes_carries_its_version() -> None:
     assert "-X k8s.io/client-go/pkg/version.gitMinor=36" in flags
 
 
-def test_names() -> None:
+def test_go_program_names_are_resolved() -> None:
     assert built_name("go.etcd.io/etcd/server/v3") == "server"
     assert built_name("./kube") == "kube"
     assert [program.name for program in find(["kubectl", "kube", "etcd"])] == ["kube", "etcd"]

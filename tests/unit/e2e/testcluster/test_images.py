@@ -61,7 +61,7 @@ def test_layers_hold_parents_first_and_programs_can_be_run(tmp_path: Path) -> No
     assert names.index("usr") < names.index("usr/bin") < names.index("usr/bin/program")
 
 
-def test_a_folder_of_blobs_becomes_an_archive_and_what_is_there_is_not_sent(tmp_path: Path) -> None:
+def test_blob_directory_is_archived_without_existing_layers(tmp_path: Path) -> None:
     folder = tmp_path / "folder"
     folder.mkdir()
 
@@ -107,7 +107,7 @@ def test_only_the_newest_archive_is_kept(tmp_path: Path) -> None:
     assert sorted(places.images.iterdir()) == [new, other]
 
 
-def test_the_key_follows_sources_but_not_what_the_build_ignores(tmp_path: Path) -> None:
+def test_image_cache_key_ignores_files_excluded_from_build(tmp_path: Path) -> None:
     target = Target("stage", "localhost/x:1", ("Dockerfile", "code"))
     (tmp_path / "Dockerfile").write_text("FROM x\n")
     (tmp_path / "code/__pycache__").mkdir(parents=True)
@@ -134,7 +134,7 @@ def test_the_dockerfile_copies_nothing_that_is_not_part_of_the_key() -> None:
         assert f" AS {target.stage}\n" in text
 
 
-def test_the_dockerfile_names_no_place_of_a_machine() -> None:
+def test_dockerfile_has_no_machine_specific_urls_or_proxies() -> None:
     text = (REPOSITORY / "Dockerfile").read_text()
     assert not re.search(r"https?://|index-url|trusted-host|ENV .*PROXY", text)
 

@@ -1,4 +1,4 @@
-"""What belongs to a box and what does not: names, control groups, loop devices, the state file."""
+"""Tests for identifying the test cluster's namespaces, cgroups and loop devices, and for its state file."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ DISK, FUSE, OTHER = os.makedev(254, 0), os.makedev(0, 545), os.makedev(0, 77)
 VOLUME = "/var/lib/curve/volumehost/volumes/1/mount/volume"
 
 
-def test_hierarchies_of_control_groups() -> None:
+def test_cgroup_hierarchies_are_parsed_from_mountinfo() -> None:
     found = dict(cgroups.hierarchies(MOUNTS))
     assert {"cpu", "cpuacct"} <= found[Path("/sys/fs/cgroup/cpu")]
     assert "systemd" in found[Path("/sys/fs/cgroup/systemd")]
@@ -43,24 +43,24 @@ def test_devices_of_mounts_are_numbered_as_the_kernel_does() -> None:
     assert status.st_dev in own
 
 
-def test_a_file_of_the_box_makes_a_loop_device_ours() -> None:
+def test_loop_device_backed_by_cluster_file_is_owned() -> None:
     mine, others = Loop(0, DISK, 5, 0, "/x"), Loop(1, DISK, 6, 0, VOLUME)
     assert ours([mine, others], {(DISK, 5)}, {DISK}, set()) == [mine]
 
 
-def test_a_file_system_that_died_with_the_node_makes_it_ours() -> None:
+def test_loop_device_on_dead_nodes_file_system_is_owned() -> None:
     loop = Loop(3, FUSE, 2, 0, "/somewhere/volume")
     assert ours([loop], set(), {DISK}, {DISK, FUSE}) == [loop]
     assert ours([loop], set(), {DISK, FUSE}, {DISK, FUSE}) == []
 
 
-def test_without_knowledge_of_the_dead_the_name_and_the_absence_of_a_mount_decide() -> None:
+def test_orphan_loop_device_is_identified_by_name_and_missing_mount() -> None:
     orphan, stranger = Loop(1, FUSE, 2, 0, VOLUME), Loop(2, OTHER, 2, 0, "/tmp/playground/volume")
     assert ours([orphan, stranger], set(), {DISK}, set()) == [orphan]
     assert ours([orphan, stranger], set(), {DISK, FUSE}, set()) == [], "a living node has it mounted"
 
 
-def test_a_loop_device_over_ours_goes_first() -> None:
+def test_stacked_loop_device_is_detached_first() -> None:
     lower, upper = Loop(4, FUSE, 2, 0, VOLUME), Loop(9, OTHER, 7, os.makedev(7, 4), "/var/lib/kubelet/dev/x")
     assert ours([lower, upper], set(), {DISK, OTHER}, set()) == [upper, lower]
 
@@ -74,7 +74,7 @@ def test_files_are_found_by_inode(tmp_path: Path) -> None:
     assert loop_devices.files_below(tmp_path, set()) == set()
 
 
-def test_namespaces_of_another_box_are_not_ours() -> None:
+def test_namespaces_of_another_test_cluster_are_not_owned() -> None:
     assert network.is_ours(network.NAME)
     assert network.is_ours(f"{network.NAME}-3")
     assert not network.is_ours(f"{network.NAME}-dev")
@@ -82,14 +82,14 @@ def test_namespaces_of_another_box_are_not_ours() -> None:
     assert not network.is_ours(f"{network.NAME}x")
 
 
-def test_names_of_boxes() -> None:
+def test_test_cluster_name_is_validated() -> None:
     assert paths.box_name("curve-box-dev") == "curve-box-dev"
     for wrong in ("box", "curve-box-1", "curve-box-../x", ""):
         with pytest.raises(ConfigError, match="CURVE_BOX_NAME"):
             paths.box_name(wrong)
 
 
-def test_the_state_survives_as_it_was_written(tmp_path: Path) -> None:
+def test_state_file_round_trips(tmp_path: Path) -> None:
     file = StateFile(tmp_path / "run/state.json")
     assert file.load() is None
     written = State(cache="/c", boot=boot_id(), supervisor=(1, 2), sysctls={"a/b": ["1", "2"]})
@@ -100,7 +100,7 @@ def test_the_state_survives_as_it_was_written(tmp_path: Path) -> None:
     assert file.load() is None
 
 
-def test_a_stranger_with_the_supervisors_number_is_not_the_supervisor() -> None:
+def test_reused_pid_is_not_mistaken_for_supervisor() -> None:
     me, started = os.getpid(), start_time(os.getpid())
     assert started is not None
     assert State("/c", boot_id(), supervisor=(me, started)).supervisor_pid() == me

@@ -1,4 +1,4 @@
-"""The compiled wheel of tests and image: made anew only when its sources change, and only a few are kept."""
+"""Tests that the compiled wheel is rebuilt only when its sources change."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from e2e.testcluster.paths import Places
 
 @pytest.fixture
 def repository(tmp_path: Path) -> Path:
-    """A product of one module."""
+    """Create a repository with a single module."""
     folder = tmp_path / "repository"
     for name in ("storage_daemon/tiny", "operator", "csi"):
         (folder / name).mkdir(parents=True)
