@@ -1,4 +1,4 @@
-"""Work beside other work: at the lowest priority, with its output at the end, and never left behind."""
+"""Tests for background jobs, which run at the lowest priority and end with the test run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def priority() -> int:
     return os.getpriority(os.PRIO_PROCESS, 0)
 
 
-def test_it_gives_way_to_all_others_and_its_output_comes_at_the_end(
+def test_background_job_has_lowest_priority_and_deferred_output(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with Background(priority, tmp_path / "log") as work:
@@ -28,7 +28,7 @@ def test_it_gives_way_to_all_others_and_its_output_comes_at_the_end(
     assert capfd.readouterr().out == "from the background\n\n"
 
 
-def test_what_fails_says_where_to_look(tmp_path: Path) -> None:
+def test_failed_background_job_reports_its_log_path(tmp_path: Path) -> None:
     def fail() -> None:
         raise ValueError("no")
 
@@ -40,7 +40,7 @@ def test_what_fails_says_where_to_look(tmp_path: Path) -> None:
     assert "ValueError: no" in (tmp_path / "log").read_text()
 
 
-def test_it_ends_with_the_run(tmp_path: Path) -> None:
+def test_background_job_is_killed_when_run_ends(tmp_path: Path) -> None:
     def wait() -> None:
         (tmp_path / "pid").write_text(str(os.getpid()))
         time.sleep(600)
@@ -68,7 +68,7 @@ suite.main()
 
 
 @pytest.mark.parametrize("good", [True, False])
-def test_a_stage_beside_another_counts_like_the_others(tmp_path: Path, good: bool) -> None:
+def test_background_stage_result_affects_exit_status(tmp_path: Path, good: bool) -> None:
     """The first ends only after the second has begun."""
     (tmp_path / "test_first.py").write_text(
         "import time\nfrom pathlib import Path\n\ndef test_it():\n"

@@ -1,4 +1,4 @@
-"""Which failures have a second try, and that it is one: alone, with fixtures made anew, told and counted."""
+"""Tests for retrying timed-out tests once, in isolation and with fresh fixtures."""
 
 from __future__ import annotations
 
@@ -67,11 +67,11 @@ def test_one_other_failure_or_many_timeouts_prevent_the_retry() -> None:
     assert "test_data failed with" in retry.objection([late, Failure("test_data", "")])
 
 
-def test_only_tests_of_real_processes_have_one() -> None:
+def test_only_stages_with_real_processes_allow_retries() -> None:
     assert [stage.name for stage in suite.STAGES if stage.again] == ["compiled", "services", "real", "files", "box"]
 
 
-# What the report says last is not all that happened.
+# In these tests, the last reported exception hides an earlier failure.
 HIDDEN = """
 import asyncio
 import pytest
@@ -119,7 +119,7 @@ def test_damaged_is_only_its_name():
 """
 
 
-def test_data_behind_other_errors_are_seen(tmp_path: Path) -> None:
+def test_assertion_hidden_behind_timeout_is_not_retried(tmp_path: Path) -> None:
     (tmp_path / "pytest.ini").write_text(CONFIGURATION)
     (tmp_path / "test_hidden.py").write_text(HIDDEN)
     report = tmp_path / "report.xml"
@@ -184,7 +184,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> object:
     return run
 
 
-def test_late_tests_run_once_more_and_alone(run, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:  # type: ignore[no-untyped-def]
+def test_timed_out_tests_are_retried_once_in_isolation(run, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:  # type: ignore[no-untyped-def]
     outcome = run(needed=2)
     said = capfd.readouterr().out
     assert (outcome.code, outcome.passed, outcome.failed, outcome.late) == (0, 2, 0, 2), said
@@ -198,7 +198,7 @@ def test_late_tests_run_once_more_and_alone(run, tmp_path: Path, capfd: pytest.C
     assert suite.numbers([outcome]) == "2 passed, 0 failed, 0 skipped, 2 passed on retry"
 
 
-def test_what_fails_again_has_failed(run) -> None:  # type: ignore[no-untyped-def]
+def test_test_that_times_out_twice_fails(run) -> None:  # type: ignore[no-untyped-def]
     outcome = run(needed=3)
     assert (outcome.code, outcome.failed, outcome.late) == (1, 2, 0)
 

@@ -1,4 +1,4 @@
-"""The new seeds of a run follow from the code, and what the suite prints repeats them."""
+"""Tests that random seeds are derived from the code and can be reproduced from the printed command."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def test_each_change_of_the_code_brings_new_seeds(checkout: Path) -> None:
     assert all(0 <= base < 1 << 31 for base in seen)
 
 
-def test_what_is_no_code_changes_no_seeds(checkout: Path) -> None:
-    """So that a seed noted as failed is drawn again, and a checkout where something ran is like a fresh one."""
+def test_non_code_changes_do_not_affect_seeds(checkout: Path) -> None:
+    """A failing seed must be drawn again, even after a run has left files in the checkout."""
     before = seeds.base(checkout)
     for name in (
         "tests/simulation/failed_seeds.txt",
@@ -55,7 +55,9 @@ def test_what_is_no_code_changes_no_seeds(checkout: Path) -> None:
     assert seeds.base(checkout) == before
 
 
-def test_the_suite_runs_what_it_prints(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_printed_seed_command_matches_executed_command(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     started: list[list[str]] = []
 
     def start(command: list[str], *_: Any) -> None:

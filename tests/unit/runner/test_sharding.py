@@ -1,4 +1,4 @@
-"""Slow tests take turns: none is forgotten, what a change touches runs, and nothing is left out in silence."""
+"""Tests for rotating slow tests across runs while always running those affected by a change."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FILE = "tests/integration/fuse/test_a.py"
 
 
 @pytest.mark.parametrize("every", [2, 3, 4, 7])
-def test_as_many_turns_as_the_mark_says_have_every_test_once(every: int) -> None:
+def test_full_rotation_runs_every_test_once(every: int) -> None:
     tests = [sharding.Case(FILE, f"{number}", every if number % 3 else None) for number in range(50)]
     parts = [sharding.deal(tests, Turn(1000 + number, ())) for number in range(every)]
     for (_, _, marked, _), runs in zip(tests, zip(*parts, strict=True), strict=True):
@@ -26,7 +26,7 @@ def test_as_many_turns_as_the_mark_says_have_every_test_once(every: int) -> None
     assert max(sizes) - min(sizes) <= 1, "each has a fair share"
 
 
-def test_in_a_stage_of_turns_files_without_a_mark_stay_whole() -> None:
+def test_unmarked_files_are_not_split_across_shards() -> None:
     tests = [sharding.Case(file, file) for file in "aabbbccdd"] + [
         sharding.Case("e", f"e{number}", 1) for number in range(4)
     ]
@@ -53,13 +53,13 @@ def test_in_a_stage_of_turns_files_without_a_mark_stay_whole() -> None:
         ("tests/support/ports.py", "e2e/tests/test_smoke.py", False),
     ],
 )
-def test_what_a_change_touches(changed: str, test: str, touched: bool) -> None:
+def test_changed_files_select_affected_tests(changed: str, test: str, touched: bool) -> None:
     assert Turn(0, ("README.md", changed)).touches(test) == touched
     mine = [sharding.deal([sharding.Case(test, test, 2)], Turn(number, (changed,))) for number in (0, 1)]
     assert mine == [[True], [touched]], "out of turn, too"
 
 
-def test_a_mark_may_name_what_touches_its_test() -> None:
+def test_marker_can_list_paths_that_trigger_its_test() -> None:
     turn = Turn(0, ("storage_daemon/curve_storage/consensus/raft/core.py",))
     assert turn.touches(FILE, ("storage_daemon/curve_storage/consensus",))
     assert turn.touches(FILE, ("storage_daemon/curve_storage/consensus/raft/core.py",))
@@ -99,7 +99,7 @@ def repository(tmp_path: Path) -> Path:
     return folder
 
 
-def test_a_change_begins_where_it_left_the_main_branch(repository: Path, tmp_path: Path) -> None:
+def test_changed_files_are_relative_to_merge_base(repository: Path, tmp_path: Path) -> None:
     clone = tmp_path / "clone"
     git(tmp_path, "clone", str(repository), str(clone))
     commit(clone, "first")
@@ -109,14 +109,14 @@ def test_a_change_begins_where_it_left_the_main_branch(repository: Path, tmp_pat
     assert sharding.changed(clone) == ["a new one", "first", "old00", "second"]
 
 
-def test_on_the_main_branch_the_last_commits_are_the_change(repository: Path, tmp_path: Path) -> None:
-    """As where CI looks at what has landed, and in a repository without a remote."""
+def test_on_main_branch_recent_commits_count_as_changed(repository: Path, tmp_path: Path) -> None:
+    """This covers CI runs on main and repositories without a remote."""
     git(tmp_path, "clone", str(repository), "clone")
     expected = [f"old{number:02}" for number in range(3, LANDED + 3)]
     assert sharding.changed(tmp_path / "clone") == expected == sharding.changed(repository)
 
 
-def test_a_hook_of_another_repository_does_not_confuse_it(
+def test_git_environment_of_another_repository_is_ignored(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = sharding.changed(repository)
@@ -169,7 +169,7 @@ class Seen:
 
 @pytest.fixture
 def collected(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[str]]:
-    """Names of the tests of such files that run in a turn, or without turns; none where pytest refuses them."""
+    """Provide a function that returns the names of the tests collected for a shard, or none on a collection error."""
 
     def collected(turn: Turn | None, **files: str) -> list[str]:
         pytester.makepyfile(**files)
@@ -188,33 +188,33 @@ def collected(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Cal
     return collected
 
 
-def test_without_a_turn_everything_runs(collected: Callable[..., list[str]]) -> None:
+def test_without_sharding_everything_runs(collected: Callable[..., list[str]]) -> None:
     assert len(collected(None, test_slow=SLOW)) == 7
 
 
-def test_a_function_deals_out_its_cases_and_a_module_stays_whole(collected: Callable[..., list[str]]) -> None:
+def test_function_marker_shards_cases_and_module_marker_keeps_module_whole(collected: Callable[..., list[str]]) -> None:
     """The tests of a module share their fixtures."""
     files = {"test_c_slow": SLOW, "test_a": WHOLE, "test_b": WHOLE}
     assert collected(Turn(4, ()), **files) == ["test_a", "test_b", "test_slow[1]", "test_slow[4]", "test_always"]
     assert collected(Turn(4, ("test_b.py",)), **files)[:4] == ["test_a", "test_b"] * 2, "changed"
 
 
-def test_a_mark_counts_more_than_the_number_of_its_stage(collected: Callable[..., list[str]]) -> None:
+def test_marker_overrides_shard_count_of_stage(collected: Callable[..., list[str]]) -> None:
     assert collected(Turn(1, (), every=2), test_slow=SLOW) == ["test_slow[1]", "test_slow[4]"]
 
 
 @pytest.mark.parametrize("mark", ["turns", "turns(0)", "turns('often')", "turns(2, 'gone.py')"])
-def test_a_mark_that_says_nothing_is_refused(
+def test_invalid_shard_marker_is_rejected(
     collected: Callable[..., list[str]], mark: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert not collected(None, test_bad=f"import pytest\n@pytest.mark.{mark}\ndef test_bad(): pass\n")
     assert "turns" in capfd.readouterr().err
 
 
-def test_a_run_counts_what_it_leaves_and_tries_again_what_failed(
+def test_sharded_run_counts_skipped_tests_and_retries_failures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """With workers, which all find the same; the tests that are tried again are no longer dealt."""
+    """All xdist workers must select the same tests, and retried tests are not sharded again."""
     for name in [name for name in os.environ if name.startswith("PYTEST_")]:
         monkeypatch.delenv(name)
     (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = {suite.ROOT}\nmarkers = turns(n)")
@@ -229,7 +229,7 @@ def test_a_run_counts_what_it_leaves_and_tries_again_what_failed(
     assert "failed first: test_slow.py::test_slow[4]" in said and "no tests ran" not in said
 
 
-def test_every_seed_is_drawn_with_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_option_runs_every_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(suite, "start", lambda *_: None)
     monkeypatch.setattr(suite, "finish", lambda *_: 0)
     outcome = suite.Outcome(suite.STAGES[1], 0, 0.0)
@@ -239,7 +239,7 @@ def test_every_seed_is_drawn_with_all(monkeypatch: pytest.MonkeyPatch) -> None:
     assert outcome.left == 5 * (suite.new_seeds.COUNT - suite.new_seeds.IN_TURN) > 0
 
 
-def test_large_change_runs_nothing_out_of_turn() -> None:
+def test_large_change_selects_no_tests_outside_shard() -> None:
     product = tuple(f"storage_daemon/curve_storage/fuse/{number}.py" for number in range(sharding.LARGE_CHANGE))
     changed, unchanged = "tests/integration/fuse/test_a.py", "tests/integration/fuse/test_b.py"
     assert sharding.Turn(0, product).touches(unchanged)

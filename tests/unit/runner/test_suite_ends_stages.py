@@ -1,4 +1,4 @@
-"""A stage that is overdue or cancelled ends by itself, and its fixtures have cleaned up, also in the background."""
+"""Tests that a timed-out or cancelled stage stops and runs its fixture cleanup, even in the background."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def until(condition: Callable[[], bool], what: str, limit: float = 100) -> None:
 
 
 def background(folder: Path, limit: int) -> subprocess.Popen[str]:
-    """As by `nohup make test &`: SIGINT is ignored, and that is inherited."""
+    """Start the suite with SIGINT ignored, as `nohup make test &` does."""
     file = folder / "test_slow.py"
     file.write_text(SLOW)
     driver = DRIVER.format(tests=str(ROOT), folder=str(folder), file=str(file), limit=limit)
