@@ -1,4 +1,4 @@
-"""A pretended Kubernetes for plans: objects appear as they are applied, pods and the MDS say what a test tells them."""
+"""A fake Kubernetes cluster for testing plans. Tests control the state of its pods and of the MDS."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ class World:
         return make_plan(self.settings, self.observed(), self.now)[0]
 
     def step(self) -> Plan:
-        """One round: the plan, carried out as the actor would."""
+        """Run one reconcile: compute the plan and apply it."""
         settings, observed = self.settings, self.observed()
         plan, where = make_plan(settings, observed, self.now)
         self.carry_out(plan)
@@ -194,7 +194,7 @@ class World:
         self.objects["Secret", name] = manifests.complete(settings, manifest)
 
     def run(self, name: str, ready: bool = True) -> None:
-        """The StatefulSet's pods follow its template, and are ready or not."""
+        """Update the StatefulSet's pods to its template and set their readiness."""
         item = self.objects["StatefulSet", name]
         wanted = item["spec"]["replicas"]
         item["status"] = {
@@ -254,7 +254,7 @@ class World:
         )
 
     def register(self, *, only: int | None = None, pool: bool = False, **more: Any) -> None:
-        """The MDS answers and knows the running chunkservers (the first `only` of them)."""
+        """Make the MDS reachable and register the running chunkservers, or the first `only` of them."""
         found = []
         for number, name in enumerate([*self.chunkservers()[:only], *self.metaservers()], 1):
             pod = next(pod for pod in self.pods if pod["owner"] == name)
@@ -286,7 +286,7 @@ class World:
         self.mds = replace(view, **more)
 
     def change(self, number: int, **fields: Any) -> None:
-        """What the MDS says of one chunkserver."""
+        """Change the MDS's report of one chunkserver."""
         views = tuple(replace(item, **fields) if item.id == number else item for item in self.mds.chunkservers)
         self.mds = replace(self.mds, chunkservers=views)
 
@@ -295,7 +295,7 @@ class World:
         self.mds = replace(self.mds, chunkservers=views, retired=self.mds.retired | {number})
 
     def settle(self) -> None:
-        """From nothing to a cluster that serves; the way there is walked once per specification."""
+        """Bring up a working cluster. The result is cached per spec."""
         key = json.dumps([self.resource["spec"], len(self.nodes)])
         if key not in SETTLED:
             for _ in range(4):

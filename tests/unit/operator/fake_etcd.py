@@ -1,4 +1,4 @@
-"""etcd's members and their kubelets, pretended around the operator's plans. It objects to whatever would lose data."""
+"""Simulated etcd members and kubelets that execute the operator's plans and fail on any step that loses data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from curve_operator.planning.rollout import keep
 
 
 class PretendedEtcd:
-    """data: members whose directory or claim has something. sizes: (size, used) of those that are not small."""
+    """A simulated etcd cluster.
+
+    `data` holds the members with a non-empty directory or PVC, and `sizes` holds (size, used) of large databases.
+    """
 
     def __init__(self, world: Any) -> None:
         self.world = world
@@ -71,7 +74,7 @@ class PretendedEtcd:
         return sorted(map(self.node_of, self.members))
 
     def set_node(self, name: str, **fields: Any) -> None:
-        """A cordon is a drain."""
+        """Update a node. Cordoning it also drains it."""
         self.world.nodes = [replace(node, **fields) if node.name == name else node for node in self.world.nodes]
 
     def edit(self, **fields: Any) -> None:
@@ -86,7 +89,7 @@ class PretendedEtcd:
             self.round(seconds)
 
     def round(self, seconds: float = 5, dies: random.Random | None = None) -> None:
-        """dies: chooses the actions that fail, or that the operator does not live to do."""
+        """Run one reconcile. `dies` randomly selects actions that fail or are lost in an operator crash."""
         world = self.world
         world.later(seconds=seconds)
         self._kubelets()
@@ -143,7 +146,7 @@ class PretendedEtcd:
                 world.pods[-1]["status"]["containerStatuses"] = [{"name": "etcd", "state": state}]
 
     def _begin(self, name: str) -> bool:
-        """Without data."""
+        """Start a member that has no data."""
         files = self.world.objects.get(("ConfigMap", "demo-etcd"), {}).get("data", {})
         peers = {peer.partition("=")[0] for peer in files.get(f"{name}.peers", "").split(",")}
         if files.get(f"{name}.state") == "new" and name not in self.members:

@@ -1,4 +1,4 @@
-"""What a plan does, in a word."""
+"""Helpers for inspecting the actions of a plan."""
 
 from __future__ import annotations
 

@@ -52,14 +52,14 @@ def test_the_status_follows_the_last_attempt(backed: Any) -> None:
 
 
 def test_a_job_with_a_pod_on_a_lost_node_holds_up_no_later_backup(backed: Any) -> None:
-    """Kubernetes does not end it. Nor may the next one replace it: one that is slow, or fails, would never tell."""
+    """Kubernetes never ends such a Job. Replacing it would hide the result of a slow or failing backup."""
     assert backed.objects["CronJob", "demo-backup"]["spec"]["concurrencyPolicy"] == "Allow"
 
 
 @pytest.mark.parametrize(
     ("handle", "words"), [(None, "does not exist"), ("{}/7", "in the cluster that it backs up"), ("nfs", "")]
 )
-async def test_a_claim_that_is_no_good(backed: Any, handle: str | None, words: str) -> None:
+async def test_unusable_backup_pvc_is_reported(backed: Any, handle: str | None, words: str) -> None:
     observed = backed.observed()
 
     async def get(api: str, kind: str, name: str, namespace: str = "") -> Any:
@@ -71,7 +71,7 @@ async def test_a_claim_that_is_no_good(backed: Any, handle: str | None, words: s
 
 
 @pytest.mark.parametrize("code", ["metadata_restoring", "metadata_outdated"])
-async def test_disks_are_not_judged_by_the_list_of_a_backup(code: str) -> None:
+async def test_chunkserver_list_from_restored_backup_is_not_trusted(code: str) -> None:
     async def servers(*_: Any, **__: Any) -> Any:
         return mds_pb2.ListChunkServersReply(chunkservers=[mds_pb2.ChunkServer(id=3, address="10.0.0.1:8200")])
 

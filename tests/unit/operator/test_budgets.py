@@ -1,4 +1,4 @@
-"""Disruption budgets by failure domain: a drain ends on a node with several disks, and never takes two domains."""
+"""Tests that disruption budgets let a multi-disk node drain, but never two failure domains at once."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def cordon(world: Any, *nodes: str) -> None:
 
 
 def heard(world: Any, healthy: int, empty: str = "") -> None:
-    """The MDS knows who runs. empty: the node whose copies are elsewhere."""
+    """Report the running chunkservers to the MDS. `empty` names a node whose replicas have moved away."""
     world.register(pool=True, pools=(PoolView("default", 3, 24, healthy, 1, 1),))
     views = (replace(each, copysets=0) if each.server == empty else each for each in world.mds.chunkservers)
     world.mds = replace(world.mds, chunkservers=tuple(views))
 
 
-def test_a_drain_gets_all_disks_of_its_node_and_the_next_waits_until_all_is_whole(world: Any) -> None:
+def test_drain_evicts_all_disks_of_one_node_and_next_waits_for_health(world: Any) -> None:
     assert budget(world) == (1, [])
     cordon(world, "n0", "n1")
     world.run(on(world, "n0")[0], ready=False)
@@ -59,14 +59,14 @@ def test_a_drain_gets_all_disks_of_its_node_and_the_next_waits_until_all_is_whol
     assert budget(world) == (1, [])
 
 
-def test_whichever_daemon_is_evicted_first_gives_its_node_the_turn(world: Any) -> None:
-    """With a budget for each role, one drain could get etcd and another a chunkserver: neither would end."""
+def test_first_evicted_daemon_unblocks_its_whole_node(world: Any) -> None:
+    """With one budget per role, two drains could each evict one daemon and then block each other."""
     cordon(world, "n0", "n1")
     world.run("demo-etcd-b", ready=False)
     assert budget(world, of="") == (0, [*on(world, "n1"), "demo-etcd-b"])
 
 
-def test_budgets_of_an_earlier_version_go(world: Any) -> None:
+def test_budgets_from_earlier_version_are_deleted(world: Any) -> None:
     world.objects["PodDisruptionBudget", "demo-etcd"] = world.objects["PodDisruptionBudget", "demo-mds"]
     world.step()
     assert sorted(name for kind, name in world.objects if kind == "PodDisruptionBudget") == [
@@ -75,19 +75,19 @@ def test_budgets_of_an_earlier_version_go(world: Any) -> None:
     ]
 
 
-def test_a_disk_that_has_failed_frees_no_neighbour_on_a_node_in_use(world: Any) -> None:
+def test_failed_disk_does_not_allow_evictions_on_schedulable_node(world: Any) -> None:
     world.run(on(world, "n0")[0], ready=False)
     assert budget(world) == (0, [])
 
 
-def test_with_copies_away_in_two_places_nobody_goes(world: Any) -> None:
+def test_no_eviction_while_two_domains_are_degraded(world: Any) -> None:
     cordon(world, "n0")
     for node in ("n0", "n1"):
         world.run(on(world, node)[0], ready=False)
     assert budget(world) == (0, [])
 
 
-def test_no_second_disk_goes_while_another_node_catches_up(world: Any) -> None:
+def test_no_further_eviction_while_another_node_catches_up(world: Any) -> None:
     cordon(world, "n0")
     world.run(on(world, "n0")[0], ready=False)
     heard(world, 10)
@@ -100,7 +100,7 @@ def test_no_second_disk_goes_while_another_node_catches_up(world: Any) -> None:
     assert budget(world) == (0, on(world, "n0"))
 
 
-def test_a_failed_disk_whose_daemon_runs_is_a_copy_that_is_away(world: Any) -> None:
+def test_failed_disk_with_running_daemon_counts_as_unavailable(world: Any) -> None:
     heard(world, 15)
     first, *others = world.mds.chunkservers
     world.mds = replace(world.mds, chunkservers=(replace(first, state="error"), *others))
@@ -111,7 +111,7 @@ def test_a_failed_disk_whose_daemon_runs_is_a_copy_that_is_away(world: Any) -> N
     assert budget(world) == (0, [])
 
 
-def test_a_lost_node_holds_up_drains_only_until_its_copies_are_elsewhere(world: Any) -> None:
+def test_lost_node_blocks_drains_only_until_replicas_are_rebuilt(world: Any) -> None:
     lost = on(world, "n3")
     world.nodes = world.nodes[:3]
     for name in lost:
@@ -125,12 +125,12 @@ def test_a_lost_node_holds_up_drains_only_until_its_copies_are_elsewhere(world: 
     assert budget(world) == (0, on(world, "n0") + lost)
 
 
-def test_a_pool_of_metaservers_that_the_resource_does_not_have_keeps_nobody(world: Any) -> None:
+def test_metaserver_pool_absent_from_spec_does_not_block_evictions(world: Any) -> None:
     world.mds = replace(world.mds, pools=(*world.mds.pools, PoolView("meta", 3, 3, 0, 1, 1, meta=True)))
     assert budget(world) == (1, [])
 
 
-def test_without_an_mds_only_time_says_that_all_have_caught_up(world: Any) -> None:
+def test_without_mds_evictions_resume_after_a_delay(world: Any) -> None:
     world.mds = NO_MDS
     assert budget(world) == (0, [])
     world.later(minutes=10)

@@ -66,8 +66,8 @@ def leaves(node: dict[str, Any], path: str = "") -> list[str]:
     return found or [path]
 
 
-def test_every_field_says_what_a_change_of_it_does() -> None:
-    """A new field: would a healthy cluster survive its change? Refuse it by a rule, or see to it; then say which."""
+def test_every_field_documents_effect_of_changing_it() -> None:
+    """A new field needs either a validation rule that forbids changing it or an explanation of why that is safe."""
     fields = leaves(schema()["properties"]["spec"])
     decided = {edit.field for edit in EDITS}
     missing = [field for field in fields if not any(f"{field}.".startswith(f"{known}.") for known in decided)]
@@ -102,6 +102,6 @@ def test_conditions_are_a_list_map_and_columns_exist() -> None:
             node = node[part].get("properties", {}) if part in node else pytest.fail(f"{path} does not exist")
 
 
-def test_kept_when_the_chart_goes() -> None:
+def test_crd_is_kept_on_helm_uninstall() -> None:
     document = yaml.safe_load(crd.render())
     assert document["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"

@@ -1,4 +1,4 @@
-"""Deletion: what blocks it, what goes in which order, and what a wipe leaves. Pure; see conftest.World."""
+"""Tests for cluster deletion: blockers, ordering and data wiping."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ class TestDeletion:
         return names.FINALIZER not in world.resource["metadata"]["finalizers"]
 
     def go_on(self, world: Any) -> None:
-        """As many rounds as an end takes: it is confirmed, the objects go, the finalizer goes."""
+        """Run the reconciles that confirm the deletion, delete the objects and remove the finalizer."""
         for _ in range(3):
             world.step()
 
-    def test_free_cluster_goes(self, world: Any) -> None:
-        """Once it has begun, that the MDS is gone brings nothing back."""
+    def test_unused_cluster_is_deleted(self, world: Any) -> None:
+        """Once deletion has begun, losing the MDS does not recreate anything."""
         world.settle()
         self.delete(world)
         assert [type(action) for action in world.step().actions] == [ConfirmDeletion]
@@ -37,8 +37,8 @@ class TestDeletion:
         assert self.released(world) and not world.objects
         assert world.status().phase == "Deleting"
 
-    def test_nothing_goes_with_the_resource_before_the_operator_says_so(self, world: Any) -> None:
-        """Else a deletion in the foreground takes daemons and keys while the finalizer still holds the resource."""
+    def test_managed_objects_are_not_garbage_collected_with_resource(self, world: Any) -> None:
+        """Foreground deletion would otherwise remove daemons and keys while the finalizer still holds the resource."""
         world.settle()
         assert not [key for key, item in world.objects.items() if item["metadata"].get("ownerReferences")]
         for item in world.objects.values():
@@ -62,7 +62,7 @@ class TestDeletion:
         assert {str(item["metadata"]["ownerReferences"]) for item in world.objects.values()} == {str([other])}
         assert not world.step().actions
 
-    def test_volumes_block_it_by_name_and_the_cluster_keeps_running(self, world: Any) -> None:
+    def test_volumes_block_deletion_and_cluster_keeps_running(self, world: Any) -> None:
         world.settle()
         self.delete(world)
         world.register(pool=True, volumes=2, volume_names=("/a", "/b"))
@@ -74,7 +74,7 @@ class TestDeletion:
         assert "/a, /b" in message and f"{names.ANNOTATION_CONFIRM}=demo" in message
         assert world.status().message == "deletion is blocked: 2 volume(s) exist: /a, /b"
 
-    def test_claims_block_it(self, world: Any) -> None:
+    def test_pvcs_block_deletion(self, world: Any) -> None:
         world.settle()
         self.delete(world)
         world.volumes = ("pvc-1",)
@@ -84,7 +84,7 @@ class TestDeletion:
         self.go_on(world)
         assert self.released(world)
 
-    def test_a_dead_mds_blocks_once_a_pool_was_made(self, world: Any) -> None:
+    def test_unreachable_mds_blocks_deletion_once_pool_exists(self, world: Any) -> None:
         world.settle()
         self.delete(world)
         world.mds = NO_MDS
@@ -94,20 +94,20 @@ class TestDeletion:
         self.go_on(world)
         assert self.released(world)
 
-    def test_a_cluster_that_never_came_up_goes(self, world: Any) -> None:
+    def test_cluster_that_never_started_is_deleted(self, world: Any) -> None:
         world.step()
         self.delete(world)
         self.go_on(world)
         assert self.released(world)
 
-    def test_an_invalid_one_goes(self, make_world: Any) -> None:
+    def test_invalid_cluster_is_deleted(self, make_world: Any) -> None:
         world = make_world({})
         world.step()
         self.delete(world)
         self.go_on(world)
         assert self.released(world)
 
-    def test_wipe_stops_pods_then_removes_data_then_goes(self, world: Any) -> None:
+    def test_wipe_stops_pods_then_removes_data_then_finalizer(self, world: Any) -> None:
         world.settle()
         world.resource["spec"] = {**world.resource["spec"], "cleanupConfirm": "Confirm"}
         world.register(pool=True, volumes=2)
@@ -132,7 +132,7 @@ class TestDeletion:
         assert self.released(world)
         assert {kind for kind, _ in world.objects} == {"Job"}  # those go with the resource
 
-    def test_wipe_takes_the_claims_of_etcd_before_the_objects_that_tell_of_it(self, make_world: Any) -> None:
+    def test_wipe_deletes_etcd_pvcs_before_objects_that_reference_them(self, make_world: Any) -> None:
         storage = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
         world = make_world({"storage": storage, "etcd": {"volumeClaim": {}}, "cleanupConfirm": "Confirm"})
         world.settle()
@@ -149,7 +149,7 @@ class TestDeletion:
         assert self.released(world)
 
     def test_wipe_names_the_nodes_that_kept_their_data(self, world: Any) -> None:
-        """Once and in full, when the others are done: nobody would look there again."""
+        """The complete list is reported once, after the other nodes have finished."""
         world.settle()
         world.resource["spec"] = {**world.resource["spec"], "cleanupConfirm": "Confirm"}
         self.delete(world)
@@ -183,8 +183,8 @@ class TestDeletion:
         assert len(applied(world.step(), "Job")) == 0  # those of the two live nodes exist already
         assert len([name for kind, name in world.objects if kind == "Job"]) == 2
 
-    def test_operator_restart_in_between_changes_nothing(self, world: Any) -> None:
-        """Nothing is remembered between rounds: every step of the world is derived from objects alone."""
+    def test_deletion_continues_after_operator_restart(self, world: Any) -> None:
+        """The operator keeps no state between reconciles."""
         world.settle()
         world.resource["spec"] = {**world.resource["spec"], "cleanupConfirm": "Confirm"}
         self.delete(world)

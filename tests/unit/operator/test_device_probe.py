@@ -1,4 +1,4 @@
-"""What is taken for a blank device when reads and tools fail. A file stands for the device, scripts for the tools."""
+"""Tests for blank device detection when reads or tools fail, using a file as the device and scripts as tools."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(main, "check_device", lambda _device: None)
     path = tmp_path / "device"
     path.write_bytes(bytes(3 * main.HEAD))
-    tool(path, "blkid", "exit 2")  # without a word, for a read error as for a blank device
+    # blkid exits silently both for a read error and for a blank device.
+    tool(path, "blkid", "exit 2")
     return path
 
 
@@ -41,7 +42,7 @@ def test_a_device_whose_end_cannot_be_read_is_not_blank(device: Path, monkeypatc
         main.probe(device)
 
 
-def test_nor_is_one_that_could_not_be_read_for_a_moment(device: Path) -> None:
+def test_device_with_transient_read_error_is_not_blank(device: Path) -> None:
     tool(device, "blkid", 'test -e "$0.ran" || { touch "$0.ran"; exit 2; }; echo TYPE=linux_raid_member')
     assert main.probe(device) == {"TYPE": "linux_raid_member"}
 

@@ -1,4 +1,4 @@
-"""Directories of chunkservers: marked once, refused when they hold other things, wiped only when they are ours."""
+"""Tests for marking, validating and wiping chunkserver directories."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def termination(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def prepare(folder: Path, cluster: str = "u1", name: str = "", cluster_id: str = "") -> int:
-    """name, cluster_id: what the operator has written for the pod; nothing by one of an older release."""
+    """Run `prepare`. Pods from older releases have no `name` or `cluster_id`."""
     if name or cluster_id:
         main.OWNER.write_text(json.dumps({"name": name, "clusterId": cluster_id}))
     return main.main(["prepare", "--cluster", cluster, "--mount", str(folder)])
@@ -35,7 +35,7 @@ def wipe(folder: Path, cluster: str = "u1", cluster_id: str = "") -> int:
 
 
 def register(folder: Path, cluster_id: str) -> None:
-    """As a chunkserver does on its first start."""
+    """Write the identity file that a chunkserver creates on its first start."""
     store = folder / "store"
     new = identity.load(store)
     identity.save(store, new.registered_as(7, "secret", cluster_id, where=str(store)))
@@ -49,7 +49,7 @@ def folder(tmp_path: Path) -> Path:
     return path
 
 
-def test_an_empty_directory_is_marked_and_stays_ours(folder: Path) -> None:
+def test_empty_directory_is_marked_and_accepted_again(folder: Path) -> None:
     (folder / "lost+found").mkdir()
     assert prepare(folder) == 0
     (folder / "store").mkdir()
@@ -57,7 +57,7 @@ def test_an_empty_directory_is_marked_and_stays_ours(folder: Path) -> None:
     assert main.read_marker(folder) == "u1"
 
 
-def test_a_directory_with_other_things_is_refused_by_name(folder: Path, termination: Path) -> None:
+def test_directory_with_foreign_files_is_rejected(folder: Path, termination: Path) -> None:
     (folder / "family-photos").mkdir()
     assert prepare(folder) == 1
     text = termination.read_text()
@@ -65,7 +65,7 @@ def test_a_directory_with_other_things_is_refused_by_name(folder: Path, terminat
     assert [entry.name for entry in folder.iterdir()] == ["family-photos"]
 
 
-def test_a_torn_marker_over_data_is_not_ours(folder: Path) -> None:
+def test_directory_with_data_and_torn_marker_is_rejected(folder: Path) -> None:
     (folder / main.MARKER).write_text("{")
     (folder / "store").mkdir()
     assert prepare(folder) == 1
@@ -85,7 +85,7 @@ def test_any_flipped_bit_of_a_marker_leaves_the_disk_usable(folder: Path, name: 
 
 
 def test_data_of_an_earlier_resource_is_taken_over(folder: Path) -> None:
-    """Of the same namespace and name: that one is gone, or the new one could not exist."""
+    """A resource with the same namespace and name can exist only if the earlier one is gone."""
     assert prepare(folder, "u1", name="ns/demo") == 0
     (folder / "store").mkdir()
     assert prepare(folder, "u2", name="ns/demo") == 0
@@ -106,8 +106,8 @@ def test_data_of_another_cluster_are_neither_taken_nor_wiped(folder: Path, termi
     assert (folder / "store" / "chunk").read_text() == "data"
 
 
-def test_a_marker_without_a_name_gives_way_to_the_owner_of_the_data(folder: Path) -> None:
-    """Older releases wrote only the uid; the id that the MDS gave is as good."""
+def test_legacy_marker_is_replaced_when_cluster_id_matches(folder: Path) -> None:
+    """Older releases stored only the UID, so ownership is proven by the MDS cluster ID."""
     (folder / main.MARKER).write_text(json.dumps({"cluster": "u1"}))
     register(folder, "c-1")
     assert prepare(folder, "u2", name="ns/demo") == 1, "the MDS has not answered yet: nobody can tell"
@@ -116,7 +116,7 @@ def test_a_marker_without_a_name_gives_way_to_the_owner_of_the_data(folder: Path
 
 
 def test_a_directory_of_an_earlier_release_that_never_had_data_is_taken(folder: Path) -> None:
-    """Its marker has no name to know the resource by that was made again; a chunkserver that starts there keeps it."""
+    """Its marker has no resource name. It is not taken over once a chunkserver has started there."""
     (folder / main.MARKER).write_text(json.dumps({"cluster": "u1"}))
     store = folder / "store"
     identity.load(store)
@@ -141,10 +141,10 @@ def test_a_directory_that_was_emptied_under_a_running_pod_gets_its_marker_back(f
 
 
 @pytest.mark.parametrize(("known", "code"), [("c-2", 0), ("", 1)])
-def test_a_marker_that_another_wrote_over_does_not_cost_the_data(
+def test_wipe_checks_cluster_id_despite_overwritten_marker(
     folder: Path, termination: Path, capsys: pytest.CaptureFixture[str], known: str, code: int
 ) -> None:
-    """Older releases let a second cluster do that. known: the id of the one that is deleted, "" when it never ran."""
+    """Older releases let a second cluster overwrite the marker. `known` is empty if the deleted cluster never ran."""
     prepare(folder, "u2")
     register(folder, "c-1")
     assert wipe(folder, "u2", known) == code
@@ -152,7 +152,7 @@ def test_a_marker_that_another_wrote_over_does_not_cost_the_data(
     assert (folder / "store" / "chunk").exists()
 
 
-def test_a_live_chunkserver_keeps_its_data(folder: Path, termination: Path) -> None:
+def test_wipe_refuses_directory_of_running_chunkserver(folder: Path, termination: Path) -> None:
     prepare(folder)
     register(folder, "c-1")
     held = identity.lock(folder / "store")
@@ -164,7 +164,7 @@ def test_a_live_chunkserver_keeps_its_data(folder: Path, termination: Path) -> N
     assert list(folder.iterdir()) == []
 
 
-def test_a_store_with_a_damaged_identity_is_nobodys_to_wipe(folder: Path, termination: Path) -> None:
+def test_wipe_refuses_store_with_corrupt_identity(folder: Path, termination: Path) -> None:
     prepare(folder)
     register(folder, "c-1")
     for path in (folder / "store").glob("identity*"):
@@ -173,8 +173,8 @@ def test_a_store_with_a_damaged_identity_is_nobodys_to_wipe(folder: Path, termin
     assert "damaged identity" in termination.read_text() and (folder / "store" / "chunk").exists()
 
 
-def test_a_folder_of_others_inside_is_left(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Such as the directory of another cluster's etcd, when ours was named above it."""
+def test_wipe_keeps_foreign_subdirectory(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """An example is another cluster's etcd directory below the configured path."""
     prepare(folder)
     register(folder, "c-1")
     (folder / "other-demo" / "etcd-a").mkdir(parents=True)
@@ -183,12 +183,12 @@ def test_a_folder_of_others_inside_is_left(folder: Path, capsys: pytest.CaptureF
     assert "other-demo on node-7" in capsys.readouterr().err
 
 
-def test_a_first_mark_that_was_cut_short_is_taken_up_again(folder: Path) -> None:
+def test_interrupted_marking_is_resumed(folder: Path) -> None:
     (folder / f"{main.MARKER}.new").write_text("{")
     assert prepare(folder) == 0
 
 
-def test_wipe_removes_ours(folder: Path) -> None:
+def test_wipe_empties_owned_directory(folder: Path) -> None:
     prepare(folder)
     (folder / "store").mkdir()
     (folder / "store" / "chunk").write_text("x")
@@ -200,7 +200,9 @@ def test_wipe_removes_ours(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("marker", [None, "u2"])
-def test_wipe_leaves_others_alone(folder: Path, capsys: pytest.CaptureFixture[str], marker: str | None) -> None:
+def test_wipe_leaves_foreign_directory_untouched(
+    folder: Path, capsys: pytest.CaptureFixture[str], marker: str | None
+) -> None:
     if marker:
         (folder / main.MARKER).write_text(json.dumps({"cluster": marker}))
     (folder / "precious").write_text("x")
@@ -219,7 +221,7 @@ def test_one_refusal_does_not_keep_the_others_from_being_wiped(folder: Path, tmp
     assert list(folder.iterdir()) == [] and (other / "precious").exists()
 
 
-def test_wipe_takes_the_folder_of_an_etcd_member(folder: Path) -> None:
+def test_wipe_removes_data_of_stopped_etcd_member(folder: Path) -> None:
     database = folder / main.ETCD_DATABASE
     database.parent.mkdir(parents=True)
     database.write_text("keys")
@@ -239,7 +241,7 @@ def test_wipe_takes_the_folder_of_an_etcd_member(folder: Path) -> None:
         (["b-0.demo-etcd.other.svc"], False),
     ],
 )
-def test_an_etcd_member_is_ours_when_one_of_its_peers_is(
+def test_etcd_data_is_wiped_only_if_a_peer_belongs_to_cluster(
     folder: Path, monkeypatch: pytest.MonkeyPatch, hosts: list[str], gone: bool
 ) -> None:
     monkeypatch.setenv(main.ETCD_SERVICE, "demo-etcd.ns.svc")
@@ -250,7 +252,7 @@ def test_an_etcd_member_is_ours_when_one_of_its_peers_is(
     assert (list(folder.iterdir()) == []) == gone
 
 
-def test_an_etcd_that_was_named_as_a_disk_is_no_member_of_ours(folder: Path) -> None:
+def test_foreign_etcd_directory_listed_as_disk_is_not_wiped(folder: Path) -> None:
     """/var/lib/etcd of a control plane has the same folder in it."""
     (folder / "member").mkdir()
     assert prepare(folder) == 1
@@ -258,7 +260,7 @@ def test_an_etcd_that_was_named_as_a_disk_is_no_member_of_ours(folder: Path) -> 
     assert (folder / "member").exists()
 
 
-def test_a_missing_device_names_those_there_are(tmp_path: Path, termination: Path) -> None:
+def test_missing_device_error_lists_available_devices(tmp_path: Path, termination: Path) -> None:
     code = main.main(["prepare", "--cluster", "u", "--mount", str(tmp_path), "--device", str(tmp_path / "vdz")])
     assert code == 1
     assert "does not exist on node-7; block devices there:" in termination.read_text()

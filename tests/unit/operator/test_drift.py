@@ -1,4 +1,4 @@
-"""What counts as a difference between a wanted and a live object."""
+"""Tests for detecting drift between a desired and a live object."""
 
 from __future__ import annotations
 

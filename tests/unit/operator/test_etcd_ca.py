@@ -1,4 +1,4 @@
-"""etcd's own authority: who is let in, and the way there from one authority for all."""
+"""Tests for etcd's dedicated CA and for migrating to it from the shared cluster CA."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_only_the_mds_has_a_certificate_for_etcd(world: Any) -> None:
     assert not trusts(world.objects["Secret", "demo-admin-tls"], world.objects["Secret", "demo-etcd-tls"])
 
 
-def test_the_mds_shows_each_certificate_in_its_place(world: Any, tmp_path: Path) -> None:
+def test_mds_uses_separate_certificates_for_clients_and_etcd(world: Any, tmp_path: Path) -> None:
     world.settle()
     (tmp_path / "mds.yaml").write_text(world.objects["ConfigMap", "demo-mds"]["data"]["mds.yaml"])
     (container,) = world.objects["StatefulSet", "demo-mds"]["spec"]["template"]["spec"]["containers"]
@@ -50,12 +50,11 @@ def test_the_mds_shows_each_certificate_in_its_place(world: Any, tmp_path: Path)
 
 
 @pytest.mark.parametrize(("slow", "again"), [("", False), ("demo-etcd-b", False), ("demo-mds", False), ("", True)])
-def test_a_cluster_with_one_authority_changes_over_while_all_trust_one_another(
-    world: Any, slow: str, again: bool
-) -> None:
-    """A member keeps the authorities that it started with, and a certificate takes two minutes to reach a pod.
+def test_migration_to_etcd_ca_preserves_mutual_trust(world: Any, slow: str, again: bool) -> None:
+    """A member keeps the CAs that it started with, and a new certificate takes two minutes to reach a pod.
 
-    again: it had changed over, and an older operator has had it since."""
+    With `again`, an older operator has managed the cluster since a previous migration.
+    """
     world.settle()
     world.mds = replace(world.mds, level=2)
     objects = world.objects
@@ -93,8 +92,8 @@ def test_a_cluster_with_one_authority_changes_over_while_all_trust_one_another(
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-def test_the_change_over_waits_for_the_feature_level(world: Any, deleted: bool) -> None:
-    """deleted: the cluster's authority is, meanwhile, and forgotten as a stolen one."""
+def test_etcd_ca_migration_waits_for_feature_level(world: Any, deleted: bool) -> None:
+    """With `deleted`, the cluster CA is deleted and distrusted in the meantime, as after a compromise."""
 
     def hours(count: int) -> None:
         for _ in range(count):
@@ -123,7 +122,7 @@ def test_the_change_over_waits_for_the_feature_level(world: Any, deleted: bool) 
 
 
 @pytest.mark.parametrize("deleted", [("ca", "tls"), ("ca", "tls", "client-tls")])
-def test_members_restart_together_only_when_nothing_that_they_trust_is_left(world: Any, deleted: Any) -> None:
+def test_members_restart_together_only_when_no_trusted_ca_remains(world: Any, deleted: Any) -> None:
     def running() -> list[Any]:
         return [pod for pod in world.pods if pod["owner"] in MEMBERS]
 
@@ -173,7 +172,7 @@ def test_a_new_authority_signs_only_when_the_members_have_started_with_it(world:
     assert not any(trusts(started, objects[key]) for key in leaves)
 
 
-def test_no_member_restarts_for_a_certificate_that_is_made_anew(world: Any) -> None:
+def test_certificate_renewal_restarts_no_etcd_member(world: Any) -> None:
     world.settle()
     del world.objects["Secret", "demo-etcd-ca"]
     for _ in range(6):
@@ -185,7 +184,7 @@ def test_no_member_restarts_for_a_certificate_that_is_made_anew(world: Any) -> N
     assert [world.objects["StatefulSet", name]["spec"] for name in MEMBERS] == before
 
 
-def test_an_authority_that_has_ended_is_succeeded_though_no_member_is_ready(world: Any) -> None:
+def test_expired_ca_is_replaced_although_no_member_is_ready(world: Any) -> None:
     """None can get ready before it has a certificate of the successor."""
     world.settle()
     world.later(days=3650, hours=1)
@@ -199,7 +198,7 @@ def test_an_authority_that_has_ended_is_succeeded_though_no_member_is_ready(worl
     assert certificate.not_valid_after_utc > world.now
 
 
-def test_a_new_authority_of_the_cluster_waits_for_members_that_are_still_under_it(world: Any) -> None:
+def test_cluster_ca_rotation_waits_for_etcd_members_that_use_it(world: Any) -> None:
     def rounds(count: int, hours: int, down: str = "") -> None:
         for _ in range(count):
             world.later(hours=hours)
@@ -223,8 +222,8 @@ def test_a_new_authority_of_the_cluster_waits_for_members_that_are_still_under_i
 
 
 @pytest.mark.parametrize("back", [False, True])
-def test_etcd_forgets_an_authority_with_the_cluster_while_it_is_still_under_it(world: Any, back: bool) -> None:
-    """back: that happens under an older operator, which leaves etcd's new Secrets alone. Then a member dies."""
+def test_revoked_cluster_ca_is_also_distrusted_by_etcd(world: Any, back: bool) -> None:
+    """With `back`, the CA is revoked under an older operator that ignores etcd's new Secrets, and a member dies."""
 
     def rounds(count: int, hours: int, down: str = "") -> None:
         for _ in range(count):

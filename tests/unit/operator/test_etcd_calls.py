@@ -1,4 +1,4 @@
-"""What the operator does with etcd's refusals, against gRPC servers that answer as members do."""
+"""Tests for handling etcd errors, against fake gRPC members."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from curve_operator.model.actions import ChangeEtcd
 from curve_operator.model.etcd_status import Answer, EtcdView, Listed
 
 
-async def test_a_member_that_takes_a_peer_for_unconnected_holds_no_change_up() -> None:
+async def test_membership_change_is_retried_on_another_member() -> None:
     asked: list[str] = []
     servers, answers = [], {}
     for name in "abc":

@@ -1,4 +1,4 @@
-"""What administrators and power cuts do to etcd's members, against a pretended etcd."""
+"""Tests for etcd management under administrator mistakes and power failures, using a simulated etcd."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def start(make_world: Any) -> Any:
 
 
 @pytest.mark.parametrize("spec", [{}, {"volumeClaim": {}}])
-def test_data_that_never_were_of_this_etcd_are_kept(start: Any, spec: Any) -> None:
-    """The cluster was made again: b and c have founded an empty etcd, and a alone has the metadata."""
+def test_data_from_previous_etcd_cluster_is_kept(start: Any, spec: Any) -> None:
+    """After the cluster is recreated, b and c bootstrap an empty etcd while only a has the metadata."""
     etcd = start(**spec)
     etcd.world.objects.clear()
     etcd.members[A] = replace(etcd.members[A], started=False)
@@ -39,7 +39,7 @@ def test_data_that_never_were_of_this_etcd_are_kept(start: Any, spec: Any) -> No
     assert [(each.name, each.kept) for each in recalled(etcd.world.settings, etcd.observed()).former] == [(A, True)]
 
 
-def test_data_that_the_annotation_names_and_etcd_does_not_know_are_kept(start: Any) -> None:
+def test_data_of_annotated_member_unknown_to_etcd_is_kept(start: Any) -> None:
     etcd = start()
     etcd.world.objects.clear()
     etcd.data.add("demo-etcd-x")
@@ -53,7 +53,7 @@ def test_data_that_the_annotation_names_and_etcd_does_not_know_are_kept(start: A
 
 
 def test_a_resource_restored_without_status_and_before_its_statefulsets_finds_its_members(start: Any) -> None:
-    """In this order Velero restores."""
+    """Velero restores objects in this order."""
     etcd = start()
     for name in (B, C):
         etcd.empty(name)
@@ -78,7 +78,7 @@ def test_members_that_serve_on_nodes_whose_kubelets_have_stopped_are_not_removed
     assert C not in etcd.members and len(etcd.voters) == 3
 
 
-def test_a_member_that_serves_unheard_stays_until_a_dead_one_has_its_successor(start: Any) -> None:
+def test_member_with_dead_kubelet_stays_until_dead_member_is_replaced(start: Any) -> None:
     etcd = start()
     etcd.unheard, etcd.forgotten = {"n1"}, {B}
     for node in ("n1", "n2"):
@@ -87,8 +87,8 @@ def test_a_member_that_serves_unheard_stays_until_a_dead_one_has_its_successor(s
     assert [step for step, _ in etcd.changes] == ["remove", "add", "promote"] * 2
 
 
-def test_a_power_cut_that_takes_the_operator_too_does_not_count(start: Any) -> None:
-    """It sees the first node go, and nothing more until most are back."""
+def test_power_outage_including_operator_replaces_no_member(start: Any) -> None:
+    """The operator sees the first node fail and then nothing until most nodes are back."""
     etcd = start()
     etcd.set_node("n2", ready=False)
     etcd.run(2)
@@ -101,7 +101,7 @@ def test_a_power_cut_that_takes_the_operator_too_does_not_count(start: Any) -> N
 
 
 @pytest.mark.parametrize("end", ["level", "loss", "made by this release"])
-def test_members_of_the_release_before_move_only_when_the_way_back_is_closed(start: Any, end: str) -> None:
+def test_members_from_previous_release_move_only_after_rollback_is_ruled_out(start: Any, end: str) -> None:
     etcd = start(1)
     world = etcd.world
     world.mds = replace(world.mds, level=1)
@@ -120,7 +120,7 @@ def test_members_of_the_release_before_move_only_when_the_way_back_is_closed(sta
     assert etcd.nodes() == ["n0", "n1", "n2"] and not etcd.plan.held
 
 
-def test_a_resource_made_again_without_the_annotation_says_what_to_do_and_then_finds_its_members(start: Any) -> None:
+def test_recreated_resource_asks_for_annotation_and_then_finds_its_members(start: Any) -> None:
     etcd = start()
     for name in (B, C):
         etcd.empty(name)

@@ -1,4 +1,4 @@
-"""Members of etcd are replaced, counted, spread and defragmented, against a pretended etcd."""
+"""Tests for replacing, scaling, spreading and defragmenting etcd members, using a simulated etcd."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_an_emptied_member_is_replaced_at_once_and_the_others_do_not_restart(sta
     assert {name for _, name in etcd.world.objects} == {*etcd.members, "demo-etcd"} and not said(etcd)
 
 
-def test_members_that_are_all_emptied_found_nothing(start: Any) -> None:
+def test_etcd_is_not_bootstrapped_again_when_all_members_lose_data(start: Any) -> None:
     etcd = start()
     for name in (A, B, C):
         etcd.empty(name)
@@ -112,7 +112,7 @@ def test_a_former_member_on_a_dead_node_holds_up_no_drain(start: Any) -> None:
     assert C not in etcd.members and budget(here) == (1, ())
 
 
-def test_a_drain_moves_nothing_unless_it_lasts(start: Any) -> None:
+def test_only_a_long_drain_moves_an_etcd_member(start: Any) -> None:
     etcd = start(4, replaceAfter=20)
     etcd.set_node("n1", unschedulable=True)
     etcd.run(11, 600)
@@ -126,7 +126,7 @@ def test_a_drain_moves_nothing_unless_it_lasts(start: Any) -> None:
     assert etcd.nodes() == ["n0", "n2", "n3"]
 
 
-def test_a_member_that_serves_though_its_pod_is_called_not_ready_stays_and_holds_nothing_up(start: Any) -> None:
+def test_healthy_member_with_unready_pod_is_kept_and_blocks_nothing(start: Any) -> None:
     etcd = start()
     etcd.forgotten.add(C)
     etcd.edit(count=5)
@@ -137,7 +137,7 @@ def test_a_member_that_serves_though_its_pod_is_called_not_ready_stays_and_holds
     assert all("etcd:next" in str(etcd.world.objects["StatefulSet", name]) for name in etcd.members)
 
 
-def test_the_time_without_a_majority_does_not_count(start: Any) -> None:
+def test_time_without_quorum_does_not_count_towards_replacement(start: Any) -> None:
     etcd = start()
     for node in ("n2", "n1"):
         etcd.set_node(node, ready=False)
@@ -149,7 +149,7 @@ def test_the_time_without_a_majority_does_not_count(start: Any) -> None:
 
 
 @pytest.mark.parametrize("spec", [{}, CLAIMS])
-def test_the_count_changes(start: Any, spec: Any) -> None:
+def test_etcd_scales_up_and_down(start: Any, spec: Any) -> None:
     etcd = start(5, count=1, **spec)
     for count in (3, 5, 3, 1):
         etcd.edit(count=count)
@@ -171,7 +171,7 @@ def test_members_spread_to_other_zones_and_each_leaves_after_its_successor_votes
     assert etcd.nodes() == ["n0", "n2", "n4"] and steps(etcd) == ["add", "promote", "remove"] * 2
 
 
-def test_a_member_leaves_a_node_that_the_resource_leaves_out(start: Any) -> None:
+def test_member_moves_off_node_removed_from_spec(start: Any) -> None:
     etcd = start(4)
     assert etcd.nodes() == ["n0", "n1", "n2"]
     etcd.world.resource["spec"]["nodes"] = ["n0", "n2", "n3"]
@@ -202,7 +202,7 @@ def test_a_damaged_member_is_replaced_and_its_alarm_disarmed(start: Any) -> None
     assert steps(etcd) == ["remove", "disarm", "add", "promote"] and A not in etcd.members
 
 
-def test_defragmentation_is_for_a_healthy_etcd_that_wastes_room(start: Any) -> None:
+def test_only_healthy_fragmented_etcd_is_defragmented(start: Any) -> None:
     etcd = start()
     etcd.sizes = {A: (200 * MiB, 10 * MiB), B: (200 * MiB, 10 * MiB), C: (GiB, 900 * MiB)}
     etcd.set_node("n2", ready=False)
@@ -227,7 +227,7 @@ def test_the_alarm_of_a_full_etcd_is_disarmed_when_there_is_room(start: Any, use
 
 
 @pytest.mark.parametrize("spec", [{}, CLAIMS])
-def test_a_confirmation_starts_etcd_anew_once_and_old_data_stay(start: Any, spec: Any) -> None:
+def test_confirmed_rebootstrap_happens_once_and_keeps_old_data(start: Any, spec: Any) -> None:
     etcd = start(**spec)
 
     def lose() -> str:
@@ -247,7 +247,7 @@ def test_a_confirmation_starts_etcd_anew_once_and_old_data_stay(start: Any, spec
     assert lose() != word and etcd.foundings == 2
 
 
-def test_a_cluster_made_again_is_told_the_members_that_it_had(make_world: Any) -> None:
+def test_recreated_cluster_uses_members_from_annotation(make_world: Any) -> None:
     world = make_world({"storage": {"useAllNodes": True, "directories": [{}]}})
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a"}
     assert "use the format etcd-a=node-1" in world.settings.problems[0]
@@ -266,8 +266,8 @@ def test_an_mds_that_knows_no_present_member_is_restarted(world: Any) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_no_fault_and_no_end_of_the_operator_costs_the_majority_or_the_data(start: Any, seed: int) -> None:
-    """The pretended etcd objects to every such step. Faults leave most voters their data, at least for later."""
+def test_random_faults_and_operator_crashes_lose_neither_quorum_nor_data(start: Any, seed: int) -> None:
+    """The simulated etcd fails on any unsafe step. Faults never destroy the data of a majority."""
     dice = random.Random(seed)
     etcd = start(dice.choice((1, 3, 6)), count=dice.choice((1, 3, 5)), replaceAfter=60, **({} if seed % 4 else CLAIMS))
     world = etcd.world

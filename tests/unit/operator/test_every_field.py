@@ -1,4 +1,4 @@
-"""Every optional field of a CurveCluster left out once, and given alone once: all of it must become objects."""
+"""Tests that a CurveCluster renders with each optional field omitted, and with each one set alone."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def without(spec: Any, path: Path) -> Any:
 
 
 def alone(node: dict[str, Any], path: Path) -> Any:
-    """Only the field at `path`, and what its surroundings require."""
+    """Return a spec with only the field at `path` and the required fields around it."""
     if not path:
         return sample(node)
     if node["type"] == "array":
@@ -79,7 +79,7 @@ FIELDS = [path for path in optional(SCHEMA) if len(path) == 1 or path[0] not in 
 
 
 def render(make_world: Any, spec: Any) -> None:
-    """A whole round, also where the combination itself would be refused with a sentence."""
+    """Run a full reconcile, even if validation would reject the combination."""
     world = make_world(spec, nodes=1)
     settings = replace(world.settings, problems=())
     observed = world.observed()

@@ -1,4 +1,4 @@
-"""Plans of a CurveFilesystem: above all, that no way leads to data that are gone unasked. Pure."""
+"""Tests for CurveFilesystem plans, especially that data is never deleted without confirmation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def made() -> Place:
     return place
 
 
-def test_first_the_cluster_then_the_store_then_the_file_system() -> None:
+def test_creation_order_is_cluster_then_store_then_filesystem() -> None:
     place = Place()
     place.answers = Answers(error="no pool yet")
     assert not place.step().actions and (place.status.phase, place.status.message) == ("Pending", "no pool yet")
@@ -45,7 +45,7 @@ def test_first_the_cluster_then_the_store_then_the_file_system() -> None:
     assert isinstance(call, Create) and call.store == RECORD.store
 
 
-def test_nothing_is_begun_in_a_cluster_that_is_being_deleted() -> None:
+def test_nothing_is_created_in_cluster_being_deleted() -> None:
     place = Place()
     place.cluster["metadata"]["deletionTimestamp"] = START.isoformat()
     assert not place.step().actions
@@ -62,7 +62,7 @@ def test_quota_and_usage(made: Place) -> None:
     assert (made.status.phase, made.status.files) == ("Unavailable", 3) and "holds 3 files" in made.status.in_use
 
 
-def test_growing_usage_wakes_nobody() -> None:
+def test_usage_change_does_not_trigger_reconcile() -> None:
     news, metadata = News(), {"uid": "u", "generation": 1}
     assert news({"metadata": metadata}, deleted=False)
     assert news({"metadata": metadata, "status": {"inUse": "it holds 1 files"}}, deleted=False)
@@ -79,7 +79,7 @@ def test_the_claim_grows_and_never_shrinks(made: Place) -> None:
     assert not made.step().actions and "cannot shrink" in made.status.notes[0]
 
 
-def test_its_pod_is_upgraded_after_the_cluster(made: Place) -> None:
+def test_object_server_is_upgraded_after_cluster(made: Place) -> None:
     made.cluster["spec"]["image"] = "curve:2"
     made.cluster["status"]["phase"] = "Updating"
     assert not made.step().actions
@@ -95,7 +95,7 @@ def test_a_corrected_image_reaches_a_pod_that_never_became_ready(made: Place) ->
     assert ("Pod", "shared-objects-0") not in made.objects
 
 
-def test_a_claim_that_was_deleted_keeps_its_pod_and_gets_no_empty_successor(made: Place) -> None:
+def test_deleted_pvc_keeps_its_pod_and_is_not_recreated_empty(made: Place) -> None:
     made.objects[CLAIM]["metadata"]["deletionTimestamp"] = START.isoformat()
     made.cluster["spec"]["image"] = "curve:2"
     assert not made.step().actions and "to Retain now" in made.status.message
@@ -111,14 +111,14 @@ def test_a_claim_that_was_deleted_keeps_its_pod_and_gets_no_empty_successor(made
         (replace(EMPTY, record=replace(RECORD, store="s3://other")), "use another name"),
     ],
 )
-def test_one_that_is_lost_is_not_made_again(made: Place, answers: Answers, words: str) -> None:
+def test_lost_filesystem_is_not_recreated(made: Place, answers: Answers, words: str) -> None:
     made.answers = answers
     assert not made.step().calls and made.status.phase == "Failed" and words in made.status.message
     made.delete()
     assert not made.step().calls, "somebody else's is deleted"
 
 
-def test_no_claim_is_made_while_nobody_knows_whether_there_were_data(made: Place) -> None:
+def test_no_pvc_is_created_while_existence_of_data_is_unknown(made: Place) -> None:
     """As after a restore from a backup, which brings finalizers and no status."""
     del made.objects[CLAIM], made.resource["status"]
     made.answers = Answers(error="silence")
@@ -131,7 +131,7 @@ def test_no_claim_is_made_while_nobody_knows_whether_there_were_data(made: Place
 def test_a_claim_kept_for_one_cluster_is_neither_used_nor_deleted_in_another(
     made: Place, spec: Any, *, confirmed: bool
 ) -> None:
-    """Both clusters number file systems and objects from the start: the second would write over the first."""
+    """Both clusters number their objects from the start, so the second would overwrite the first's data."""
     made.resource["spec"] = {"objectServer": {"size": "1Ti"}}
     made.answers = Answers(error="silence")
     made.step()  # growing must not lose whose it is
@@ -145,7 +145,7 @@ def test_a_claim_kept_for_one_cluster_is_neither_used_nor_deleted_in_another(
     assert place.released() and list(place.objects) == [CLAIM]
 
 
-def test_a_kept_claim_serves_the_cluster_that_is_made_again_from_its_disks(made: Place) -> None:
+def test_retained_pvc_is_reused_by_cluster_recreated_from_its_disks(made: Place) -> None:
     place = Place()
     place.objects, place.answers = {CLAIM: made.objects[CLAIM]}, EMPTY
     place.step()
@@ -155,13 +155,13 @@ def test_a_kept_claim_serves_the_cluster_that_is_made_again_from_its_disks(made:
 
 
 class TestDeletion:
-    def test_the_claim_stays_while_the_cluster_has_this_name_with_another_store(self, made: Place) -> None:
+    def test_pvc_is_kept_when_same_named_filesystem_uses_another_store(self, made: Place) -> None:
         """As after a restore into another namespace: the store's address is another, the data are its own."""
         made.answers = Answers(cluster_id="c-1", record=replace(RECORD, store="curve://shared-objects.old.svc:6900"))
         made.delete()
         assert made.released() and list(made.objects) == [CLAIM]
 
-    def test_an_empty_one_goes_before_its_store(self, made: Place) -> None:
+    def test_empty_filesystem_is_deleted_before_its_store(self, made: Place) -> None:
         made.delete()
         plan = made.step()
         assert plan.calls == [Remove("shared", True, False, "the CurveFilesystem is being deleted")]
@@ -185,7 +185,9 @@ class TestDeletion:
             (Answers(error="silence"), (), "cannot check whether the file system is empty (silence)"),
         ],
     )
-    def test_what_blocks_it(self, made: Place, answers: Answers, volumes: tuple[str, ...], words: str) -> None:
+    def test_filesystem_deletion_blockers_are_reported(
+        self, made: Place, answers: Answers, volumes: tuple[str, ...], words: str
+    ) -> None:
         made.answers, made.volumes = answers, volumes
         made.delete()
         made.now = START + timedelta(days=1)
@@ -196,8 +198,8 @@ class TestDeletion:
 
     @pytest.mark.parametrize("record", [None, replace(RECORD, state="creating")])
     @pytest.mark.parametrize("lost", ["nothing else", "status", "mark"])
-    def test_data_that_the_mds_has_forgotten_go_only_when_confirmed(self, made: Place, record: Any, lost: str) -> None:
-        """As after a restore of etcd from before it was made; one of the resource brings no status."""
+    def test_data_unknown_to_mds_is_deleted_only_when_confirmed(self, made: Place, record: Any, lost: str) -> None:
+        """This happens after etcd is restored from an older backup. A restored resource also has no status."""
         if lost == "status":
             del made.resource["status"]
         if lost == "mark":
@@ -211,7 +213,7 @@ class TestDeletion:
         made.delete(confirmed=True)
         assert made.released() and not made.objects
 
-    def test_one_that_was_filled_at_the_last_moment_is_protected_again(self, made: Place) -> None:
+    def test_filesystem_written_during_deletion_is_protected_again(self, made: Place) -> None:
         made.delete()
         assert made.step().calls
         made.answers = replace(EMPTY, usage=Usage(0, 2))
@@ -219,18 +221,18 @@ class TestDeletion:
         made.answers = Answers(cluster_id="c-1")
         assert not made.released() and CLAIM in made.objects
 
-    def test_one_that_was_never_made_takes_its_claim_along(self) -> None:
+    def test_pvc_is_deleted_if_filesystem_was_never_created(self) -> None:
         place = Place()
         place.step()
         place.delete()
         assert place.released() and not place.objects
 
-    def test_without_its_cluster_the_claim_stays(self, made: Place) -> None:
+    def test_pvc_is_kept_when_cluster_is_missing(self, made: Place) -> None:
         made.cluster, made.answers = None, Answers(error="there is no cluster")
         made.delete()
         assert made.released() and list(made.objects) == [CLAIM]
 
-    def test_a_confirmed_one_gives_a_silent_cluster_time(self, made: Place) -> None:
+    def test_confirmed_deletion_waits_briefly_for_unreachable_cluster(self, made: Place) -> None:
         made.answers = Answers(error="silence")
         made.delete(confirmed=True)
         assert not made.released() and CLAIM in made.objects
@@ -249,6 +251,6 @@ class TestDeletion:
         ("1.c-1.default.5", {}, False),
     ],
 )
-def test_which_volumes_lie_in_it(handle: str, attributes: Any, expected: bool) -> None:
+def test_persistent_volumes_are_matched_to_their_filesystem(handle: str, attributes: Any, expected: bool) -> None:
     csi = {"driver": "fs.csi.curve.io", "volumeHandle": handle, "volumeAttributes": attributes}
     assert lies_in({"spec": {"csi": csi}}, "c-1", "shared") is expected

@@ -1,4 +1,4 @@
-"""A CurveFilesystem without a status, while a restore has found file systems: their names are not known."""
+"""Tests for a CurveFilesystem without status after a restore has found file systems with unknown names."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ FOUND = replace(NOTHING, found_filesystems=(5,))
 
 
 def waits(place: Place) -> bool:
-    """And tells both ways on."""
+    """Return whether the resource is waiting and its status explains both ways to proceed."""
     return not place.step().calls and all(each in place.status.message for each in ("adopt-fs ID shared", "accept ID"))
 
 
 @pytest.mark.parametrize("spec", [S3, ON_CLAIM, {}])
-def test_no_empty_file_system_takes_the_name(spec: dict[str, Any]) -> None:
+def test_empty_filesystem_is_not_created_while_restored_ones_are_unadopted(spec: dict[str, Any]) -> None:
     place = Place(spec)
     place.answers = replace(NOTHING, volume=None if spec else Volume(7, "/object-stores/shared", 10 * GiB, "shared"))
     place.step()
@@ -49,7 +49,7 @@ def test_no_empty_file_system_takes_the_name(spec: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("spec", [ON_CLAIM, {}])
-def test_no_empty_store_takes_the_place_of_its_own(spec: dict[str, Any]) -> None:
+def test_empty_store_is_not_created_while_restored_filesystems_are_unadopted(spec: dict[str, Any]) -> None:
     place = Place(spec)
     place.answers = FOUND
     assert waits(place) and not place.objects
@@ -57,7 +57,7 @@ def test_no_empty_store_takes_the_place_of_its_own(spec: dict[str, Any]) -> None
     assert [type(call) for call in place.step().calls] == [MakeVolume] or CLAIM in place.objects
 
 
-def test_one_that_the_mds_knows_goes_on_and_one_that_it_has_lost_is_to_be_adopted() -> None:
+def test_known_filesystem_continues_and_lost_one_requires_adoption() -> None:
     place = Place(S3)
     record = replace(RECORD, store="s3://data")
     place.answers = replace(FOUND, record=replace(record, state="creating"))
@@ -105,15 +105,15 @@ async def asked(state: metadata_pb2.State | CurveError, spec: dict[str, Any] = S
 
 
 @pytest.mark.parametrize("spec", [S3, ON_CLAIM])
-async def test_findings_are_asked_for_whatever_the_store(spec: dict[str, Any]) -> None:
+async def test_restore_findings_are_queried_for_every_store_type(spec: dict[str, Any]) -> None:
     state = metadata_pb2.State(findings=[metadata_pb2.Finding(kind="filesystem_found", id=5)])
     assert await asked(state, spec) == FOUND
 
 
 @pytest.mark.parametrize("error", [Unavailable, DeadlineExceeded, PermissionDenied, NotFound, Internal])
-async def test_findings_that_are_not_known_are_not_none(error: type[CurveError]) -> None:
+async def test_failed_findings_query_is_an_error_not_an_empty_result(error: type[CurveError]) -> None:
     assert (await asked(error("no"))).error
 
 
-async def test_an_mds_that_knows_no_restores_has_found_nothing() -> None:
+async def test_mds_without_restore_support_has_no_findings() -> None:
     assert await asked(Unimplemented("Method not found!")) == NOTHING

@@ -14,7 +14,7 @@ from curve_storage.errors import PermissionDenied
 
 
 def told(world: Any, error: Exception | None = None) -> str:
-    """A round; the one of the two conditions that is True after it."""
+    """Run one reconcile and return which of the two conditions is True, if any."""
     settings, observed = world.settings, world.observed()
     plan, where = make_plan(settings, observed, world.now)
     world.carry_out(plan)
@@ -41,14 +41,14 @@ def test_a_new_cluster_is_reconciling_until_it_serves(world: Any) -> None:
     assert told(world) == ""
 
 
-def test_so_is_a_rollout_although_the_cluster_is_ready_all_the_time(world: Any) -> None:
+def test_rollout_is_reconciling_while_cluster_stays_ready(world: Any) -> None:
     world.settle()
     edit(world, image="curve:next")
     assert told(world) == "Reconciling"
     assert {each.type: each.status for each in world.status().conditions}["Ready"] == "True"
 
 
-def test_a_change_counts_until_it_is_done_and_later_trouble_does_not(world: Any) -> None:
+def test_reconciling_ends_with_the_change_and_ignores_later_faults(world: Any) -> None:
     world.settle()
     before = world.resource["spec"]["storage"]
     edit(world, storage={**before, "useAllNodes": False, "nodes": ["n0", "n1", "n2", "n3"]})
@@ -60,7 +60,7 @@ def test_a_change_counts_until_it_is_done_and_later_trouble_does_not(world: Any)
     assert told(world) == "" and world.status().waiting_for
 
 
-def test_what_no_waiting_mends_is_stalled(world: Any) -> None:
+def test_only_non_transient_errors_set_stalled(world: Any) -> None:
     world.settle()
     assert told(world, PermissionDenied("no")) == "Reconciling"
     assert told(world, KeyError("surprise")) == "Stalled"

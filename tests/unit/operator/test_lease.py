@@ -1,4 +1,4 @@
-"""One leader: candidates with clocks of their own on one Lease object, with lost updates, pauses and refusals."""
+"""Tests for leader election on a Lease with skewed clocks, conflicts, pauses and API errors."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def candidate(api: FakeApi, name: str, start: float = 0.0) -> tuple[Lease, Manua
     return Lease(api, clock, name="l", namespace="n", identity=name), clock
 
 
-async def test_first_comes_second_waits_until_the_lease_is_over() -> None:
+async def test_second_candidate_waits_until_lease_expires() -> None:
     api = FakeApi()
     one, _ = candidate(api, "one")
     two, clock = candidate(api, "two", 5000)
@@ -68,7 +68,7 @@ async def test_first_comes_second_waits_until_the_lease_is_over() -> None:
     assert api.object is not None and api.object["spec"]["leaseTransitions"] == 1
 
 
-async def test_a_renewal_starts_the_wait_anew() -> None:
+async def test_renewal_resets_other_candidates_wait() -> None:
     api = FakeApi()
     one, first = candidate(api, "one")
     two, clock = candidate(api, "two")
@@ -107,14 +107,14 @@ async def test_release_hands_over_at_once() -> None:
     assert two.held()
 
 
-async def test_of_two_that_take_it_at_once_one_wins() -> None:
+async def test_only_one_of_two_concurrent_candidates_wins() -> None:
     api = FakeApi()
     api.object = {"metadata": {"resourceVersion": "0"}, "spec": {}}
     got = await asyncio.gather(*(candidate(api, name)[0].attempt() for name in "abcde"))
     assert got.count(True) == 1
 
 
-async def test_keep_reports_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_renewal_loop_reports_lost_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RENEW_EVERY", 0.001)
     api = FakeApi()
     one, clock = candidate(api, "one")
@@ -141,7 +141,7 @@ async def test_a_renewal_that_hangs_is_given_up_before_another_can_lead(monkeypa
     assert lost.is_set()
 
 
-async def test_keep_notices_that_another_took_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_renewal_loop_detects_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RENEW_EVERY", 0.001)
     api = FakeApi()
     one, _ = candidate(api, "one")
@@ -154,7 +154,7 @@ async def test_keep_notices_that_another_took_it(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("seed", range(30))
-async def test_never_two_holders(seed: int) -> None:
+async def test_lease_never_has_two_holders(seed: int) -> None:
     """Random renewals, pauses, failures and clock rates; true time advances for all, each clock with its own error."""
     chance = random.Random(seed)
     api = FakeApi()

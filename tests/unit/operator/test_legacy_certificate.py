@@ -1,4 +1,4 @@
-"""The certificate that all nodes had: it goes when the driver does without it, not before, and never comes back."""
+"""Tests for retiring the legacy certificate shared by all nodes once the CSI driver no longer needs it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def pod(workload: str, node: str, *, old: bool = False, ready: bool = True) -> d
 
 
 def driver(**others: Any) -> list[dict[str, Any]]:
-    """Upgraded on n0, and on n1 but for `others`: pods by the last word of their workloads."""
+    """Return upgraded driver pods on n0 and n1. `others` overrides pods on n1 by workload name suffix."""
     workloads = ("curve-csi-controller", "curve-csi-node", "curve-volumehost", "curve-keeper")
     second = [others.get(each.rpartition("-")[2], {}) for each in workloads]
     found = [pod(each, "n1", **how) for each, how in zip(workloads, second, strict=True) if how is not None]
@@ -47,7 +47,7 @@ def driver(**others: Any) -> list[dict[str, Any]]:
 
 
 def state(world: Any) -> tuple[bool, bool]:
-    """After some rounds: whether nodes can read a key, and whether the MDS takes certificates without a role."""
+    """Reconcile, then return whether nodes can read a key and whether the MDS accepts certificates without a role."""
     for _ in range(3):
         world.step()
         world.run_all()
@@ -60,7 +60,7 @@ def state(world: Any) -> tuple[bool, bool]:
 
 @pytest.fixture
 def upgraded(world: Any) -> Any:
-    """As the release before has left it."""
+    """Provide a cluster as the previous release left it."""
     world.settle()
     world.resource["spec"]["tls"] = {"sharedCertificate": True}
     assert state(world) == (True, True)
@@ -68,12 +68,12 @@ def upgraded(world: Any) -> Any:
     return world
 
 
-def test_a_new_cluster_has_none(world: Any) -> None:
+def test_new_cluster_has_no_legacy_certificate(world: Any) -> None:
     world.settle()
     assert state(world) == (False, False)
 
 
-def test_it_stays_until_every_node_has_its_own(upgraded: Any) -> None:
+def test_legacy_certificate_stays_until_every_node_has_its_own(upgraded: Any) -> None:
     foreign = {"metadata": {"name": "mine"}, "spec": {"volumes": [{"secret": {"secretName": "demo-client-tls"}}]}}
     for pods, named in (
         ([], "clients that the operator cannot see"),
@@ -99,20 +99,20 @@ def test_it_stays_until_every_node_has_its_own(upgraded: Any) -> None:
     assert state(upgraded) == (False, False), "root on a node can make a pod look old"
 
 
-def test_spec_ends_it_whoever_needs_it(upgraded: Any) -> None:
+def test_spec_can_force_removal_of_legacy_certificate(upgraded: Any) -> None:
     upgraded.other_pods = driver(volumehost={"old": True})
     upgraded.resource["spec"]["tls"] = {"sharedCertificate": False}
     assert state(upgraded) == (False, False)
 
 
-def test_a_paused_cluster_is_still_looked_at(upgraded: Any) -> None:
+def test_legacy_certificate_is_kept_while_cluster_is_paused(upgraded: Any) -> None:
     upgraded.resource["metadata"]["annotations"] = {"operator.curve.io/pause": "true"}
     upgraded.other_pods = driver()
     assert state(upgraded) == (True, True)
 
 
 @pytest.mark.parametrize("off", ["drivers.block=false", "drivers.fs=false", "logLevel=info"])
-def test_no_pod_on_every_node_has_an_administrators_certificate(off: str) -> None:
+def test_no_daemonset_pod_has_administrator_certificate(off: str) -> None:
     found = templates(off)
     for name, template in found.items():
         assert ("demo-admin-tls" in str(template)) == name.endswith("controller"), name

@@ -1,3 +1,5 @@
+"""Tests for the operator's view of the MDS."""
+
 from __future__ import annotations
 
 from curve_operator.clients.mds import view
@@ -5,7 +7,7 @@ from curve_storage.proto import mds_pb2 as pb
 
 
 def test_a_retired_chunkserver_is_no_longer_waited_for() -> None:
-    """The MDS lists it for good, and offline; a rollout waits for everybody who is."""
+    """The MDS lists it as offline forever, which would block every rollout."""
     away = pb.ChunkServer(id=1, online=pb.ONLINE_STATE_OFFLINE, last_heartbeat_ms=1)
     retired = pb.ChunkServer(id=2, online=pb.ONLINE_STATE_OFFLINE, last_heartbeat_ms=1, admin=pb.ADMIN_STATE_RETIRED)
     found = view(pb.StatusReply(), pb.ListChunkServersReply(chunkservers=[away, retired]))

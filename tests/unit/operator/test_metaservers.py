@@ -1,4 +1,4 @@
-"""Metaservers: where they stand, when they start, their pool, restarts and end. Pure; see conftest.World."""
+"""Tests for metaserver placement, startup, pool creation, restarts and deletion."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def files(make_world: Any) -> Any:
 
 
 class TestPlaces:
-    def test_one_in_each_zone_beside_chunkservers(self, make_world: Any) -> None:
+    def test_one_metaserver_per_zone_on_chunkserver_nodes(self, make_world: Any) -> None:
         world = make_world(SPEC, nodes=6, zones=lambda index: f"z{index // 2}")
         assert places(world) == [("n0", "z0"), ("n2", "z1"), ("n4", "z2")]
 
@@ -59,7 +59,9 @@ class TestPlaces:
             (STORAGE, ["zone1"]),  # the others are kept for the nodes that the pool of volumes waits for
         ],
     )
-    def test_one_node_has_what_its_pool_of_volumes_has(self, make_world: Any, storage: Any, zones: list[str]) -> None:
+    def test_single_node_metaservers_use_same_zones_as_block_pool(
+        self, make_world: Any, storage: Any, zones: list[str]
+    ) -> None:
         assert places(make_world({**SPEC, "storage": storage}, nodes=1)) == [("n0", zone) for zone in zones]
 
     def test_a_named_node_that_is_missing_is_waited_for(self, make_world: Any) -> None:
@@ -67,7 +69,7 @@ class TestPlaces:
         assert places(world) == [("n1", "n1"), ("n2", "n2")]
         assert any("node late: no such node" in sentence for sentence in world.plan().waiting)
 
-    def test_they_stay_when_nodes_come_and_settings_change(self, files: Any) -> None:
+    def test_metaservers_do_not_move_when_nodes_or_settings_change(self, files: Any) -> None:
         before = files.metaservers()
         files.nodes.insert(0, Node("a-first", {}))
         files.resource["spec"] = {**SPEC, "metaserver": {"directory": "/elsewhere"}}
@@ -78,7 +80,7 @@ class TestPlaces:
         files.step()
         assert files.metaservers() == before
 
-    def test_a_lost_node_gets_a_successor_but_not_beside_another(self, files: Any) -> None:
+    def test_lost_metaserver_is_replaced_on_node_without_one(self, files: Any) -> None:
         del files.nodes[0]
         assert places(files) == [("n1", "n1"), ("n2", "n2")]
         files.nodes.append(Node("n3", {}))
@@ -86,14 +88,12 @@ class TestPlaces:
         assert [item.node for item in files.status().metaservers if item.state == "Removed"] == ["n0"]
         assert len(files.metaservers()) == 4
 
-    def test_their_folders_are_claimed_against_other_clusters(self, files: Any) -> None:
+    def test_metaserver_directories_are_reserved_against_other_clusters(self, files: Any) -> None:
         claims = path_conflicts.claims(files.settings, files.observed())
         assert path_conflicts.Claim("n1", "/var/lib/curve/curve_demo/meta0", held=True) in claims
 
     @pytest.mark.parametrize(("disk", "more"), [("/var/lib/curve", {}), ("/data", {"dataDir": "/data/curve"})])
-    def test_a_cluster_whose_disk_is_its_data_dir_gets_them_beside_it(
-        self, make_world: Any, disk: str, more: Any
-    ) -> None:
+    def test_metaservers_are_added_when_data_dir_is_also_a_disk(self, make_world: Any, disk: str, more: Any) -> None:
         """The chart adds `metaserver: {}` at an upgrade with unchanged values."""
         spec = {"storage": {**STORAGE, "directories": [{"path": disk, "size": "4Gi"}]}, **more}
         world = make_world(spec)
@@ -115,13 +115,13 @@ class TestPlaces:
             ({"pool": {"replicas": 2, "zones": 3}}, "exceeds replicas"),
         ],
     )
-    def test_bad_combinations(self, make_world: Any, metaserver: Any, words: str) -> None:
+    def test_invalid_metaserver_settings_are_rejected(self, make_world: Any, metaserver: Any, words: str) -> None:
         (problem,) = make_world({**SPEC, "metaserver": metaserver}).settings.problems
         assert words in problem
 
 
 class TestStart:
-    def test_a_new_cluster_is_raised_before_it_gets_a_pool(self, make_world: Any) -> None:
+    def test_new_cluster_raises_feature_level_before_creating_pool(self, make_world: Any) -> None:
         world = make_world(SPEC)
         for _ in range(4):
             world.step()
@@ -137,7 +137,7 @@ class TestStart:
         world.step()
         assert replace(world.pools_made[1], reason="") == CreatePool(names.META_POOL, 3, 3, 0, 0, meta=True)
 
-    def test_a_cluster_in_use_keeps_its_way_back_and_its_health(self, world: Any) -> None:
+    def test_existing_cluster_stays_healthy_and_able_to_roll_back(self, world: Any) -> None:
         world.settle()
         world.resource["spec"] = SPEC
         world.register(pool=True, level=1, next_level=2, level_note="rises in 23.0 h")
@@ -147,7 +147,7 @@ class TestStart:
         assert (status.health, status.ready) == ("Healthy", "9/9")
         assert "rises in 23.0 h" in next(item.message for item in status.conditions if item.type == "MetaserverReady")
 
-    def test_what_they_are_given_is_what_they_read(self, files: Any) -> None:
+    def test_generated_metaserver_config_is_valid(self, files: Any) -> None:
         name = files.metaservers()[0]
         text = files.objects["ConfigMap", name]["data"]["metaserver.yaml"]
         config = parse(MetaServerConfig, yaml.safe_load(text), where=name)
@@ -156,7 +156,7 @@ class TestStart:
         assert pod["initContainers"][0]["command"][:5] == ["curve-operator", "disk", "prepare", "--cluster", "uid-1"]
         assert ("Secret", "demo-metaserver-tls") in files.objects
 
-    def test_status(self, files: Any) -> None:
+    def test_status_reports_metaservers(self, files: Any) -> None:
         status = files.status()
         assert (status.health, status.ready, status.meta_pool_created) == ("Healthy", "12/12", True)
         assert [item.state for item in status.metaservers] == ["Ready"] * 3
@@ -164,7 +164,7 @@ class TestStart:
         assert not files.step().actions
 
 
-def test_an_upgrade_takes_them_last_one_at_a_time_and_only_while_all_is_healthy(files: Any) -> None:
+def test_metaservers_upgrade_last_one_at_a_time_while_healthy(files: Any) -> None:
     files.resource["spec"] = {**SPEC, "image": "curve:2"}
     order = []
     while changed := applied(files.step()):
@@ -189,7 +189,7 @@ class TestDeletion:
             world.step()
         return names.FINALIZER not in world.resource["metadata"]["finalizers"]
 
-    def test_an_empty_file_system_goes_first_then_its_store_then_the_cluster(self, files: Any) -> None:
+    def test_deletion_order_is_empty_filesystem_then_store_then_cluster(self, files: Any) -> None:
         (action,) = files.plan().actions
         assert isinstance(action, Delete) and (action.kind, action.name) == (names.FILESYSTEM_KIND, "shared")
         serving(files, volumes=1)
@@ -200,8 +200,10 @@ class TestDeletion:
         assert self.released(files)
 
     @pytest.mark.parametrize(("other", "said"), [((), "file systems to be"), (("/object-stores/b",), "1 volume(s)")])
-    def test_nor_does_the_volume_of_a_store_keep_it(self, files: Any, other: tuple[str, ...], said: str) -> None:
-        """But one that no CurveFilesystem would take along."""
+    def test_object_store_volume_does_not_block_cluster_deletion(
+        self, files: Any, other: tuple[str, ...], said: str
+    ) -> None:
+        """A volume that belongs to no CurveFilesystem still blocks it."""
         paths = ("/object-stores/shared", *other)
         files.mds = replace(files.mds, volumes=len(paths), volume_names=paths, store_volumes=paths)
         files.filesystems, files.stores = (FilesystemView("shared", deleting=True),), ()
@@ -223,31 +225,31 @@ class TestDeletion:
             ("", {"volumes": 2, "volume_names": ("/a", "/csi/pvc-store")}, "1 volume(s) exist: /a"),
         ],
     )
-    def test_what_blocks_it(self, files: Any, in_use: str, mds: Any, words: str) -> None:
+    def test_filesystem_in_use_blocks_cluster_deletion(self, files: Any, in_use: str, mds: Any, words: str) -> None:
         serving(files, **mds)
         files.filesystems = (FilesystemView("shared", in_use),)
         assert not files.step().actions and files.status().message.endswith(words)
 
-    def test_data_that_the_mds_has_forgotten_count_for_the_api_server(self, files: Any) -> None:
+    def test_data_unknown_to_mds_still_triggers_deletion_protection(self, files: Any) -> None:
         serving(files, volumes=1, filesystems=())
         files.filesystems = (FilesystemView("shared", "its store may hold its files"),)
         files.step()
         assert files.status().filesystems_in_use == 1
 
-    def test_a_confirmed_one_leaves_file_systems_with_data_to_the_next_cluster(self, files: Any) -> None:
+    def test_confirmed_deletion_keeps_filesystems_with_data(self, files: Any) -> None:
         files.filesystems = (FilesystemView("shared", "it holds 3 files"),)
         files.resource["metadata"]["annotations"] = {names.ANNOTATION_CONFIRM: "demo"}
         assert names.FILESYSTEM_KIND not in {action.kind for action in files.plan().actions}
         assert self.released(files)
 
-    def test_a_confirmed_one_does_not_wait_for_ever(self, files: Any) -> None:
+    def test_confirmed_deletion_does_not_wait_forever(self, files: Any) -> None:
         files.filesystems = (FilesystemView("shared", deleting=True),)
         files.resource["metadata"]["annotations"] = {names.ANNOTATION_CONFIRM: "demo"}
         assert not self.released(files)
         files.later(minutes=4)
         assert self.released(files)
 
-    def test_the_wipe_treats_their_folders_like_chunkservers(self, files: Any) -> None:
+    def test_wipe_includes_metaserver_directories(self, files: Any) -> None:
         jobs = deletion.wipe_jobs(files.settings, files.observed())
         commands = [" ".join(job["spec"]["template"]["spec"]["containers"][0]["command"]) for job in jobs]
         assert len(jobs) == 3

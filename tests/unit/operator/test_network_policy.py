@@ -1,6 +1,7 @@
-"""Who may connect where under the NetworkPolicies of all three charts, with every port changed.
+"""Tests for the NetworkPolicies of all three charts, with non-default ports.
 
-No network here enforces them, so they are evaluated as Kubernetes specifies it, against the real pods."""
+The test cluster does not enforce NetworkPolicies, so they are evaluated here according to the Kubernetes specification.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +60,11 @@ def admitted(policies: list[Manifest], source: Manifest, target: Manifest, port:
 
 
 def connections(policy: Manifest, cluster: Manifest, operator: str = "storage") -> dict[str, set[str]]:
-    """ROLE:PORT → who gets in. policy: values of all charts; cluster: more of that chart; operator: its namespace."""
+    """Map each ROLE:PORT to the peers that may connect.
+
+    `policy` holds values for all charts, `cluster` extra values for curve-cluster, and `operator` the operator's
+    namespace.
+    """
     on = {"enabled": True, **policy}
     ports = {"controller": {"httpPort": 1}, "node": {"httpPort": 2}, "volumehost": {"httpPort": 4}}
     documents = [
@@ -110,7 +115,7 @@ def test_each_port_is_open_to_those_that_need_it_and_to_nobody_else() -> None:
 
 
 @pytest.mark.parametrize("named", ["metricsFrom", "clientsFrom"])
-def test_values_say_who_else_comes_in_and_an_empty_list_is_nobody(named: str) -> None:
+def test_values_add_allowed_peers_and_empty_list_allows_none(named: str) -> None:
     lists: dict[str, Any] = {"metricsFrom": [], "clientsFrom": []}
     lists[named] = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "tools"}}}]
     found = connections({"metricsFrom": lists["metricsFrom"]}, {**lists, "operatorNamespace": "operators"}, "operators")

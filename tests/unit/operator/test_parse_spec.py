@@ -1,4 +1,4 @@
-"""Every spelling of a resource → settings: upstream's samples, notes on what they mean, problems in plain words."""
+"""Tests for converting a CurveCluster spec, including upstream's samples, into settings, notes and problems."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_one_host_sample_means_three_directories_on_one_node() -> None:
     assert any("clear text" in note for note in read(ONE_HOST.replace('sk: "<>"', "sk: secret")).notes)
 
 
-def test_the_note_on_copysets_knows_the_default() -> None:
+def test_copyset_note_uses_mds_default() -> None:
     assert MdsConfig.model_fields["copysets_per_chunkserver"].default == chunkserver.USUAL_COPYSETS
 
 
@@ -188,19 +188,19 @@ def test_selected_nodes_have_their_own_disks() -> None:
         ({"storage": {"directories": [{}, {}]}}, "listed twice"),
     ],
 )
-def test_problems_say_what_to_do(spec: dict[str, Any], words: str) -> None:
+def test_spec_problems_include_a_remedy(spec: dict[str, Any], words: str) -> None:
     found = [problem for problem in read(spec).problems if words in problem]
     assert found, read(spec).problems
     assert any(word in found[0] for word in (":", "use", "give", "set", "list"))
 
 
-def test_sections_of_a_configuration_add_up_in_any_order() -> None:
+def test_config_sections_merge_in_any_order() -> None:
     entries = {"heartbeat": "{interval: 1}", "heartbeat.offline_after": "9"}
     for config in (entries, dict(reversed(entries.items()))):
         assert read({"mds": {"config": config}}).mds.pods.config == {"heartbeat": {"interval": 1, "offline_after": 9}}
 
 
-def test_what_does_not_fit_at_all_names_the_field() -> None:
+def test_malformed_spec_error_names_the_field() -> None:
     with pytest.raises(InvalidArgument) as caught:
         read({"etcd": {"count": 2}})
     assert "etcd.count" in caught.value.what and caught.value.todo

@@ -1,4 +1,4 @@
-"""Slots, zones and etcd's nodes: spread when possible, sticky always."""
+"""Tests that chunkservers and etcd members are spread where possible and never move by themselves."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_two_labelled_zones_do_not_suffice_for_three_replicas() -> None:
     assert "2 zones but 3 are needed" in found.notes[0]
 
 
-def test_one_node_carries_three_servers_and_says_so() -> None:
+def test_single_node_gets_three_zones_and_a_warning() -> None:
     found = place(plain(1), storage={"nodes": ["n0"], "devices": [{"name": name} for name in ("vdb", "vdc", "vdd")]})
     assert [slot.zone for slot in found.slots] == ["zone1", "zone2", "zone3"]
     assert len({slot.server for slot in found.slots}) == 3
@@ -57,7 +57,7 @@ def test_a_zone_never_changes() -> None:
     assert [slot.zone for slot in after[1:]] == ["n1", "n2"]
 
 
-def test_a_disk_taken_from_the_resource_is_kept_and_named() -> None:
+def test_disk_removed_from_spec_is_kept_and_reported() -> None:
     existing = [Existing("demo-cs-old", "n0", "/old", "n0")]
     found = place(plain(3), existing)
     assert found.removed == (existing[0],)
@@ -93,7 +93,7 @@ def test_missing_nodes_are_named_and_get_nothing() -> None:
     assert {slot.node for slot in found.slots} == {"n0"}
 
 
-def test_etcd_spreads_and_stays() -> None:
+def test_etcd_members_are_spread_and_keep_their_nodes() -> None:
     assert place(plain(3)).etcd_nodes == ("n0", "n1", "n2")
     assert place(plain(1)).etcd_nodes == ("n0", "n0", "n0")
     chosen = settings(storage={"useAllNodes": True, "directories": [{"path": "/d0"}]})
@@ -105,7 +105,7 @@ def test_etcd_waits_for_the_nodes_that_were_named() -> None:
     assert found.etcd_nodes == () and found.missing_nodes == ("gone",)
 
 
-def test_names_are_distinct_and_fit() -> None:
+def test_workload_names_are_unique_and_within_length_limit() -> None:
     long = "a" * 40 + ".example.com"
     found = {
         names.chunkserver_name("demo", node, path)

@@ -1,4 +1,4 @@
-"""Plans: order of creation, gates of a rollout, pool, repair of drift. Pure; see conftest.World."""
+"""Tests for reconcile plans: creation order, rollout gates, pool creation and drift repair."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from curve_operator.model.observed import NO_MDS, PoolView
 from tests.unit.operator.plan_view import applied
 
 
-def test_creation_in_order_and_then_nothing(world: Any) -> None:
+def test_objects_are_created_in_order_and_plan_becomes_empty(world: Any) -> None:
     first = world.step()
     assert any(isinstance(action, SetFinalizers) for action in first.actions)
     assert applied(first)[:3] == ["demo-etcd-a", "demo-etcd-b", "demo-etcd-c"]
@@ -64,7 +64,7 @@ def test_without_tls_there_are_no_certificates(make_world: Any) -> None:
     assert "tls" not in world.objects["ConfigMap", "demo-client"]["data"]["client.yaml"]
 
 
-def test_existing_etcd_means_none_of_our_own(make_world: Any) -> None:
+def test_external_etcd_creates_no_etcd_objects(make_world: Any) -> None:
     spec = {
         "etcd": {"endpoints": ["https://e1:2379"], "tlsSecretName": "etcd-client"},
         "storage": {"useAllNodes": True, "directories": [{"path": "/d"}]},
@@ -78,7 +78,7 @@ def test_existing_etcd_means_none_of_our_own(make_world: Any) -> None:
     assert {"secretName": "etcd-client", "defaultMode": 0o440} in [volume.get("secret") for volume in volumes]
 
 
-def test_problems_change_nothing_that_runs(world: Any) -> None:
+def test_invalid_spec_changes_no_running_workload(world: Any) -> None:
     world.settle()
     before = {key: item["spec"] for key, item in world.objects.items() if "spec" in item}
     world.resource["spec"] = {**world.resource["spec"], "mds": {"port": 5, "httpPort": 5}}
@@ -103,7 +103,7 @@ def test_certificates_are_renewed_while_nothing_else_is_changed(world: Any, stat
     assert ("paused" in world.status().message) == (state == "paused")
 
 
-def test_paused(world: Any) -> None:
+def test_paused_cluster_gets_no_actions(world: Any) -> None:
     world.settle()
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
     world.objects.pop(("Service", "demo-mds"))
@@ -121,7 +121,7 @@ def test_paused(world: Any) -> None:
         (("PodDisruptionBudget", "demo-mds"), ("spec", "maxUnavailable"), 3),
     ],
 )
-def test_hand_made_changes_are_put_back(world: Any, key: Any, path: Any, value: Any) -> None:
+def test_manual_changes_are_reverted(world: Any, key: Any, path: Any, value: Any) -> None:
     world.settle()
     node = world.objects[key]
     for part in path[:-1]:
@@ -135,8 +135,8 @@ def test_hand_made_changes_are_put_back(world: Any, key: Any, path: Any, value: 
     assert world.step().actions == []
 
 
-def test_the_next_cluster_of_a_name_has_an_etcd_of_its_own(world: Any) -> None:
-    """But one that runs keeps its token, also that of an older release: a member without data needs the same."""
+def test_recreated_cluster_gets_new_etcd_token(world: Any) -> None:
+    """A running etcd keeps its token, even from an older release, because a member without data needs it."""
 
     def tokens() -> set[str]:
         members = [world.objects["StatefulSet", f"demo-etcd-{letter}"] for letter in "abc"]
@@ -187,7 +187,7 @@ class TestRollout:
         assert world.step().actions == []
         assert world.status().phase == "Ready"
 
-    def test_unhealthy_copysets_hold_it_and_the_status_says_so(self, world: Any) -> None:
+    def test_unhealthy_copysets_block_rollout_and_are_reported(self, world: Any) -> None:
         world.settle()
         world.resource["spec"] = {
             **world.resource["spec"],
@@ -200,7 +200,7 @@ class TestRollout:
         world.register(pool=True)
         assert len(applied(world.step())) == 1
 
-    def test_an_unreachable_mds_holds_it(self, world: Any) -> None:
+    def test_unreachable_mds_blocks_rollout(self, world: Any) -> None:
         world.settle()
         world.resource["spec"] = {
             **world.resource["spec"],
@@ -210,7 +210,7 @@ class TestRollout:
         assert applied(world.step()) == []
         assert world.status().health == "Unavailable"
 
-    def test_a_broken_daemon_takes_the_cure_at_once(self, world: Any) -> None:
+    def test_broken_daemon_is_updated_immediately(self, world: Any) -> None:
         world.settle()
         name = world.chunkservers()[2]
         world.run(name, ready=False)
@@ -221,8 +221,8 @@ class TestRollout:
         }
         assert applied(world.step()) == [name]
 
-    def test_a_pod_that_never_became_ready_is_deleted_for_the_cure(self, world: Any) -> None:
-        """Kubernetes waits for it to be ready before it brings it the new template. One that is ready is its affair."""
+    def test_never_ready_pod_is_deleted_to_apply_new_template(self, world: Any) -> None:
+        """A StatefulSet does not update a pod until it is ready."""
         world.settle()
         broken = ["demo-etcd-b", world.chunkservers()[2]]
         for name in broken:
@@ -251,7 +251,7 @@ class TestRollout:
         assert [each.manifest["kind"] for each in plan.actions] == ["PodDisruptionBudget", "ConfigMap"]
         assert any("whether demo-etcd-" in sentence for sentence in plan.waiting), plan.waiting
 
-    def test_a_pod_that_kubernetes_forgot_as_not_ready_takes_the_new_settings(self, world: Any) -> None:
+    def test_pod_with_stale_not_ready_status_is_updated(self, world: Any) -> None:
         """Its node has been back for a while, and never says again that the pod is ready."""
         world.settle()
         world.nodes = [replace(node, ready_since=world.now) for node in world.nodes]
@@ -263,7 +263,7 @@ class TestRollout:
         world.later(minutes=2)
         assert applied(world.step()) == ["demo-etcd-b"]
 
-    def test_one_node_that_is_away_does_not_keep_the_mds_from_their_cure(self, world: Any) -> None:
+    def test_one_unreachable_node_does_not_block_fixing_mds(self, world: Any) -> None:
         world.settle()
         world.run("demo-mds", ready=False)
         for pod, node in zip([pod for pod in world.pods if pod["owner"] == "demo-mds"], world.nodes, strict=True):
@@ -276,8 +276,8 @@ class TestRollout:
         world.nodes = [replace(nodes[0], ready=False), *nodes[1:]]
         assert applied(world.step()) == ["demo-mds"]
 
-    def test_the_only_chunkserver_that_fails_its_probes_takes_the_cure_at_once(self, world: Any) -> None:
-        """A bad setting slows it: the MDS hears it, and its copysets are not healthy before it is cured."""
+    def test_only_chunkserver_failing_probes_is_updated_immediately(self, world: Any) -> None:
+        """A bad setting slows it down, so its copysets cannot become healthy before the update."""
         world.settle()
         name = world.chunkservers()[2]
         world.objects["StatefulSet", name]["status"]["readyReplicas"] = 0
@@ -285,15 +285,15 @@ class TestRollout:
         world.resource["spec"] = {**world.resource["spec"], "storage": {**SPEC["storage"], "config": {"a": "1"}}}
         assert applied(world.step()) == [name]
 
-    def test_nobody_restarts_beside_one_that_fails_its_probe_for_a_moment(self, world: Any) -> None:
+    def test_no_restart_while_another_daemon_briefly_fails_probe(self, world: Any) -> None:
         world.settle()
         name = world.chunkservers()[2]
         world.objects["StatefulSet", name]["status"]["readyReplicas"] = 0
         world.resource["spec"] = {**world.resource["spec"], "storage": {**SPEC["storage"], "config": {"a": "1"}}}
         assert applied(world.step()) == [name]
 
-    def test_all_disks_of_one_node_take_the_cure_at_once(self, make_world: Any) -> None:
-        """A bad setting came to them together, and their copysets are not healthy before it is gone."""
+    def test_all_broken_disks_of_one_node_are_updated_together(self, make_world: Any) -> None:
+        """They received a bad setting together, so their copysets cannot become healthy before the update."""
         storage = {"useAllNodes": True, "directories": [{"path": f"/d{disk}", "size": "4Gi"} for disk in (0, 1)]}
         world = make_world({"storage": storage})
         world.settle()
@@ -304,7 +304,7 @@ class TestRollout:
         world.resource["spec"] = {**world.resource["spec"], "storage": {**storage, "config": {"a": "1"}}}
         assert applied(world.step()) == names
 
-    def test_pods_that_kubernetes_forgot_as_not_ready_take_turns(self, world: Any) -> None:
+    def test_pods_with_stale_not_ready_status_restart_one_at_a_time(self, world: Any) -> None:
         world.settle()
         world.nodes = [replace(node, ready_since=world.now) for node in world.nodes]
         for name in ("demo-etcd-a", "demo-etcd-b", "demo-etcd-c"):
@@ -315,8 +315,8 @@ class TestRollout:
         world.resource["spec"] = {**world.resource["spec"], "etcd": {"image": "etcd:next"}}
         assert applied(world.step()) == ["demo-etcd-a"]
 
-    def test_chunkservers_that_fail_only_their_probes_take_turns(self, world: Any) -> None:
-        """On busy nodes, say: the MDS hears them, and volumes are served."""
+    def test_chunkservers_failing_only_probes_restart_one_at_a_time(self, world: Any) -> None:
+        """This happens on busy nodes, where they still send heartbeats and serve volumes."""
         world.settle()
         for name in world.chunkservers():
             world.objects["StatefulSet", name]["status"]["readyReplicas"] = 0
@@ -324,7 +324,7 @@ class TestRollout:
         assert applied(world.step()) == world.chunkservers()[:1]
 
     def test_a_workload_keeps_the_policy_that_earlier_versions_gave_it(self, world: Any) -> None:
-        """It cannot change, so that with another one neither version could change the other's daemons."""
+        """The policy is immutable, so changing it would stop either version from updating the other's workloads."""
         world.settle()
         found = {name: item["spec"].get("podManagementPolicy") for (_, name), item in world.objects.items()
                  if item["kind"] == "StatefulSet"}  # fmt: skip
@@ -346,7 +346,7 @@ class TestPool:
             world.step()
             world.run_all()
 
-    def test_waits_for_every_chunkserver(self, world: Any) -> None:
+    def test_pool_creation_waits_for_every_chunkserver(self, world: Any) -> None:
         self.start(world)
         world.register(only=2)
         plan = world.step()
@@ -356,7 +356,7 @@ class TestPool:
         world.step()
         assert world.pools_made == [CreatePool("default", 3, 3, 0, 0, "3 chunkservers in 3 zones are registered")]
 
-    def test_after_a_while_those_that_are_there_suffice(self, make_world: Any) -> None:
+    def test_pool_is_created_with_available_chunkservers_after_timeout(self, make_world: Any) -> None:
         world = make_world(SPEC, nodes=4)
         self.start(world)
         world.register(only=3)
@@ -366,7 +366,7 @@ class TestPool:
         world.step()
         assert len(world.pools_made) == 1
 
-    def test_too_few_is_said_with_what_to_do(self, make_world: Any) -> None:
+    def test_too_few_chunkservers_is_reported_with_remedy(self, make_world: Any) -> None:
         world = make_world(SPEC, nodes=2)
         self.start(world)
         world.register()
@@ -384,7 +384,7 @@ class TestPool:
         world.step()
         assert world.pools_made[0].copysets == 100
 
-    def test_never_twice(self, world: Any) -> None:
+    def test_pool_is_never_created_twice(self, world: Any) -> None:
         world.settle()
         world.register(pools=(PoolView("default", 3, 24, 3, 1, 1),), copysets=24, copysets_healthy=3)
         assert not [action for action in world.plan().actions if isinstance(action, CreatePool)]

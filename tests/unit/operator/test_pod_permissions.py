@@ -1,4 +1,4 @@
-"""What the pods that need their node have of it. That all others need nothing, a real API server confirms."""
+"""Tests for the host privileges of pods. An integration test checks that all other pods need none."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FILES = {"DAC_OVERRIDE", "FOWNER"}
 
 
 def rights(items: list[dict[str, Any]]) -> dict[str, set[str]]:
-    """role → what its pods have beyond the least."""
+    """Map each role to the extra privileges of its pods."""
     found: dict[str, set[str]] = {}
     for pod in (pod_of(item) for item in items if "template" in item.get("spec", {})):
         spec, has = pod["spec"], found.setdefault(role_of(pod), set())
@@ -43,7 +43,7 @@ def test_with_directories_no_daemon_is_privileged() -> None:
     }
 
 
-def test_only_who_mounts_is_privileged() -> None:
+def test_only_pods_that_mount_are_privileged() -> None:
     spec = {"storage": {"useAllNodes": True, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
     assert rights([*workloads(spec, "storage"), *rendered("curve-csi", "storage")]) == {
         **{role: {"privileged", "/dev"} for role in ("chunkserver", "wipe")},
@@ -55,8 +55,8 @@ def test_only_who_mounts_is_privileged() -> None:
     }
 
 
-def test_a_member_of_etcd_whose_claim_has_files_of_root_stays_root(make_world: Any) -> None:
-    """Not every driver gives a volume to the pod's group."""
+def test_etcd_member_with_root_owned_pvc_keeps_running_as_root(make_world: Any) -> None:
+    """Not every CSI driver applies fsGroup."""
     world = make_world({"storage": DIRECTORY["storage"], "etcd": {"volumeClaim": {}}})
     world.settle()
     older = world.objects["StatefulSet", "demo-etcd-a"]

@@ -1,4 +1,4 @@
-"""Reasons of daemons that run and are not ready: asked of the daemon itself, and shown in the cluster's status."""
+"""Tests for fetching the reason from a daemon that is not ready and showing it in the cluster status."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def test_the_daemon_is_asked_for_its_reason() -> None:
 
 
 @pytest.mark.parametrize("external", [True, False])
-def test_the_status_names_it_and_what_to_do(make_world: Any, external: bool) -> None:
+def test_status_shows_not_ready_reason_and_remedy(make_world: Any, external: bool) -> None:
     etcd = {"endpoints": ["e1:2379"]} if external else {}
     world = make_world({"etcd": etcd, "storage": {"useAllNodes": True, "directories": [{"path": "/d"}]}})
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Whole rounds over a Kubernetes API in memory: errors reach the resource, clusters keep out of each other's disks."""
+"""Tests for full reconciles against an in-memory Kubernetes API: error reporting and disk conflicts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DIRECTORY = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}
 
 
 class ApiInMemory(Kube):
-    """Objects as they are applied, by kind, namespace and name. refuse: what a list of that kind is answered with."""
+    """An in-memory Kubernetes API. `refuse` maps a kind to the error that listing it raises."""
 
     def __init__(self) -> None:
         self.objects: dict[tuple[str, str, str], dict[str, Any]] = {}
@@ -106,8 +106,8 @@ def workloads(api: ApiInMemory, namespace: str) -> list[str]:
     return [name for kind, its, name in api.objects if kind == "StatefulSet" and its == namespace]
 
 
-async def test_an_unexpected_error_is_told_and_the_next_good_round_clears_it(api: ApiInMemory) -> None:
-    """nodeAffinity is handed on unseen, so that a wrong one surprises the code that adds to it."""
+async def test_unexpected_error_is_reported_and_cleared_by_next_reconcile(api: ApiInMemory) -> None:
+    """nodeAffinity is not validated, so a malformed one raises an unexpected error."""
     bad = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": "node-1"}}
     api.cluster("a", "demo", {"storage": DIRECTORY, "placement": bad})
     operator = reconciler(api)
@@ -124,7 +124,7 @@ async def test_an_unexpected_error_is_told_and_the_next_good_round_clears_it(api
     await operator.close()
 
 
-async def test_a_refusal_of_the_api_server_is_told_and_a_hiccup_is_not(api: ApiInMemory) -> None:
+async def test_permission_error_is_reported_but_transient_error_is_not(api: ApiInMemory) -> None:
     api.cluster("a", "demo", {"storage": DIRECTORY})
     operator = reconciler(api)
     api.refuse["Secret"] = Unavailable("the API server restarts")
@@ -139,7 +139,7 @@ async def test_a_refusal_of_the_api_server_is_told_and_a_hiccup_is_not(api: ApiI
 
 
 async def test_a_second_cluster_on_the_same_directory_starts_nothing(api: ApiInMemory) -> None:
-    """Whatever the order of the rounds; it goes on when the first one is gone."""
+    """This holds in any reconcile order. The second cluster proceeds once the first is gone."""
     api.cluster("a", "demo", {"storage": DIRECTORY}, created=1)
     api.cluster("b", "demo", {"storage": DIRECTORY}, created=2)
     operator = reconciler(api)
@@ -158,8 +158,8 @@ async def test_a_second_cluster_on_the_same_directory_starts_nothing(api: ApiInM
     await operator.close()
 
 
-async def test_a_refused_cluster_wipes_nothing_when_it_goes(api: ApiInMemory) -> None:
-    """Nor does one that was accepted wipe more than its own daemons had."""
+async def test_deleting_rejected_cluster_wipes_nothing(api: ApiInMemory) -> None:
+    """An accepted cluster also wipes only the directories of its own daemons."""
     api.cluster("a", "demo", {"storage": DIRECTORY, "cleanupConfirm": "Confirm"}, created=1)
     api.cluster("b", "demo", {"storage": DIRECTORY, "cleanupConfirm": "Confirm"}, created=2)
     operator = reconciler(api)
@@ -176,7 +176,7 @@ async def test_a_refused_cluster_wipes_nothing_when_it_goes(api: ApiInMemory) ->
     await operator.close()
 
 
-async def test_who_has_a_directory_keeps_it_from_an_older_cluster(api: ApiInMemory) -> None:
+async def test_directory_in_use_is_not_taken_by_older_cluster(api: ApiInMemory) -> None:
     api.cluster("a", "demo", {"storage": {**DIRECTORY, "directories": [{"path": "/mine"}]}}, created=1)
     api.cluster("b", "demo", {"storage": DIRECTORY}, created=2)
     operator = reconciler(api)
@@ -190,8 +190,8 @@ async def test_who_has_a_directory_keeps_it_from_an_older_cluster(api: ApiInMemo
     await operator.close()
 
 
-async def test_folders_of_etcd_are_told_apart_too(api: ApiInMemory) -> None:
-    """`x-y` of namespace `a` and `y` of namespace `a-x` have one name for them."""
+async def test_etcd_directory_conflicts_are_detected(api: ApiInMemory) -> None:
+    """Clusters a/x-y and a-x/y map to the same directory name."""
     api.cluster("a", "x-y", {"storage": DIRECTORY}, created=1)
     api.cluster("a-x", "y", {"storage": {**DIRECTORY, "directories": [{"path": "/d1"}]}}, created=2)
     operator = reconciler(api)
@@ -202,7 +202,7 @@ async def test_folders_of_etcd_are_told_apart_too(api: ApiInMemory) -> None:
     await operator.close()
 
 
-async def test_clusters_that_name_no_directory_do_not_meet(api: ApiInMemory) -> None:
+async def test_clusters_with_default_directories_do_not_conflict(api: ApiInMemory) -> None:
     spec = {"storage": {"useAllNodes": True, "directories": [{"percentage": 50}]}}
     operator = reconciler(api)
     for number, namespace in enumerate("ab"):
@@ -234,7 +234,9 @@ class TestTwoOperators:
 
         return Ownership(Teller(api, kind, me, lambda: True, lambda: 0.0), me, run)
 
-    async def test_of_two_that_take_a_cluster_at_once_one_acts(self, api: ApiInMemory, monkeypatch: Any) -> None:
+    async def test_only_one_of_two_competing_operators_reconciles_cluster(
+        self, api: ApiInMemory, monkeypatch: Any
+    ) -> None:
         async def too_late(_api: str, _kind: str, _name: str, _namespace: str, body: Any) -> None:
             assert body["metadata"]["resourceVersion"] == "1"
             raise Aborted("changed")
@@ -245,7 +247,7 @@ class TestTwoOperators:
         await self.operator(api, "one/lease", rounds).round("a", "demo")
         assert rounds == []
 
-    async def test_a_file_system_goes_with_its_cluster_and_the_other_says_so_once(self, api: ApiInMemory) -> None:
+    async def test_filesystem_follows_its_clusters_operator(self, api: ApiInMemory) -> None:
         api.cluster("a", "demo", {})
         metadata = {"name": "files", "namespace": "a", "annotations": {names.ANNOTATION_OPERATOR: "two/lease"}}
         api.put({"kind": names.FILESYSTEM_KIND, "metadata": metadata, "spec": {"clusterName": "demo"}})
@@ -260,7 +262,7 @@ class TestTwoOperators:
         assert rounds == [*["one/lease"] * 3, "ManagedByAnotherOperator"]
 
 
-def test_left_behind_are_clusters_elsewhere_that_were_ours_or_of_a_nameless_operator() -> None:
+def test_abandoned_clusters_in_unwatched_namespaces_are_listed() -> None:
     def cluster(namespace: str, operator: str, *finalizers: str) -> dict[str, Any]:
         marks = {"annotations": {names.ANNOTATION_OPERATOR: operator}, "finalizers": finalizers}
         return {"metadata": {"namespace": namespace, "name": "c", **marks}}
@@ -269,14 +271,14 @@ def test_left_behind_are_clusters_elsewhere_that_were_ours_or_of_a_nameless_oper
     assert namespaces.left_behind([*started, cluster("d", "")], "me", ["own"]) == ["a/c", "b/c"]
 
 
-async def test_an_operator_without_any_rights_does_not_take_that_for_all_namespaces(api: ApiInMemory) -> None:
+async def test_operator_without_permissions_does_not_assume_all_namespaces(api: ApiInMemory) -> None:
     api.refuse[names.KIND] = PermissionDenied("no")
     with pytest.raises(PermissionDenied):
         await namespaces.reachable(api, ["a", "b"])
 
 
-async def test_the_watches_begin_anew_when_a_namespace_goes(api: ApiInMemory, monkeypatch: Any) -> None:
-    """Not when the API server is merely away."""
+async def test_watches_restart_when_a_namespace_is_deleted(api: ApiInMemory, monkeypatch: Any) -> None:
+    """An unreachable API server must not restart them."""
     answers = iter([None, Unavailable("restarts"), None, PermissionDenied("no")])
     listing = api.list
 
@@ -292,7 +294,7 @@ async def test_the_watches_begin_anew_when_a_namespace_goes(api: ApiInMemory, mo
 
 
 class TestRunningClusterMeetsAnother:
-    """One that has daemons goes on with them, whatever else its spec comes to ask for."""
+    """A running cluster keeps its daemons when its spec starts to conflict with another cluster."""
 
     @pytest.fixture
     async def operator(self, api: ApiInMemory) -> AsyncIterator[Reconciler]:
@@ -348,10 +350,10 @@ class TestRunningClusterMeetsAnother:
 
 @pytest.mark.parametrize("protected", [False, True], ids=["before-the-finalizer", "finalizer-taken-by-hand"])
 @pytest.mark.parametrize("again", [False, True], ids=["gone", "made-again"])
-async def test_nothing_is_made_for_a_resource_that_goes_meanwhile(
+async def test_nothing_is_created_for_resource_deleted_during_reconcile(
     api: ApiInMemory, monkeypatch: pytest.MonkeyPatch, protected: bool, again: bool
 ) -> None:
-    """Nothing has an owner, so that it would stay for good."""
+    """The objects have no owner reference, so they would never be garbage collected."""
     api.cluster("a", "demo", {"storage": DIRECTORY})
     if protected:
         api.objects[names.KIND, "a", "demo"]["metadata"]["finalizers"] = [names.FINALIZER]
@@ -371,7 +373,7 @@ async def test_nothing_is_made_for_a_resource_that_goes_meanwhile(
     await operator.close()
 
 
-async def test_without_the_finalizer_nothing_is_made(api: ApiInMemory, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nothing_is_created_before_finalizer_is_set(api: ApiInMemory, monkeypatch: pytest.MonkeyPatch) -> None:
     api.cluster("a", "demo", {"storage": DIRECTORY})
     patch = api.patch
 
@@ -397,7 +399,7 @@ def store_claim(api: ApiInMemory, cluster: str, cluster_id: str) -> None:
 
 
 @pytest.mark.parametrize("more", [{}, {"metaserver": {}}])
-async def test_a_volume_with_the_store_of_another_clusters_file_system_keeps_its_cluster(more: Any) -> None:
+async def test_pv_storing_another_clusters_filesystem_blocks_deletion(more: Any) -> None:
     api = ApiInMemory()
     store_claim(api, "files", "c-2")
     spec = {
@@ -413,7 +415,7 @@ async def test_a_volume_with_the_store_of_another_clusters_file_system_keeps_its
     assert (found.persistent_volumes, found.stores) == (("pv",), ())
 
 
-async def test_a_claim_kept_for_a_cluster_of_another_name_is_seen_and_so_not_taken_over() -> None:
+async def test_pvc_retained_for_another_cluster_is_observed() -> None:
     api = ApiInMemory()
     store_claim(api, "earlier", "c-1")
     resource = {"metadata": {"name": "shared", "namespace": "a"}, "spec": {"clusterName": "later"}}

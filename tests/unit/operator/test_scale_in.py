@@ -1,4 +1,4 @@
-"""Disks that leave the resource, or are replaced: what is drained, what goes, and above all what does not."""
+"""Tests for draining and deleting disks that are replaced or removed from the spec."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def four(make_world: Any) -> Any:
 
 
 def rounds(world: Any) -> list[tuple[Any, str]]:
-    """What is drained, activated, retired or deleted, now and when the grace is over."""
+    """Return the drain, activate, retire and delete actions, both now and after the grace period."""
     actions = world.step().actions
     world.later(minutes=6)
     actions += world.step().actions
@@ -53,7 +53,7 @@ def said(world: Any) -> str:
 
 
 def join(world: Any, name: str, number: int) -> None:
-    """Its pod starts, and registers with this number."""
+    """Start a chunkserver's pod and register it with ID `number`."""
     world.run(name)
     address = next(pod for pod in world.pods if pod["owner"] == name)["status"]["podIP"]
     zone = world.objects["StatefulSet", name]["metadata"]["annotations"][names.ANNOTATION_ZONE]
@@ -71,7 +71,7 @@ def die(world: Any, name: str, number: int, *, lost: bool) -> None:
 GONE = [(LAST, "ConfigMap"), (LAST, "StatefulSet")]
 
 
-def test_a_node_taken_out_is_drained_and_goes_when_the_mds_has_retired_it(four: Any) -> None:
+def test_removed_node_is_drained_and_deleted_after_retirement(four: Any) -> None:
     four.resource["spec"] = spec(ALL[:3])
     assert four.step().actions == [] and four.step().actions == [], "neither drained at once, nor restarted"
     assert rounds(four) == [(4, "draining")]
@@ -84,7 +84,7 @@ def test_a_node_taken_out_is_drained_and_goes_when_the_mds_has_retired_it(four: 
 
 
 @pytest.mark.parametrize("by_hand", [False, True])
-def test_put_back_it_is_activated_unless_somebody_else_drained_it(four: Any, by_hand: bool) -> None:
+def test_readded_disk_is_reactivated_unless_drained_manually(four: Any, by_hand: bool) -> None:
     four.change(4, draining=by_hand)
     four.resource["spec"] = spec(ALL[:3])
     rounds(four)
@@ -94,7 +94,7 @@ def test_put_back_it_is_activated_unless_somebody_else_drained_it(four: Any, by_
     assert rounds(four) == []
 
 
-def test_put_back_too_late_it_says_what_to_do(four: Any) -> None:
+def test_readding_retired_disk_reports_remedy(four: Any) -> None:
     four.retire(4)
     assert rounds(four) == []
     assert "retired: empty the disk" in four.status().disks[3].message
@@ -127,7 +127,7 @@ def test_copies_are_not_gathered_on_one_node_with_three_zones(four: Any) -> None
     ("other", "words"),
     [({"capacity": TiB}, "insufficient space"), ({"silent": True}, "2 in 2"), ({"draining": True}, "2 in 2")],
 )
-def test_the_others_must_be_able_to_take_the_copies(four: Any, other: Any, words: str) -> None:
+def test_drain_requires_capacity_on_remaining_disks(four: Any, other: Any, words: str) -> None:
     four.change(1, **other)
     four.resource["spec"] = spec(ALL[:3])
     assert rounds(four) == [] and words in said(four)
@@ -135,7 +135,7 @@ def test_the_others_must_be_able_to_take_the_copies(four: Any, other: Any, words
 
 @pytest.mark.parametrize("retired", [False, True])
 @pytest.mark.parametrize("doubt", ["silence", "another", "no pool", "forgotten", "paused", "deleting"])
-def test_nothing_happens_in_doubt(four: Any, doubt: str, retired: bool) -> None:
+def test_no_disk_is_drained_when_state_is_uncertain(four: Any, doubt: str, retired: bool) -> None:
     four.resource["spec"] = spec(ALL[:3])
     if retired:
         four.retire(4)
@@ -171,7 +171,7 @@ def test_a_deleted_node_is_waited_for_until_it_counts_as_lost(make_world: Any) -
     assert rounds(world) == [(4, "retired"), *GONE]
 
 
-def test_a_dead_one_whose_number_was_never_seen_stays_while_any_is_unexplained(four: Any) -> None:
+def test_dead_disk_with_unknown_id_stays_while_any_id_is_unmatched(four: Any) -> None:
     die(four, LAST, 4, lost=True)
     four.resource["status"]["disks"][3]["id"] = 0
     four.resource["spec"] = spec(ALL[:3])
@@ -180,7 +180,7 @@ def test_a_dead_one_whose_number_was_never_seen_stays_while_any_is_unexplained(f
     assert rounds(four) == GONE
 
 
-def test_a_dead_one_is_not_taken_for_the_one_that_has_its_address_now(four: Any) -> None:
+def test_dead_chunkserver_is_not_confused_with_new_owner_of_its_address(four: Any) -> None:
     die(four, LAST, 4, lost=True)
     address = four.mds.chunkservers[0].address.split(":")[0]
     next(pod for pod in four.pods if pod["owner"] == LAST)["status"]["podIP"] = address
@@ -188,7 +188,7 @@ def test_a_dead_one_is_not_taken_for_the_one_that_has_its_address_now(four: Any)
     assert rounds(four) == [(4, "draining")]
 
 
-def test_one_that_was_retired_and_has_registered_anew_stays(four: Any) -> None:
+def test_retired_disk_that_registered_again_is_kept(four: Any) -> None:
     four.retire(4)
     join(four, LAST, 5)
     four.run(LAST, ready=False)
@@ -196,7 +196,7 @@ def test_one_that_was_retired_and_has_registered_anew_stays(four: Any) -> None:
     assert rounds(four) == []
 
 
-def test_until_it_goes_it_gets_new_settings_but_keeps_its_node_and_disk(make_world: Any) -> None:
+def test_draining_disk_gets_new_settings_but_keeps_node_and_path(make_world: Any) -> None:
     world = serving(make_world(spec(ALL, devices=[{"name": "vdc", "percentage": 70}]), nodes=4))
     placement = {"nodeSelector": {"disks": "new"}}
     world.nodes[:3] = [Node(name, {"disks": "new"}) for name in ALL[:3]]
@@ -217,7 +217,7 @@ def test_until_it_goes_it_gets_new_settings_but_keeps_its_node_and_disk(make_wor
         assert ("--device" in pod["initContainers"][0]["command"]) == (name == device)
 
 
-def test_a_name_that_has_served_is_wiped_no_more(make_world: Any) -> None:
+def test_disk_that_has_served_is_not_wiped_again(make_world: Any) -> None:
     world = serving(make_world(spec(ALL[:3], devices=[{"name": "vdc"}], wipeDevices=True), nodes=4))
     world.resource["spec"]["storage"]["nodes"] = ALL
     world.step()
@@ -237,7 +237,7 @@ def test_the_chunkserver_that_a_blank_disk_replaces_is_drained_and_retired(four:
     assert rounds(four) == [(4, "retired")] and four.status().disks[3].replaces == []
 
 
-def test_a_disk_that_only_was_not_mounted_is_used_again(four: Any) -> None:
+def test_temporarily_unmounted_disk_is_reactivated(four: Any) -> None:
     old = four.mds.chunkservers[3]
     die(four, LAST, 4, lost=False)
     join(four, LAST, 5)
@@ -258,7 +258,7 @@ def test_disks_that_swap_their_names_replace_nothing(four: Any) -> None:
 
 @pytest.mark.parametrize("blank_first", [False, True])
 def test_a_replaced_disk_is_drained_although_the_names_have_shifted(four: Any, blank_first: bool) -> None:
-    """Number 1 died. After the reboot its name leads to number 4, and the name of that to the new disk."""
+    """Disk 1 dies. After a reboot, disk 4 has its device name and the new disk has that of disk 4."""
     first = four.chunkservers()[0]
     die(four, first, 1, lost=False)
     die(four, LAST, 4, lost=False)

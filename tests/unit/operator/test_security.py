@@ -1,4 +1,4 @@
-"""CA, certificates and token keys: what is made verifies, and every succession keeps old and new valid together."""
+"""Tests for the CA, certificates and token keys, including rotation without interruption."""
 
 from __future__ import annotations
 
@@ -91,8 +91,8 @@ def test_reasons_for_renewal(now: datetime) -> None:
     assert tls.renewal_reason(b"junk", authority, [], now)
 
 
-def test_succession_of_the_ca_never_breaks_a_connection(tmp_path: Path, now: datetime) -> None:
-    """At every step a peer that has only the step before still verifies."""
+def test_ca_rotation_never_breaks_a_connection(tmp_path: Path, now: datetime) -> None:
+    """At every step, a peer that is one step behind can still verify."""
     old = tls.new_authority("demo", now)
     assert tls.advance(old, "demo", now) == (old, "")
     late = now + tls.CA_LIFETIME - timedelta(days=700)
@@ -109,7 +109,7 @@ def test_succession_of_the_ca_never_breaks_a_connection(tmp_path: Path, now: dat
     assert reason and ended.retired == ()
 
 
-def test_authority_survives_its_secret(world: Any) -> None:
+def test_ca_round_trips_through_secret(world: Any) -> None:
     world.step()
     secret = world.objects["Secret", "demo-ca"]
     authority = parse_authority(secret)
@@ -120,8 +120,8 @@ def test_authority_survives_its_secret(world: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["demo-ca", "demo-etcd-ca"])
-def test_a_deleted_authority_is_replaced_without_a_moment_of_distrust(world: Any, name: str) -> None:
-    """Pods get a changed Secret at different times: whatever one holds must fit what another held a step before."""
+def test_deleted_ca_is_replaced_without_breaking_trust(world: Any, name: str) -> None:
+    """Pods see an updated Secret at different times, so consecutive versions must be compatible."""
 
     def held() -> list[tuple[x509.Certificate, list[x509.Certificate]]]:
         ours = [key for key in world.objects if key[1].endswith("-tls") and ("etcd" in key[1]) == ("etcd" in name)]
@@ -172,7 +172,7 @@ def test_certificates_of_the_roles(world: Any) -> None:
     assert list(sans) == [x509.UniformResourceIdentifier("curve:administrator")]
 
 
-def test_ten_years_of_rounds_renew_everything_in_time(make_world: Any) -> None:
+def test_ten_years_of_reconciles_renew_all_certificates_in_time(make_world: Any) -> None:
     world = make_world({"storage": {"useAllNodes": True, "directories": [{"path": "/d"}]}})
     for _ in range(150):
         world.later(days=30)
@@ -189,12 +189,12 @@ def test_ten_years_of_rounds_renew_everything_in_time(make_world: Any) -> None:
 
 
 class TestKeyring:
-    def test_the_daemons_can_read_it(self, tmp_path: Path) -> None:
+    def test_daemons_can_read_generated_keyring(self, tmp_path: Path) -> None:
         path = tmp_path / "keyring.json"
         path.write_bytes(keyring.generate(NOW, random_bytes).document())
         assert WireKeyring.load(path, SystemClock()).active == "k1"
 
-    def test_rotation_is_known_first_active_later_forgotten_last(self) -> None:
+    def test_key_rotation_distributes_then_activates_then_removes(self) -> None:
         ring = keyring.generate(NOW, random_bytes)
         now = NOW
         assert keyring.rotate(ring, now, random_bytes) == (ring, "")
@@ -209,7 +209,7 @@ class TestKeyring:
         ring, reason = keyring.rotate(ring, now + timedelta(hours=49), random_bytes)
         assert reason and ring.active == "k2" and set(ring.keys) == {"k2"}
 
-    def test_history_survives_the_secret(self) -> None:
+    def test_key_history_round_trips_through_secret(self) -> None:
         ring = keyring.generate(NOW, random_bytes)
         later = NOW + timedelta(days=31)
         ring, _ = keyring.rotate(ring, later, random_bytes)
@@ -220,7 +220,7 @@ class TestKeyring:
         assert keyring.rotate(ring, NOW + timedelta(days=100), random_bytes)[1] == ""
 
     @pytest.mark.parametrize("document", [b"{}", b"[]", b"x", b'{"active": "k9", "keys": {"k1": "eA=="}}'])
-    def test_a_broken_one_is_left_alone_and_told(self, world: Any, document: bytes) -> None:
+    def test_corrupt_keyring_is_reported_and_not_overwritten(self, world: Any, document: bytes) -> None:
         world.step()
         from curve_operator.kube.secrets import encode
 

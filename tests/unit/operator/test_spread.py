@@ -1,4 +1,4 @@
-"""A cluster on too few nodes gets more: the operator's plans, and the MDS's own schedulers, until all is apart."""
+"""Tests for spreading replicas when nodes join a small cluster, using the real operator plans and MDS schedulers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def spec(first: Any = THREE, others: Any = THREE[:1], **metaserver: Any) -> dict
 
 
 class Cluster:
-    """Daemons register with what their ConfigMaps say when they start; a step of the MDS takes a round."""
+    """A simulated cluster. Daemons register from their ConfigMaps, and each MDS step takes one round."""
 
     def __init__(self, world: Any) -> None:
         self.world = world
@@ -159,8 +159,8 @@ def started(make_world: Any, wanted: Any, nodes: int = 1) -> Cluster:
     [(THREE[:1], [["n1", "n2"]]), (THREE, [["n1"], ["n2"]]), (THREE[:1], [["a"], ["b", "c"]])],
     ids=["at-once", "one-by-one", "other-names"],
 )
-def test_every_copy_ends_on_a_node_of_its_own(make_world: Any, others: Any, arrivals: list[list[str]]) -> None:
-    """And on the way no copyset is on fewer nodes than before, or has two members away."""
+def test_every_replica_ends_up_on_a_separate_node(make_world: Any, others: Any, arrivals: list[list[str]]) -> None:
+    """Meanwhile, no copyset may span fewer nodes than before or have two members down."""
     cluster = started(make_world, spec(others=others))
     world, first = cluster.world, cluster.world.chunkservers()
     assert (world.status().health, cluster.said()[0]) == ("Healthy", "TooFewNodes")
@@ -192,7 +192,7 @@ def test_a_rollout_takes_the_disks_of_a_node_together_only_when_no_copies_share_
     assert cluster.is_apart()
 
 
-def test_zones_of_labels_are_taken_and_no_copies_gathered_for_them(make_world: Any) -> None:
+def test_zone_labels_are_adopted_without_colocating_replicas(make_world: Any) -> None:
     cluster = Cluster(make_world(spec(), nodes=1, zones=lambda _: "a"))
     cluster.run()
     cluster.world.nodes.extend(Node(f"n{index}", {ZONE_LABEL: zone}) for index, zone in enumerate("abc", 1))
@@ -208,7 +208,7 @@ def test_zones_of_labels_are_taken_and_no_copies_gathered_for_them(make_world: A
         ("mds", "Waiting", "upgraded first"),
     ],
 )
-def test_it_says_why_it_waits(make_world: Any, lack: str, reason: str, words: str) -> None:
+def test_status_explains_why_spreading_is_blocked(make_world: Any, lack: str, reason: str, words: str) -> None:
     cluster = started(make_world, spec())
     cluster.capacity, cluster.tells_crowded = {"n2": TiB} if lack == "room" else {}, lack != "mds"
     cluster.world.nodes.extend([Node("n1", {}), Node("n2", {})])
@@ -240,7 +240,7 @@ def test_named_metaservers_follow_their_list(make_world: Any) -> None:
     assert cluster.is_apart() and cluster.metaservers() == [(node, "meta0") for node in ("n0", "n1", "n2")]
 
 
-def test_a_lower_count_drains_the_surplus_and_a_higher_one_needs_no_emptied_folder(make_world: Any) -> None:
+def test_metaserver_count_can_be_lowered_and_raised_again(make_world: Any) -> None:
     cluster = started(make_world, spec(THREE[:1], count=5), nodes=5)
     cluster.world.resource["spec"] = spec(THREE[:1], count=3)
     cluster.run()
@@ -253,7 +253,7 @@ def test_a_lower_count_drains_the_surplus_and_a_higher_one_needs_no_emptied_fold
     assert cluster.metaservers()[3] == ("n3", "meta1")
 
 
-def test_mds_pods_leave_a_shared_node_one_by_one_and_not_again_and_again(make_world: Any) -> None:
+def test_colocated_mds_pods_are_moved_one_at_a_time_without_looping(make_world: Any) -> None:
     world = make_world({"storage": {"nodes": ["n0"], "directories": THREE}}, nodes=1)
     world.settle()
     pods = {pod["metadata"]["name"]: pod for pod in world.pods if pod["owner"] == "demo-mds"}

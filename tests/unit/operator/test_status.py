@@ -1,4 +1,4 @@
-"""Status and events: what an administrator asks, reasons in words, times that move only with the state."""
+"""Tests for the cluster's status, conditions and events."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from curve_operator.status.events import transitions
 from curve_operator.status.publisher import changed, unreadable
 
 
-def test_a_serving_cluster(world: Any) -> None:
+def test_status_of_healthy_cluster(world: Any) -> None:
     world.settle()
     status = world.status()
     assert (status.phase, status.health, status.ready) == ("Ready", "Healthy", "9/9")
@@ -25,7 +25,7 @@ def test_a_serving_cluster(world: Any) -> None:
     assert status.message == "the cluster serves volumes"
 
 
-def test_refused_disk_is_told_in_its_own_words(world: Any) -> None:
+def test_disk_preparation_error_appears_in_status(world: Any) -> None:
     world.step()
     name = world.chunkservers()[0]
     world.run(name, ready=False)
@@ -40,7 +40,7 @@ def test_refused_disk_is_told_in_its_own_words(world: Any) -> None:
     assert any(text in sentence for sentence in world.status().waiting_for)
 
 
-def test_waiting_is_named_while_it_is_made(world: Any) -> None:
+def test_status_shows_what_creation_is_waiting_for(world: Any) -> None:
     world.step()
     status = world.status()
     assert status.health == "Unknown"
@@ -49,7 +49,7 @@ def test_waiting_is_named_while_it_is_made(world: Any) -> None:
     assert world.status().phase == "Creating"
 
 
-def test_missing_node_comes_first(make_world: Any) -> None:
+def test_missing_node_is_reported_first(make_world: Any) -> None:
     world = make_world({"nodes": ["gone"], "storage": {"devices": [{"name": "vdb"}]}})
     world.step()
     message = world.status().message
@@ -70,8 +70,8 @@ def test_degraded_and_unavailable(world: Any) -> None:
     assert world.status().pool_created
 
 
-def test_a_missing_member_of_etcd_or_mds_degrades_it(world: Any) -> None:
-    """The MDS itself says healthy: it knows of neither."""
+def test_missing_etcd_or_mds_member_degrades_cluster(world: Any) -> None:
+    """The MDS itself reports healthy, because it tracks neither."""
     world.settle()
     world.run("demo-etcd-c", ready=False)
     world.step()
@@ -94,8 +94,8 @@ def test_a_missing_member_of_etcd_or_mds_degrades_it(world: Any) -> None:
     assert (world.status().health, world.status().message) == ("Degraded", "2/3 MDS ready")
 
 
-def test_a_cluster_whose_etcd_came_up_empty_is_still_the_same(world: Any) -> None:
-    """The MDS then begins another one, without volumes: those of the first still hold a deletion up."""
+def test_cluster_id_is_kept_when_etcd_comes_up_empty(world: Any) -> None:
+    """The MDS then starts a new, empty cluster, but the original volumes must still block deletion."""
     world.settle()
     world.register(pool=True, volumes=3)
     world.step()
@@ -150,7 +150,7 @@ def test_events_only_on_transitions(world: Any) -> None:
     assert "copyset 3" in event.message
 
 
-def test_the_first_look_does_not_warn_of_what_is_being_made(world: Any) -> None:
+def test_first_reconcile_emits_no_warnings(world: Any) -> None:
     world.step()
     assert [event for event in transitions({}, world.status()) if event.type == "Warning"] == []
 
@@ -165,7 +165,7 @@ def test_failed_actions_are_shown(world: Any) -> None:
     assert condition.status == "False" and "forbidden" in condition.message
 
 
-def test_a_resource_that_does_not_fit_keeps_the_rest_of_its_status(world: Any) -> None:
+def test_malformed_spec_keeps_rest_of_status(world: Any) -> None:
     world.settle()
     status = unreadable(ClusterStatus, world.resource, "spec.etcd.count: is 2", world.now)
     assert status.phase == "Failed" and status.cluster_id == "c-1" and "etcd.count" in status.message
@@ -197,7 +197,7 @@ def test_a_silent_disk_is_not_ready(world: Any) -> None:
 
 
 def test_the_feature_level_stays_while_the_mds_is_silent(world: Any) -> None:
-    """By it Kubernetes refuses the release before, which is tried just when things are broken."""
+    """Kubernetes uses it to reject a rollback, which is most likely to be tried during an outage."""
     world.settle()
     world.register(pool=True, level=2)
     world.step()

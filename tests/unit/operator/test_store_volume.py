@@ -1,4 +1,4 @@
-"""Plans of a CurveFilesystem on a volume of its cluster: two pods, and never an empty volume in place of data. Pure."""
+"""Tests for a CurveFilesystem stored on a volume of its own cluster. An empty volume must never replace data."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def made() -> Place:
     return place
 
 
-def test_first_the_pool_then_the_volume_then_the_pods_then_the_file_system() -> None:
+def test_creation_order_is_pool_volume_pods_filesystem() -> None:
     place = Place({"objectServer": {"size": "1500Mi"}})
     place.cluster["status"]["poolCreated"] = False
     assert not calls(place) and "until the chunkserver pool exists" in place.status.message
@@ -78,7 +78,7 @@ def test_first_the_pool_then_the_volume_then_the_pods_then_the_file_system() -> 
     ]
 
 
-def test_one_pod_is_enough_and_is_told(made: Place) -> None:
+def test_one_ready_object_server_is_enough_and_is_reported(made: Place) -> None:
     run(made, 1)
     made.step()
     (told,) = (each for each in made.status.conditions if each.type == "StoreReady")
@@ -95,14 +95,14 @@ def test_a_cluster_without_chunkservers_says_what_to_do() -> None:
     assert "has no chunkservers" in place.status.message and "objectServer.storageClassName" in place.status.message
 
 
-def test_it_grows_and_never_shrinks(made: Place) -> None:
+def test_store_volume_grows_and_never_shrinks(made: Place) -> None:
     made.resource["spec"] = {"objectServer": {"size": "20G"}}
     assert made.step().calls == [GrowVolume("shared", 7, 19 * GiB, "spec requests 19 GiB")]
     made.resource["spec"] = {"objectServer": {"size": "1Gi"}}
     assert not calls(made) and "cannot shrink" in made.status.notes[0]
 
 
-def test_new_pods_come_after_the_cluster_and_avoid_each_other_above_all(made: Place) -> None:
+def test_object_servers_upgrade_after_cluster_and_prefer_separate_nodes(made: Place) -> None:
     old = made.objects[PAIR]["spec"]["template"]["metadata"]["labels"]
     made.cluster["spec"]["image"] = "curve:2"
     made.cluster["status"]["phase"] = "Updating"
@@ -119,7 +119,7 @@ def test_new_pods_come_after_the_cluster_and_avoid_each_other_above_all(made: Pl
     assert weight(spec["template"]["metadata"]["labels"].items()) > 2 * weight(old.items()) > 0
 
 
-def test_a_toleration_that_is_given_wins(made: Place) -> None:
+def test_user_toleration_overrides_default(made: Place) -> None:
     own = {"key": "node.kubernetes.io/unreachable", "operator": "Exists"}
     made.resource["spec"] = {"objectServer": {"placement": {"tolerations": [own]}}}
     made.step()
@@ -131,7 +131,7 @@ def test_a_toleration_that_is_given_wins(made: Place) -> None:
     ("second", "came", "cordoned", "moves"),
     [("n0", 1, False, True), ("n0", -1, False, False), ("n0", 1, True, False), ("n2", 1, False, False)],
 )
-def test_the_one_that_stands_by_moves_to_a_new_node(
+def test_standby_object_server_moves_to_new_node(
     made: Place, second: str, came: int, *, cordoned: bool, moves: bool
 ) -> None:
     made.now, made.pods = START + timedelta(minutes=5), (pod(1), pod(2, second))
@@ -141,7 +141,7 @@ def test_the_one_that_stands_by_moves_to_a_new_node(
     assert (("Pod", "p2") not in made.objects) == moves
 
 
-def test_pods_that_a_shutdown_has_left_listed_do_not_count(made: Place) -> None:
+def test_pods_left_by_node_shutdown_are_ignored(made: Place) -> None:
     ended = pod(3, "n1") | {"status": {"phase": "Succeeded"}}
     made.now, made.pods = START + timedelta(minutes=5), (pod(1), pod(2), ended)
     made.nodes = (Node("n0", {}), Node("n1", {}, ready_since=START + timedelta(minutes=1)))
@@ -160,7 +160,9 @@ def test_pods_that_a_shutdown_has_left_listed_do_not_count(made: Place) -> None:
         ((Node("n1", HERE, ({"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"},), True, False),), 1),
     ],
 )
-def test_a_drain_of_the_only_node_for_them_ends(made: Place, second: str, others: tuple[Node, ...], away: int) -> None:
+def test_only_node_for_object_servers_can_be_drained(
+    made: Place, second: str, others: tuple[Node, ...], away: int
+) -> None:
     made.resource["spec"] = {"objectServer": {"placement": {"nodeSelector": HERE}}}
     made.pods, made.nodes = (pod(1), pod(2, second)), (Node("n0", HERE, unschedulable=True), *others)
     made.step()
@@ -168,7 +170,7 @@ def test_a_drain_of_the_only_node_for_them_ends(made: Place, second: str, others
     assert (budget["maxUnavailable"], budget["unhealthyPodEvictionPolicy"]) == (away, "AlwaysAllow")
 
 
-def test_a_rollout_that_stands_still_is_told(made: Place) -> None:
+def test_stuck_rollout_is_reported(made: Place) -> None:
     waiting = {"name": "objectserver", "state": {"waiting": {"reason": "ImagePullBackOff"}}}
     made.pods = (pod(1), pod(2, "n1"), pod(3) | {"status": {"containerStatuses": [waiting]}})
     made.step()
@@ -189,7 +191,7 @@ def test_an_earlier_volume_that_a_restore_has_put_at_its_path_is_not_served(made
 
 
 @pytest.mark.parametrize("record", [RECORD, None])
-def test_a_resource_without_a_class_stays_on_the_claim_that_it_finds(record: Any) -> None:
+def test_resource_without_storage_class_keeps_existing_pvc(record: Any) -> None:
     earlier = Place()
     earlier.step()
     earlier.run()
@@ -214,7 +216,9 @@ def test_a_resource_without_a_class_stays_on_the_claim_that_it_finds(record: Any
         (Answers(error="silence"), "silence"),
     ],
 )
-def test_no_empty_one_takes_the_place_of_data(made: Place, answers: Answers, words: str, *, status: bool) -> None:
+def test_lost_store_volume_is_not_replaced_by_empty_one(
+    made: Place, answers: Answers, words: str, *, status: bool
+) -> None:
     if not status:
         del made.resource["status"]
     made.answers = answers
@@ -228,7 +232,7 @@ def test_an_adopted_volume_gets_its_size_and_then_its_label_before_the_file_syst
     assert calls(made) == [MarkVolume] and made.status.phase == "Failed"
 
 
-def test_a_volume_of_somebody_else_is_neither_used_nor_deleted_unless_it_is_named() -> None:
+def test_foreign_volume_is_not_used_or_deleted_unless_annotated() -> None:
     place = Place({})
     place.answers = replace(NOTHING, volume=Volume(9, PATH, 10 * GiB))
     assert not calls(place) and not place.objects and f"{names.ANNOTATION_STORE_VOLUME}=9" in place.status.message
@@ -253,7 +257,7 @@ def test_a_found_volume_gets_no_empty_file_system_in_place_of_the_found_one() ->
 
 
 def test_a_new_resource_serves_data_that_the_mds_has_forgotten_and_can_delete_them() -> None:
-    """Who adopts the file system asks its store; who wants an empty one has been told to delete the resource."""
+    """Adoption queries the store, and deleting the resource is the documented way to get an empty file system."""
     place = Place({})
     place.answers = replace(NOTHING, volume=VOLUME)
     assert not calls(place) and place.status.phase == "Failed" and PAIR in place.objects
@@ -267,7 +271,7 @@ class TestDeletion:
         made.delete()
         assert not calls(made) and "a restore has found" in made.status.in_use
 
-    def test_the_file_system_then_the_pods_then_the_volume(self, made: Place) -> None:
+    def test_deletion_order_is_filesystem_pods_volume(self, made: Place) -> None:
         made.delete()
         made.pods = (pod(1),)
         assert calls(made) == [MarkVolume, Remove] and PAIR in made.objects
@@ -281,7 +285,7 @@ class TestDeletion:
         assert made.released()
 
     @pytest.mark.parametrize("lost", ["status", "mark"])
-    def test_data_that_the_mds_has_forgotten_go_only_when_confirmed(self, made: Place, lost: str) -> None:
+    def test_data_unknown_to_mds_is_deleted_only_when_confirmed(self, made: Place, lost: str) -> None:
         if lost == "status":
             del made.resource["status"]
         made.answers = replace(NOTHING, volume=NEW if lost == "mark" else VOLUME)
@@ -297,7 +301,7 @@ class TestDeletion:
             replace(EMPTY, record=replace(RECORD, store="curve://shared-objects.old.svc:6900"), volume=VOLUME),
         ],
     )
-    def test_what_may_be_another_file_systems_stays(self, made: Place, answers: Answers) -> None:
+    def test_volume_possibly_used_by_another_filesystem_is_kept(self, made: Place, answers: Answers) -> None:
         made.answers = answers
         made.delete()
         assert not calls(made) and not calls(made) and made.released()

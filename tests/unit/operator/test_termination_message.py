@@ -1,4 +1,4 @@
-"""Why a daemon does not run reaches the status in its own words, and whole."""
+"""Tests for showing a daemon's termination message in the status."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ def ended(message: str, code: int = 1, reason: str = "Error") -> list[dict[str, 
     ],
     ids=["refusal", "complaint", "complaint-of-lines", "traceback", "etcd", "plain", "nothing", "cut"],
 )  # fmt: skip
-def test_what_is_told_of_a_termination_message(message: str, told: str) -> None:
+def test_termination_message_is_summarized_for_status(message: str, told: str) -> None:
     assert trouble({"status": {"containerStatuses": ended(message)}}) == told
 
 
-def test_the_log_of_one_that_was_killed_is_not_the_reason() -> None:
+def test_killed_container_reports_exit_reason_instead_of_log() -> None:
     pod = {"status": {"containerStatuses": ended("a warning of a library", 137, "OOMKilled")}}
     assert trouble(pod) == "container c exited with OOMKilled 137"
 
 
-def test_every_container_leaves_the_end_of_its_log(world: Any) -> None:
+def test_every_container_falls_back_to_logs_for_termination_message(world: Any) -> None:
     world.settle()
     pods = [item["spec"]["template"]["spec"] for (kind, _), item in world.objects.items() if kind == "StatefulSet"]
     containers = [each for pod in pods for each in (*pod.get("initContainers", ()), *pod["containers"])]

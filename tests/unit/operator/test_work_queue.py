@@ -1,4 +1,4 @@
-"""Workers: one round at a time per cluster, woken by events, retried with growing pauses, gone with the cluster."""
+"""Tests for the per-cluster reconcile workers: event coalescing, retries and cleanup."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_a_burst_of_events_is_one_round_and_rounds_do_not_overlap() -> None:
+async def test_event_burst_is_coalesced_and_reconciles_do_not_overlap() -> None:
     running = rounds = most = 0
 
     async def run(namespace: str, name: str) -> Outcome:
@@ -38,7 +38,7 @@ async def test_a_burst_of_events_is_one_round_and_rounds_do_not_overlap() -> Non
     await workers.close()
 
 
-async def test_time_alone_is_a_reason() -> None:
+async def test_reconcile_runs_periodically_without_events() -> None:
     rounds = 0
 
     async def run(namespace: str, name: str) -> Outcome:
@@ -88,7 +88,7 @@ async def test_a_deleted_cluster_is_forgotten_and_may_come_back() -> None:
     assert not workers._tasks or all(task.done() for task in workers._tasks.values())
 
 
-async def test_a_round_that_hangs_makes_the_operator_unhealthy() -> None:
+async def test_hung_reconcile_makes_operator_unhealthy() -> None:
     clock = ManualClock()
     started = asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""Nodes come and go: what the operator calls servers and zones, before the MDS's own rules."""
+"""Tests that the server and zone names chosen by the operator stay valid for the MDS as nodes change."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DISKS = [{"path": "/d0"}, {"path": "/d1"}, {"path": "/d2"}]
 
 
 def place(count: int, existing: list[Existing], disks: Any = DISKS) -> Layout:
-    """disks: of every node but the first, which has three or more."""
+    """Compute a layout. `disks` applies to every node except the first, which has at least three."""
     first = {"node": "n0", "directories": disks if len(disks) > 1 else DISKS}
     spec = {"storage": {"useAllNodes": True, "directories": disks, "selectedNodes": [first]}}
     settings = interpret(
@@ -37,7 +37,7 @@ def running(found: Layout) -> list[Existing]:
 
 
 class Quiet:
-    """No chunkserver is called in these tests."""
+    """A stub transport. These tests never call a chunkserver."""
 
     async def call(self, address: str, type: int, meta: bytes, timeout: float) -> None:
         raise AssertionError(address)
@@ -49,7 +49,7 @@ class NoTokens:
 
 
 class Mds:
-    """The real topology over a dict."""
+    """The real MDS topology service on an in-memory store."""
 
     def __init__(self, folder: Path) -> None:
         etcd = EtcdConfig(endpoints=["127.0.0.1:2379"])
@@ -92,7 +92,7 @@ async def test_every_chunkserver_may_restart_after_nodes_came_or_went(mds: Mds, 
             assert (item.zone, item.server) == (before.zone, before.server)
 
 
-async def test_a_cluster_that_an_older_release_had_renamed_heals(mds: Mds) -> None:
+async def test_server_names_changed_by_older_release_are_repaired(mds: Mds) -> None:
     """Its configuration says `n0` for three servers in three zones: the second to restart was refused."""
     first = place(1, [])
     for slot in first.slots:
@@ -103,8 +103,8 @@ async def test_a_cluster_that_an_older_release_had_renamed_heals(mds: Mds) -> No
         await mds.restart(slot)
 
 
-def test_the_server_is_kept_with_the_statefulset(make_world: Any) -> None:
-    """And read from the configuration where an older release kept none."""
+def test_server_name_is_stored_on_statefulset(make_world: Any) -> None:
+    """For StatefulSets from older releases, it is read from the configuration."""
     world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
     world.step()
     servers = {item.server for item in world.observed().existing("chunkserver")}
@@ -114,7 +114,7 @@ def test_the_server_is_kept_with_the_statefulset(make_world: Any) -> None:
     assert {item.server for item in world.observed().existing("chunkserver")} == servers
 
 
-def test_places_survive_the_deletion_of_every_workload(make_world: Any) -> None:
+def test_placement_survives_deletion_of_all_workloads(make_world: Any) -> None:
     world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
     world.settle()
     before = world.observed().existing("chunkserver")
@@ -127,7 +127,7 @@ def test_places_survive_the_deletion_of_every_workload(make_world: Any) -> None:
 
 
 def test_members_of_etcd_return_to_their_data(make_world: Any) -> None:
-    """Made on one node, where all three stayed when others joined; then somebody deletes their StatefulSets."""
+    """All three members were created on one node, other nodes joined, and then their StatefulSets are deleted."""
     world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
     world.settle()
     world.nodes.extend([Node("n1", {}), Node("n2", {})])
@@ -171,7 +171,7 @@ def test_etcd_without_any_member_returns_to_its_data_whatever_the_resource_names
     assert places() == before, "also one after the other"
 
 
-def test_a_cluster_made_again_on_wrong_nodes_can_be_led_to_its_data(make_world: Any) -> None:
+def test_cluster_recreated_on_wrong_nodes_can_be_pointed_at_its_data(make_world: Any) -> None:
     """Its namespace was deleted, and spec.nodes forgotten: etcd came up empty, and no chunkserver registers there."""
     world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=5)
     for _ in range(3):
