@@ -1,4 +1,4 @@
-"""Which backups of a folder stay."""
+"""Tests for backup retention."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def left(folder: Path) -> set[str]:
 
 
 @pytest.mark.parametrize(("keep", "stay"), [(0, {OLD, FUTURE}), (1, set()), (2, {FUTURE})])
-async def test_the_new_one_stays_whatever_the_clocks_have_said(tmp_path: Path, keep: int, stay: set[str]) -> None:
+async def test_new_backup_is_kept_despite_clock_skew(tmp_path: Path, keep: int, stay: set[str]) -> None:
     others = {"notes", name_of("c-2", 0)}
     for name in (OLD, FUTURE, *others):
         (tmp_path / name).touch()
@@ -26,7 +26,7 @@ async def test_the_new_one_stays_whatever_the_clocks_have_said(tmp_path: Path, k
     assert left(tmp_path) == {FIRST, *stay, *others}
 
 
-async def test_backups_that_end_together_do_not_remove_each_other(tmp_path: Path) -> None:
+async def test_concurrent_backups_do_not_remove_each_other(tmp_path: Path) -> None:
     place = Place(str(tmp_path), {})
     (tmp_path / OLD).touch()
     async with place.pruned(FIRST, 1), place.pruned(SECOND, 1):

@@ -1,4 +1,4 @@
-"""Commands against a gRPC server that answers like an MDS: what is asked for, and what is shown."""
+"""Tests for the requests and output of CLI commands, against a fake MDS."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def mds(tmp_path: Path) -> AsyncIterator[tuple[FakeMds, Path]]:
 
 
 async def curve(config: Path, *arguments: str) -> tuple[int, str, str]:
-    """In a process of its own, as users run it."""
+    """Run `curve` in a subprocess and return its exit status, stdout and stderr."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
@@ -94,7 +94,7 @@ async def curve(config: Path, *arguments: str) -> tuple[int, str, str]:
     return process.returncode or 0, out.decode(), err.decode()
 
 
-async def test_create_sends_what_was_typed(mds: tuple[FakeMds, Path]) -> None:
+async def test_volume_create_sends_given_options(mds: tuple[FakeMds, Path]) -> None:
     fake, config = mds
     code, out, _err = await curve(
         config, "volume", "create", "/a", "--size", "2Gi", "--iops", "100", "--bandwidth", "1Mi", "--label", "a=b",
@@ -107,7 +107,7 @@ async def test_create_sends_what_was_typed(mds: tuple[FakeMds, Path]) -> None:
     assert dict(request.labels) == {"a": "b"}
 
 
-async def test_an_error_of_the_mds_reaches_the_user_whole(mds: tuple[FakeMds, Path]) -> None:
+async def test_mds_error_is_printed_with_remedy(mds: tuple[FakeMds, Path]) -> None:
     _fake, config = mds
     code, out, err = await curve(config, "volume", "create", "/full", "--size", "2Gi")
     assert (code, out) == (7, "")
@@ -121,7 +121,7 @@ async def test_list_reads_all_pages(mds: tuple[FakeMds, Path]) -> None:
     assert [request.start_after for request in fake.requests] == ["", "/b"]
 
 
-async def test_status_is_one_screen_with_a_word_and_reasons(mds: tuple[FakeMds, Path]) -> None:
+async def test_status_shows_health_and_reasons(mds: tuple[FakeMds, Path]) -> None:
     fake, config = mds
     code, out, _err = await curve(config, "status")
     assert code == 0
@@ -135,7 +135,7 @@ async def test_status_is_one_screen_with_a_word_and_reasons(mds: tuple[FakeMds, 
     assert code == 0 and "health: healthy" in out
 
 
-async def test_status_says_that_its_space_is_what_is_left_after_replication(mds: tuple[FakeMds, Path]) -> None:
+async def test_status_labels_capacity_as_after_replication(mds: tuple[FakeMds, Path]) -> None:
     _code, out, _err = await curve(mds[1], "status")
     assert "used, after replication" in out and "all replicas counted" not in out
 
@@ -151,6 +151,6 @@ async def test_feature_level_is_shown_and_raised(mds: tuple[FakeMds, Path]) -> N
     assert await curve(config, "feature-level", "raise") == (0, "the cluster is at feature level 2\n", "")
 
 
-async def test_a_negative_age_to_purge_is_a_wrong_argument(mds: tuple[FakeMds, Path]) -> None:
+async def test_negative_purge_age_is_a_usage_error(mds: tuple[FakeMds, Path]) -> None:
     code, _out, err = await curve(mds[1], "volume", "purge", "--older-than", "-12", "--yes")
     assert code == 2 and "--older-than" in err and "Traceback" not in err

@@ -1,4 +1,4 @@
-"""Which volume `curve volume detach` means: the host knows only the path that each had when it was attached."""
+"""Tests for resolving the path in `curve volume detach`. The volume host knows only the path at attach time."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from curve_storage.proto import mds_pb2, volumehost_pb2
 
 
 class Node:
-    """Volume host and MDS in one. devices: number → path at the host; paths: path → number at the MDS."""
+    """A fake volume host and MDS. `devices` maps volume IDs to host paths, and `paths` maps MDS paths to IDs."""
 
     def __init__(self, devices: dict[int, str], paths: dict[str, int]) -> None:
         self.devices = devices
         self.paths = paths
         self.mounted: set[int] = set()
         self.released: list[int] = []
-        self.silent = 0  # so many questions to the MDS find no answer
+        # The number of MDS requests that fail.
+        self.silent = 0
 
     async def call(self, method: str, request: Any, timeout: float = 0) -> Any:
         if method == "Info":
@@ -49,7 +50,7 @@ class Node:
 
 
 @pytest.mark.parametrize("silent", [0, 1])
-async def test_a_renamed_volume_is_not_given_free_while_its_device_is_there(silent: int) -> None:
+async def test_renamed_volume_is_not_released_while_its_device_exists(silent: int) -> None:
     node = Node({1: "/db"}, {"/old": 1})
     node.mounted.add(1)
     node.silent = silent
@@ -61,14 +62,14 @@ async def test_a_renamed_volume_is_not_given_free_while_its_device_is_there(sile
     assert (node.devices, node.released) == ({}, [1])
 
 
-async def test_a_path_means_the_volume_that_has_it_now() -> None:
+async def test_detach_resolves_path_to_its_current_volume() -> None:
     node = Node({1: "/db", 2: "/db"}, {"/old": 1, "/db": 2})
     await node.detach("/db")
     assert (list(node.devices), node.released) == ([1], [2])
 
 
 @pytest.mark.parametrize("silent", [0, 9])
-async def test_what_the_mds_does_not_tell_goes_by_the_path_of_the_host(silent: int) -> None:
+async def test_detach_falls_back_to_host_path_when_mds_lookup_fails(silent: int) -> None:
     node = Node({1: "/db"}, {})
     node.silent = silent
     await node.detach("/db")

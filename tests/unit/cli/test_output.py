@@ -1,4 +1,4 @@
-"""Plain data of messages, exit status of errors, command lines that are refused before anything is sent."""
+"""Tests for output formats, exit statuses and argument validation."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_messages_become_plain_data() -> None:
     assert iso(0) is None
 
 
-def test_three_forms_carry_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_yaml_and_table_show_same_data(capsys: pytest.CaptureFixture[str]) -> None:
     rows = [{"name": "ä", "n": 1}]
     columns = [Column("NAME", lambda r: r["name"]), Column("N", lambda r: str(r["n"]), right=True)]
     show_rows(rows, columns, Format.JSON, empty="none")
@@ -69,11 +69,11 @@ def test_three_forms_carry_the_same(capsys: pytest.CaptureFixture[str]) -> None:
         (errors.Internal("x"), 1),
     ],
 )
-def test_exit_status(error: errors.CurveError, status: int) -> None:
+def test_errors_map_to_exit_statuses(error: errors.CurveError, status: int) -> None:
     assert cli.exit_status(error) == status
 
 
-def test_volumes_on_the_command_line() -> None:
+def test_volume_argument_accepts_path_or_id() -> None:
     assert volume_ref("/a/b").path == "/a/b"
     assert volume_ref("12").id == 12
     with pytest.raises(errors.InvalidArgument, match="/demo"):
@@ -119,7 +119,7 @@ def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], *ar
         (["nonsense"], 2, "nonsense"),
     ],
 )
-def test_refusals_say_what_to_do(
+def test_invalid_commands_fail_with_remedy(
     arguments: list[str],
     status: int,
     words: str,
@@ -139,7 +139,9 @@ def test_refusals_say_what_to_do(
     assert words in err
 
 
-def test_no_etcd_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_etcd_binary_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.delenv("CURVE_ETCD", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("CURVE_CACHE", str(tmp_path))
@@ -148,7 +150,7 @@ def test_no_etcd_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys
     assert not (tmp_path / "p").exists()
 
 
-def test_an_unreachable_cluster_is_said(
+def test_unreachable_cluster_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = tmp_path / "client.yaml"

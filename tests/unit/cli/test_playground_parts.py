@@ -1,4 +1,4 @@
-"""How a playground knows its processes, keeps its state, and chooses its ports."""
+"""Tests for the playground's process tracking, state file and port selection."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_process_is_known_by_pid_and_start_time(tmp_path: Path) -> None:
     assert not alive(known) and marked(mark) == []
 
 
-def test_ending_a_process_that_does_not_want_to(tmp_path: Path) -> None:
+def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     mark = state.new_mark()
     stubborn, stopped = sleeper(tmp_path, mark, stubborn=True), sleeper(tmp_path, mark)
     os.kill(stopped.pid, signal.SIGSTOP)
@@ -58,12 +58,12 @@ def test_ending_a_process_that_does_not_want_to(tmp_path: Path) -> None:
     assert not alive(stubborn) and not alive(stopped)
 
 
-def test_a_program_that_is_missing_is_said(tmp_path: Path) -> None:
+def test_missing_program_is_reported(tmp_path: Path) -> None:
     with pytest.raises(errors.Unavailable, match="cannot start the program"):
         spawn([str(tmp_path / "none")], tmp_path / "log", dict(os.environ))
 
 
-def test_state_survives_and_refuses_what_it_is_not(tmp_path: Path) -> None:
+def test_playground_state_round_trips_and_rejects_invalid_file(tmp_path: Path) -> None:
     assert state.load(tmp_path) is None
     written = state.State(mark="m", chunkservers=4, ports={"a": 1}, processes={"etcd": (1, 2)})
     state.save(tmp_path, written)
@@ -74,14 +74,14 @@ def test_state_survives_and_refuses_what_it_is_not(tmp_path: Path) -> None:
         state.load(tmp_path)
 
 
-def test_without_metaservers_the_state_has_nothing_that_the_release_before_refuses(tmp_path: Path) -> None:
+def test_state_without_metaservers_is_readable_by_previous_release(tmp_path: Path) -> None:
     state.save(tmp_path, state.State())
     assert "metaservers" not in (tmp_path / "state.json").read_text()
     state.save(tmp_path, state.State(metaservers=3))
     assert state.load(tmp_path) == state.State(metaservers=3)
 
 
-def test_one_command_at_a_time(tmp_path: Path) -> None:
+def test_playground_lock_allows_one_command_at_a_time(tmp_path: Path) -> None:
     with state.exclusive(tmp_path), pytest.raises(errors.InUse), state.exclusive(tmp_path):
         pass
     with state.exclusive(tmp_path):
@@ -133,7 +133,7 @@ def test_configurations_are_what_the_daemons_accept(tmp_path: Path) -> None:
     assert yaml.safe_load((tmp_path / "config/mds1.yaml").read_text())["name"] == "mds1"
 
 
-async def test_another_shape_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_changing_existing_playground_layout_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CURVE_ETCD", sys.executable)
     state.save(tmp_path, state.State(mark="m", chunkservers=3, pool_size=GiB))
     playground = Playground(tmp_path)
@@ -145,7 +145,7 @@ async def test_another_shape_is_refused(tmp_path: Path, monkeypatch: pytest.Monk
         Playground(tmp_path / "elsewhere").layout()
 
 
-async def test_down_ends_what_was_never_noted(tmp_path: Path) -> None:
+async def test_down_stops_unrecorded_playground_processes(tmp_path: Path) -> None:
     mark = state.new_mark()
     state.save(tmp_path, state.State(mark=mark, volumehost=False))
     stray, other = sleeper(tmp_path, mark), sleeper(tmp_path, state.new_mark())
@@ -159,7 +159,7 @@ async def test_down_ends_what_was_never_noted(tmp_path: Path) -> None:
     assert await Playground(tmp_path / "none").down() == []
 
 
-def test_nothing_of_others_is_found_on_this_machine(tmp_path: Path) -> None:
+def test_cleanup_ignores_unrelated_devices_and_mounts(tmp_path: Path) -> None:
     assert cleanup.loops_under(tmp_path) == [] and cleanup.fuse_mounts(tmp_path) == []
     assert cleanup.clean(tmp_path) == [] and cleanup.unmount_filesystems(tmp_path) == []
 

@@ -1,4 +1,4 @@
-"""A playground whose processes live elsewhere: addresses, network namespaces, data directories."""
+"""Tests for a playground with custom addresses, network namespaces and data directories."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def placed(directory: Path) -> Layout:
     return Layout(directory, loaded)
 
 
-def test_everyone_is_told_the_addresses(tmp_path: Path) -> None:
+def test_generated_configs_use_custom_addresses(tmp_path: Path) -> None:
     layout = placed(tmp_path)
     layout.write()
     read = lambda name: yaml.safe_load((tmp_path / "config" / f"{name}.yaml").read_text())  # noqa: E731
@@ -46,14 +46,14 @@ def test_everyone_is_told_the_addresses(tmp_path: Path) -> None:
     assert not (tmp_path / "chunkserver1").exists()
 
 
-def test_programs_start_where_they_live(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_programs_start_in_their_network_namespace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CURVE_ETCD", sys.executable)
     programs = placed(tmp_path).programs()
     assert programs["etcd"].namespace == "/net/etcd" and programs["mds2"].namespace == ""
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="entering a network namespace needs root")
-def test_a_program_in_a_namespace_is_known_as_itself(tmp_path: Path) -> None:
+def test_process_in_namespace_is_tracked_by_its_own_pid(tmp_path: Path) -> None:
     holder = subprocess.Popen(["unshare", "--net", "sleep", "100"])
     argv = [sys.executable, "-c", "import time; time.sleep(100)"]
     known = None
@@ -82,7 +82,7 @@ def test_open_files_of_a_process(tmp_path: Path) -> None:
     assert not holds_open(os.getpid(), str(path)) and not holds_open(2**22 + 1, str(path))
 
 
-def test_space_is_asked_of_the_file_system_that_is_used(tmp_path: Path) -> None:
+def test_free_space_is_checked_on_data_directory_file_system(tmp_path: Path) -> None:
     free = os.statvfs(tmp_path)
     huge = free.f_bavail * free.f_frsize
     at_home = state.State(pool_size=huge)
