@@ -1,4 +1,4 @@
-"""When a FUSE connection may be aborted, and which one it is."""
+"""Tests for deciding whether to abort a FUSE connection and for identifying it."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ MOUNTED = parse("91 67 0:55 / /n/volumes/7/mount rw - fuse.curve curve:7 rw")[0]
 
 @pytest.mark.parametrize("phase", [None, *Phase])
 @pytest.mark.parametrize("kept", [False, True])
-def test_what_is_served_is_never_aborted(phase: Phase | None, kept: bool) -> None:
+def test_served_connection_is_never_aborted(phase: Phase | None, kept: bool) -> None:
     assert not fuse_abort.abandoned(phase, kept=kept, served=True)
 
 
-def test_an_attached_volume_waits_for_its_successor() -> None:
+def test_attached_volume_with_kept_descriptor_is_not_aborted() -> None:
     assert not fuse_abort.abandoned(Phase.ATTACHED, kept=True, served=False)
     assert fuse_abort.abandoned(Phase.ATTACHED, kept=False, served=False), "no successor can have the descriptor"
     for phase in (None, Phase.ATTACHING, Phase.DETACHING):
@@ -42,7 +42,7 @@ def test_an_attached_volume_is_not_ended_by_mistake(monkeypatch: pytest.MonkeyPa
     assert aborted == [55]
 
 
-def test_the_connection_is_certain_or_none() -> None:
+def test_connection_id_is_returned_only_when_certain() -> None:
     assert fuse_abort.connection_of(STATE, MOUNTED, DEVICE) == 55, "what is mounted now"
     assert fuse_abort.connection_of(STATE, None, DEVICE) == 41, "kept by the loop device"
     assert fuse_abort.connection_of(STATE, None, None) is None, "the number may be another's by now"
@@ -51,14 +51,14 @@ def test_the_connection_is_certain_or_none() -> None:
     assert fuse_abort.connection_of(None, other, None) is None
 
 
-def test_a_process_whose_end_is_held_up_serves_nothing() -> None:
+def test_exiting_process_is_detected_from_proc_stat() -> None:
     line = "12112 (curve-vol) 1) {} 1 1 1 0 -1 {} 1"
     assert exiting(line.format("Z", 0x40040C)) and exiting(line.format("D", 0x4))
     assert not exiting(line.format("S", 0x400100)) and not exiting(line.format("T", 0x400000))
     assert not exiting(Path("/proc/self/stat").read_text())
 
 
-def test_who_listens(tmp_path: Path) -> None:
+def test_listener_returns_pid_of_socket_owner(tmp_path: Path) -> None:
     path = tmp_path / "control.1"
     assert listener(path) is None
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:

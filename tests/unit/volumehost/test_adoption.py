@@ -1,4 +1,4 @@
-"""A host that ends in the middle of an upgrade leaves a data process that withholds its errors."""
+"""Tests for adopting data processes after the volume host exits in the middle of an upgrade."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def found(served: Any) -> Mock:
 
 
 async def adopting(*processes: Mock) -> Any:
-    """processes: the newest first. The keeper is new, too."""
+    """Adopt `processes`, given newest first, with a freshly started keeper."""
     node = Mock(clock=SystemClock(), keeper=AsyncMock(names=AsyncMock(return_value={})))
     attachment: Any = Attachment(node, Mock(path="/a", phase=Phase.ATTACHED, backend=Backend.LOOP))
     attachment._find_processes = AsyncMock(return_value=processes)
@@ -38,7 +38,7 @@ async def adopting(*processes: Mock) -> Any:
 
 
 @pytest.mark.parametrize("withheld", [0, 2])
-async def test_the_next_host_lets_it_answer_again_or_has_its_requests_repeated(tmp_path: Path, withheld: int) -> None:
+async def test_adopted_process_resumes_replies_or_is_replaced(tmp_path: Path, withheld: int) -> None:
     serving = process(tmp_path)
     serving._serving()
     serving._session = Mock(withheld=withheld)
@@ -48,7 +48,7 @@ async def test_the_next_host_lets_it_answer_again_or_has_its_requests_repeated(t
     assert serving._session.withhold_errors == old.kill.called == serving._finished.is_set() == bool(withheld)
 
 
-async def test_who_has_given_way_answers_no_error_whatever_it_is_told(tmp_path: Path) -> None:
+async def test_process_that_stepped_down_keeps_withholding_errors(tmp_path: Path) -> None:
     serving = process(tmp_path)
     serving._session = Mock(withheld=0)
     serving._fenced()
@@ -56,13 +56,13 @@ async def test_who_has_given_way_answers_no_error_whatever_it_is_told(tmp_path: 
     assert serving._session.withhold_errors
 
 
-async def test_one_that_does_not_say_what_it_has_withheld_is_replaced() -> None:
+async def test_process_that_does_not_report_withheld_errors_is_replaced() -> None:
     old = Mock(report={"stage": "serving", "prepared": True}, ask=AsyncMock(side_effect=DeadlineExceeded("late")))
     await adopting(old)
     assert old.kill.called
 
 
-async def test_a_successor_of_the_first_release_that_nobody_tells_to_go_is_replaced() -> None:
+async def test_waiting_successor_from_first_release_is_replaced() -> None:
     new, old = (AsyncMock(report={"stage": stage}, kill=Mock()) for stage in ("opening", "serving"))
     await adopting(new, old)
     assert new.kill.called and old.kill.called and not old.ask.called

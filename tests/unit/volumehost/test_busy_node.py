@@ -1,4 +1,4 @@
-"""A node whose processors others keep busy: what little the host's container gets goes to who has to serve."""
+"""Tests for the volume host on a CPU-starved node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from curve_storage.volumehost.host import VolumeHost
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
 
 PATIENCE = 0.3
-# Its second answer takes so many seconds of a processor, at the lowest priority if they are few.
+# This program burns the given CPU seconds before its second reply, at the lowest priority if less than one.
 ANSWERS = """
 import asyncio, os, pathlib, sys, time
 from curve_storage.volumehost.ipc.server import ControlServer
@@ -42,7 +42,7 @@ asyncio.run(main())
 
 @contextmanager
 def on_one_processor(program: str, *arguments: object) -> Iterator[subprocess.Popen[bytes]]:
-    """From the first line that it prints."""
+    """Run a program pinned to one CPU and yield once it has printed its first line."""
     with subprocess.Popen([sys.executable, "-c", program, *map(str, arguments)], stdout=subprocess.PIPE) as child:
         try:
             assert child.stdout is not None and child.stdout.readline()
@@ -54,9 +54,7 @@ def on_one_processor(program: str, *arguments: object) -> Iterator[subprocess.Po
 
 @pytest.mark.parametrize("by", ["watch", "find"])
 @pytest.mark.parametrize(("work", "spared"), [(0.025, True), (1000, False)], ids=["starved", "spinning"])
-async def test_a_process_that_gets_no_processor_is_not_taken_for_hung(
-    tmp_path: Path, by: str, work: float, spared: bool
-) -> None:
+async def test_cpu_starved_process_is_not_treated_as_hung(tmp_path: Path, by: str, work: float, spared: bool) -> None:
     control, clock = tmp_path / "control", SystemClock()
     with on_one_processor(ANSWERS, control, work) as child, on_one_processor("print(flush=True)\nwhile True: pass"):
         process, answers = DataProcess(child.pid, control, clock), []
@@ -75,7 +73,7 @@ async def test_a_process_that_gets_no_processor_is_not_taken_for_hung(
             await process.end(0)
 
 
-async def test_no_spare_is_loaded_before_the_data_processes_serve(tmp_path: Path) -> None:
+async def test_warm_spare_starts_only_after_data_processes_are_serving(tmp_path: Path) -> None:
     host = VolumeHost(VolumeHostConfig(root=tmp_path, node="node"), SystemClock())
     mount, spares = host.mounts._add(MountState(1, "shared", "/mnt")), (host.mounts.spare, host._node.spare)
     mount.process = DataProcess(os.getpid(), tmp_path / "control", SystemClock())

@@ -1,4 +1,4 @@
-"""A device whose I/O waits holds up whoever asks the kernel to unbind it, or to keep it."""
+"""Tests for detaching a device with stalled I/O, which blocks the kernel's unbind call."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from curve_storage.errors import InUse
 from curve_storage.volumehost.block import attachment as module
 
 
-async def test_a_plain_detach_ends_so_that_a_forced_one_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_detach_times_out_so_forced_detach_can_run(monkeypatch: pytest.MonkeyPatch) -> None:
     flows = threading.Event()
     monkeypatch.setattr(loop, "detach", lambda *_, **__: flows.wait())
     monkeypatch.setattr(module, "PROBE", 0.05)
@@ -32,7 +32,7 @@ async def test_a_plain_detach_ends_so_that_a_forced_one_gets_its_turn(monkeypatc
         flows.set()
 
 
-async def test_refused_detaches_leave_the_threads_to_other_volumes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_detaches_do_not_exhaust_thread_pool(monkeypatch: pytest.MonkeyPatch) -> None:
     flows = threading.Event()
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
     stalled: Any = module.Attachment(Mock(), Mock(path="/a"))

@@ -1,4 +1,4 @@
-"""The successor of an upgrade fences the process that still serves: its NBD clients must repeat, not fail."""
+"""Tests that NBD clients retry, rather than fail, when an upgrade fences the old data process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from curve_storage.volumehost.volume_process import VolumeProcess, parse_argumen
 from e2e.chaos.file_device import FileDevice
 
 
-async def test_a_write_in_hand_gets_no_error(tmp_path: Path) -> None:
+async def test_fenced_nbd_write_closes_connection_without_error_reply(tmp_path: Path) -> None:
     file, socket = tmp_path / "d", tmp_path / "n"
     file.write_bytes(bytes(4096))
     process: Any = VolumeProcess(

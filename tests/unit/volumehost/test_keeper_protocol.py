@@ -31,7 +31,7 @@ def pipe_end() -> tuple[int, int]:
 
 
 def closed(write: int) -> bool:
-    """Whether nobody has the other end of this pipe any more."""
+    """Return whether the read end of the pipe has been closed everywhere."""
     try:
         os.write(write, b"x")
     except BrokenPipeError:
@@ -55,7 +55,7 @@ def test_store_get_list_delete() -> None:
     os.close(write)
 
 
-def test_the_names_of_any_number_of_volumes_come_in_parts() -> None:
+def test_large_list_reply_is_paginated() -> None:
     keeper = Keeper()
     blob = {"mount": "/var/lib/curve/volumehost/volumes/40000/mount", "facts": {"flags": 550829555717}}
     for number in range(3000):
@@ -93,7 +93,7 @@ def test_a_replaced_descriptor_is_closed() -> None:
         {"version": 1, "op": "get", "name": 7}, {"version": 1, "op": "get", "name": "absent"},
     ],
 )  # fmt: skip
-def test_refusals_say_why_and_close_what_came_along(message: dict[str, Any]) -> None:
+def test_rejected_request_returns_error_and_closes_descriptors(message: dict[str, Any]) -> None:
     read, write = pipe_end()
     reply, descriptors = Keeper().handle(message, [read])
     assert not reply["ok"] and reply["error"] and descriptors == []
@@ -105,7 +105,7 @@ def test_a_blob_without_a_descriptor_needs_a_known_name() -> None:
     assert "no descriptor" in call(Keeper(), op="store", name="new", blob=1)[0]["error"]
 
 
-def test_the_keeper_is_small_and_needs_nothing() -> None:
+def test_keeper_is_small_and_has_no_third_party_imports() -> None:
     source = Path(keeper_module.__file__)
     code = re.sub(r'(?s)""".*?"""\s*', "", source.read_text())
     assert len(code.splitlines()) < 185, "lines without docstrings"
@@ -167,7 +167,7 @@ def test_descriptors_outlive_their_process(running: tuple[Path, subprocess.Popen
     assert ask(path, {"op": "ping"})[0] == {"ok": True, "pid": process.pid, "count": 1}
 
 
-def test_bad_clients_do_no_harm(running: tuple[Path, subprocess.Popen[bytes]]) -> None:
+def test_keeper_survives_misbehaving_clients(running: tuple[Path, subprocess.Popen[bytes]]) -> None:
     path, process = running
     for data in (b"", b"not json", b"[1]", b"{", b'"text"', b"x" * 140_000, json.dumps({"version": 1}).encode()):
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:

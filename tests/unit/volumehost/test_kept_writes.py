@@ -1,4 +1,4 @@
-"""Writes that were kept aside are reported and bounded."""
+"""Tests for listing and pruning the unsent writes that were saved from lost mounts."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ def keep(root: Path, number: int, since: float) -> str:
 
 
 @pytest.mark.parametrize(("max_age", "max_size", "left"), [(99, 300, 3), (15, 300, 2), (99, 250, 2), (99, 100, 1)])
-def test_the_oldest_are_deleted_first(tmp_path: Path, max_age: float, max_size: int, left: int) -> None:
+def test_oldest_kept_writes_are_deleted_first(tmp_path: Path, max_age: float, max_size: int, left: int) -> None:
     names = [keep(tmp_path, number, 10 * number) for number in (1, 2, 3)]
     kept_writes.trim(tmp_path / "kept", 30, max_age=max_age, max_size=max_size)
     assert [each.mount for each in kept_writes.find(tmp_path / "kept")] == names[-left:]
 
 
-def test_the_command_lists_and_discards(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_kept_writes_command_lists_and_discards(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     name, socket = keep(tmp_path, 1, 10), tmp_path / "host.sock"
     kept(host_socket=socket)
     assert name in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""What a lost mount has left is not given up for a fault of the node that may pass."""
+"""Tests that a transient node error does not discard the local data of a lost mount."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LOST = MountState(1, "shared", "/no/such/place", served=True, generation=1)
 
 @asynccontextmanager
 async def started(config: VolumeHostConfig, asked: list[None]) -> AsyncIterator[FileMounts]:
-    """asked: grows with each call for the MDS."""
+    """Start a volume host that appends to `asked` each time it requests an MDS client."""
 
     def mds() -> NoReturn:
         asked.append(None)
@@ -41,7 +41,7 @@ async def started(config: VolumeHostConfig, asked: list[None]) -> AsyncIterator[
         await mounts.stop()
 
 
-async def test_a_full_disk_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lost_mount_data_survives_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
     mount_state.save(folder := config.mounts / LOST.name, LOST)
     for part in ("journals", "staged"):
@@ -67,7 +67,7 @@ async def test_a_full_disk_loses_nothing(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("left", [False, True])
-async def test_a_mount_is_not_released_while_what_it_has_left_cannot_be_read(tmp_path: Path, left: bool) -> None:
+async def test_lost_mount_is_not_released_while_its_data_is_unreadable(tmp_path: Path, left: bool) -> None:
     config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
     config.mounts.mkdir()
     (config.mounts / (LOST.name + UNRELEASED)).touch()

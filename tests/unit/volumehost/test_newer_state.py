@@ -1,4 +1,4 @@
-"""A volume that a newer volume host has attached is left alone by an older one, which says so."""
+"""Tests that an older volume host reports, and does not touch, volumes attached by a newer one."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def test_unknown_fields_are_written_back(tmp_path: Path) -> None:
     assert (body["snapshot"], body["size"]) == (4, 2 << 30) and "newer" not in body
 
 
-def test_release_before_reads_what_is_written(tmp_path: Path) -> None:
+def test_previous_release_can_read_state_file(tmp_path: Path) -> None:
     StateStore(tmp_path).save(STATE)
     old = package("0.1.0", "volumehost.state").StateStore(tmp_path).load(7)
     assert (old.volume_id, old.epoch, old.generation) == (7, 3, 2)
 
 
-async def test_host_leaves_the_volume_alone(tmp_path: Path) -> None:
+async def test_volume_with_newer_state_format_is_left_untouched(tmp_path: Path) -> None:
     config = VolumeHostConfig(root=tmp_path, node="n")
     files = put(StateStore(config.volumes), version=9)
     keeper = subprocess.Popen(

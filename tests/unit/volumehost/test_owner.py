@@ -38,7 +38,7 @@ def test_a_host_of_another_cluster_exits_before_any_handover(config: VolumeHostC
     assert os.listdir(config.root) == [owner.FILE_NAME]
 
 
-def test_a_successor_may_know_more_members_of_the_mds(config: VolumeHostConfig) -> None:
+def test_successor_with_additional_mds_addresses_is_accepted(config: VolumeHostConfig) -> None:
     running = owner.claim(config, FIRST)
     os.close(owner.claim(config, [*FIRST, "mds-1.first.svc:6700"]))
     os.close(running)

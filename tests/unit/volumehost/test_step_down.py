@@ -1,4 +1,4 @@
-"""Moments of a hand-over that real hosts meet only by chance."""
+"""Tests for rare races during the handover between volume hosts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def configured(root: Path) -> VolumeHostConfig:
 
 @pytest.fixture
 async def acting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Any, Any]]:
-    """A daemon that serves, and its host, which has no data process."""
+    """Create an active daemon and its host, without data processes."""
     host = AsyncMock(spec=VolumeHost, busy=False, keeper_problem=None, attachments={}, children=list, inherited=list)
     server = Mock(start=AsyncMock(), stop=AsyncMock())
     monkeypatch.setattr(module, "_LOOK", 0.001)
@@ -44,8 +44,8 @@ async def acting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     await asyncio.wait_for(running, 10)
 
 
-async def test_a_host_that_is_to_stop_finishes_the_upgrade_of_its_first_volume(acting: tuple[Any, Any]) -> None:
-    """The new data process is its child only at the end of that."""
+async def test_stopping_host_finishes_upgrade_of_its_first_volume(acting: tuple[Any, Any]) -> None:
+    """The new data process becomes the host's child only when the upgrade completes."""
     daemon, host = acting
     host.busy = True
     daemon.stop()
@@ -53,8 +53,8 @@ async def test_a_host_that_is_to_stop_finishes_the_upgrade_of_its_first_volume(a
     host.stop.assert_not_awaited()
 
 
-async def test_a_host_that_acts_again_stays_ready(acting: tuple[Any, Any]) -> None:
-    """Else Kubernetes ends it, in favour of the successor that has just failed."""
+async def test_host_stays_ready_after_failed_handover(acting: tuple[Any, Any]) -> None:
+    """Otherwise Kubernetes would terminate it in favour of the successor that has just failed."""
     daemon, host = acting
     host.start.side_effect = asyncio.Event().wait
     host.keeper_problem = "the keeper has not been contacted yet"
@@ -64,8 +64,8 @@ async def test_a_host_that_acts_again_stays_ready(acting: tuple[Any, Any]) -> No
     assert daemon._not_ready() is None
 
 
-async def test_a_resize_is_waited_for_as_every_other_operation(tmp_path: Path) -> None:
-    """It writes the volume's state, which is the next host's then."""
+async def test_handover_waits_for_running_resize(tmp_path: Path) -> None:
+    """A resize writes the volume's state file, which belongs to the next host after the handover."""
     host, answered = VolumeHost(configured(tmp_path), SystemClock()), asyncio.Event()
     host.attachments[1] = Mock(lock=asyncio.Lock(), resize=lambda size: answered.wait())
     resizing = asyncio.create_task(host.resize(1, 2))

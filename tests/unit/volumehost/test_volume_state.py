@@ -1,4 +1,4 @@
-"""What the host keeps on disk, and its pure decisions."""
+"""Tests for the volume host's state files and helper functions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from curve_storage.volumehost.volume_process import parse_arguments
 STATE = VolumeState(7, "/a/b", 3, Backend.LOOP, False, Phase.ATTACHED, size=1 << 30, generation=4, takeovers=2)
 
 
-def test_state_survives_the_disk(tmp_path: Path) -> None:
+def test_volume_state_round_trips_through_disk(tmp_path: Path) -> None:
     store = StateStore(tmp_path)
     assert store.load(7) is None and list(store.volume_ids()) == []
     store.save(STATE)
@@ -33,8 +33,8 @@ def test_state_survives_the_disk(tmp_path: Path) -> None:
     assert list(store.volume_ids()) == [7]
 
 
-def test_a_state_is_written_whole_or_not_at_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A disk that is nearly full takes a part of a write."""
+def test_volume_state_is_written_atomically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A nearly full disk can accept only part of a write."""
     store, write, room = StateStore(tmp_path), os.write, 1 << 20
     store.save(STATE)
 
@@ -64,7 +64,7 @@ def test_a_state_is_written_whole_or_not_at_all(tmp_path: Path, monkeypatch: pyt
         mirrored_file.encode({**STATE.body(), "phase": "lost"}), mirrored_file.encode(replace(STATE, volume_id=8).body()),
     ],
 )  # fmt: skip
-def test_a_damaged_state_is_named(tmp_path: Path, data: bytes) -> None:
+def test_corrupt_state_error_names_the_file(tmp_path: Path, data: bytes) -> None:
     store = StateStore(tmp_path)
     store.save(STATE)
     (tmp_path / "7" / "state.json").write_bytes(data)
@@ -88,7 +88,7 @@ def test_any_flipped_bit_of_a_state_is_repaired_from_its_copy(tmp_path: Path, mo
         assert path.read_bytes() == good
 
 
-def test_controls_are_newest_first_and_all_is_removed(tmp_path: Path) -> None:
+def test_control_sockets_are_listed_newest_first_and_removed(tmp_path: Path) -> None:
     store = StateStore(tmp_path)
     store.save(STATE)
     for generation in (2, 11, 9):
@@ -100,7 +100,7 @@ def test_controls_are_newest_first_and_all_is_removed(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_errors_cross_to_the_host_whole() -> None:
+def test_data_process_errors_keep_type_and_fields_across_ipc() -> None:
     error = decode_error(encode_error(Fenced("taken", where="/v", todo="detach")))
     assert isinstance(error, Fenced) and (error.what, error.where, error.todo) == ("taken", "/v", "detach")
     assert isinstance(decode_error({"code": "in_use", "what": "x"}), InUse)
@@ -114,14 +114,14 @@ def test_errors_cross_to_the_host_whole() -> None:
         ("/r/other/12/mount", None), ("/r/volumes/12/other", None), ("/r/volumes/1/12/mount", None),
     ],
 )  # fmt: skip
-def test_only_what_is_provably_ours(path: str, found: int | None) -> None:
+def test_only_paths_under_volume_root_are_recognized(path: str, found: int | None) -> None:
     assert volume_of(Path(path), Path("/r/volumes")) == found
 
 
 @pytest.mark.parametrize(
     ("release", "resends"), [("6.9.0", True), ("6.8.12-generic", False), ("7.0.0-rc1", True), ("5.15.0-1-amd64", False)]
 )
-def test_kernels_that_resend(release: str, resends: bool) -> None:
+def test_fuse_resend_support_is_detected_from_kernel_release(release: str, resends: bool) -> None:
     assert kernel_resends(release) is resends
 
 
