@@ -39,7 +39,7 @@ RARE = (*(kind for kind in LASTING if drawn(kind)), "etcd set back", "restores",
 
 @pytest.mark.timeout(900)
 def test_simulation_runs_exercise_faults_and_operations() -> None:
-    """Every kind of fault and change takes place within a few lives."""
+    """Every kind of fault and volume operation occurs within a few runs."""
     total: Counter[str] = Counter()
     for seed in range(1, 16):
         life = simulation.run(seed, EVENTS)
@@ -54,7 +54,7 @@ def test_simulation_runs_exercise_faults_and_operations() -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", RARE)
 def test_simulation_runs_with_a_rare_fault_satisfy_all_invariants(kind: str) -> None:
-    """It takes place, and is survived; I/O goes on beside one that lasts."""
+    """The fault occurs, the cluster survives it, and I/O continues if it is persistent."""
     focus = "older metadata" if kind == "etcd set back" else kind
     assert any(simulation.run(seed, EVENTS, focus).world.counts[kind] for seed in range(BASE, BASE + 4))
 
@@ -142,7 +142,7 @@ def test_the_checker_finds_a_write_that_took_effect_twice() -> None:
 
 @pytest.mark.parametrize("acknowledged", [True, False])
 def test_the_checker_finds_a_fenced_write(acknowledged: bool) -> None:
-    """One that began before the attachment must have taken effect before it, or never."""
+    """A write that began before the attachment must take effect before it, or never."""
     history = History(_World())
     late = history.begin("c", "write", (1, 1), [UNIT])
     history.fence("/v", 2)

@@ -23,7 +23,7 @@ def added(script: Script) -> StorageMachine:
 
 
 def miss_the_last_step(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The only replica moves to the newest chunkserver, which loses power when the joint membership ends."""
+    """Move the only replica to the newest chunkserver, and cut its power when joint consensus ends."""
     world, new = script.world, script.world.chunkservers[-1].process
     next_step = MembershipChange.next_step
 

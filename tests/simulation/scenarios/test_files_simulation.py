@@ -90,7 +90,7 @@ def test_simulated_database_behaves_like_rocksdb(tmp_path: Path) -> None:
 
 
 class Story:
-    """Calls one after the other, in one directory."""
+    """Builds a sequential history of calls in one directory."""
 
     def __init__(self) -> None:
         self.history = FileHistory(FilesWorld(1))

@@ -9,7 +9,7 @@ HANG = 30.0
 
 
 def steady(life: Simulation, seconds: float) -> tuple[list[int], float]:
-    """A command every 100 ms; the leaders one after the other, and the longest time without an acknowledgement."""
+    """Propose a command every 100 ms. Return the successive leaders and the longest gap between acknowledgements."""
     leaders: list[int] = []
     longest, acknowledged, last, due = 0.0, 0, life.time, life.time
     until = life.time + seconds
@@ -32,7 +32,7 @@ def steady(life: Simulation, seconds: float) -> tuple[list[int], float]:
 
 
 def calm(seed: int, members: int) -> Simulation:
-    """Without faults, with a leader and quick disks."""
+    """Create a fault-free simulation with a leader and fast disks."""
     life = Simulation(seed, members, 0)
     life.calm = True
     life.slow_disk = 0.0

@@ -80,8 +80,7 @@ class Workload:
             self._commit()
 
     def _relocate(self) -> None:
-        """Now and then one group is slow for a while: its entries stay needed and move on with the log, all of them at
-        once or in steps."""
+        """Occasionally stall one group, so that its entries must be relocated, in one step or in several."""
         log = self.log
         if log.stalled:
             return
@@ -95,7 +94,7 @@ class Workload:
                 self.relocated += log.relocate(state, entries)
 
     def _copy_entries(self) -> None:
-        """What the slow group needs goes to the log's end a few entries at a time, between everything else."""
+        """Relocate a few of the stalled group's entries to the end of the WAL, between other operations."""
         log = self.log
         state = log.groups.get(self.slow)
         if log.stalled or state is None or not self.in_steps or self.luck.random() < 0.3:
@@ -349,7 +348,7 @@ def test_wal_recovers_from_a_crash_at_every_write_including_torn_writes() -> Non
 
 
 def test_segment_freed_by_a_killed_process_stays_free_after_power_loss() -> None:
-    """The page cache shows the next process that it is free; the disk does not know it yet, and later ones go."""
+    """The next process sees the segment as free in the page cache, but that is not yet durable."""
     disk = SimDisk()
 
     def begun() -> SharedLog:
@@ -418,7 +417,7 @@ def test_segment_renamed_by_a_killed_process_keeps_its_name_after_power_loss(mon
 
 
 def test_crash_sweep_detects_a_wal_that_accepts_torn_records(monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    """Without the check of the data's checksum the sweep must fail."""
+    """The sweep must fail if record checksums are not verified."""
     from curve_storage.consensus.wal import recovery
 
     monkeypatch.setattr(recovery._Reader, "intact", lambda self, offset, record: True)

@@ -54,7 +54,7 @@ def test_disk_that_hangs_during_snapshot_install_is_replaced(monkeypatch: pytest
         run = machine.process.on_disk
 
         def on_disk(action, delay=None) -> None:
-            """The copy takes seconds to be synced, in which the log comes to rest."""
+            """Delay the sync of the Raft snapshot by seconds, during which the WAL becomes idle."""
             run(action, 10.0 if syncs_the_copy() and not machine.host.syncing else delay)
 
         def syncs_the_copy() -> bool:

@@ -62,7 +62,7 @@ def test_draining_leader_transfers_leadership_to_the_member_that_is_not_stalled(
 
 
 def test_disk_whose_clone_ran_briefly_is_reported_and_can_be_drained() -> None:
-    """The others do not listen to it any more: it lacks what the clone has acknowledged."""
+    """The other members no longer accept it, because it lacks entries that the clone acknowledged."""
     with scripted(4) as script:
         world, (_, follower) = script.world, leader_and_follower(script)
         clone = StorageMachine(world, 9)

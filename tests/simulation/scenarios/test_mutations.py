@@ -47,7 +47,7 @@ UNFIT = ("TypeError", "AttributeError", "NameError")
 
 
 def check(kind: str, focus: str = "", lives: int = 0) -> None:
-    """Raises when something is wrong. `lives` overrides the number of seeds of clusters and file systems."""
+    """Run the mutation's check, which raises on a violation. `lives` overrides the number of seeds."""
     if kind == GROUPS:
         for seed in range(1, 1 + LIVES):
             cluster.run(seed)
@@ -75,8 +75,10 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
 
 
 def in_turn(planted: Mutation) -> Any:
-    """A change of the code that it replaces runs it. One that does not fit the product any more always runs: it fails,
-    and says so."""
+    """Shard a mutation so that it runs when the code it patches changes.
+
+    One that no longer applies always runs and fails.
+    """
     try:
         marks = [pytest.mark.turns(4, *planted.files())]
     except AttributeError:
@@ -112,7 +114,7 @@ def test_lock_contention_alone_is_not_reported_as_a_violation() -> None:
 
 
 def test_mutation_names_the_code_that_it_patches() -> None:
-    """By it a change of that code runs the mistake out of turn."""
+    """The file list is used to run the mutation whenever that code changes."""
     files = {planted.name: planted.files() for planted in all_mutations()}
     assert files["read_index_skips_the_quorum"] == ["storage_daemon/curve_storage/consensus/raft/reads.py"]
     assert all(files.values())

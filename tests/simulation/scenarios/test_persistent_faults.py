@@ -15,17 +15,17 @@ LONGEST = 10.0
 
 
 def cut(*pairs: tuple[str, str]) -> Callable[[World], None]:
-    """These do not reach each other."""
+    """Return a fault that cuts the network between these machines."""
     return lambda world: world.network.set_cut({*pairs, *((b, a) for a, b in pairs)})
 
 
 def hung_disk(world: World) -> None:
-    """Without an error."""
+    """Hang a disk without reporting an error."""
     world.chunkservers[0].process.hang(True)
 
 
 def disk_error_then_a_lost_machine(world: World) -> None:
-    """Writes go on only if the first has come back by then."""
+    """Fail one disk, then lose another machine. Writes continue only if the first has recovered by then."""
     world.chunkservers[0].disk.refuses = 1
     world.scheduler.later(7.0, lambda: world.kill(world.chunkservers[1].process, power=True))
 
@@ -40,7 +40,7 @@ def leading_mds(world: World) -> Process:
 
 
 def off(seconds: float, name: str = "", *, restarted: bool = False) -> Callable[[World], None]:
-    """The machine's time of day is so many seconds ahead. Without a name: that of the leading MDS."""
+    """Return a fault that shifts a machine's wall clock, by default the MDS leader's."""
 
     def fault(world: World) -> None:
         process = next((process for process in world.daemons() if process.name == name), None) or leading_mds(world)
@@ -69,6 +69,6 @@ def test_io_resumes_quickly_during_a_persistent_fault(name: str) -> None:
 
 
 def test_two_clients_that_reach_different_chunkservers_both_make_progress() -> None:
-    """Leadership goes to the one that both reach, and stays there."""
+    """Leadership moves to the chunkserver that both clients reach, and stays there."""
     fault = cut(("program", "cs1"), ("program1", "cs2"))
     assert longest_wait("two clients, each without another chunkserver", fault, writers=2) <= LONGEST

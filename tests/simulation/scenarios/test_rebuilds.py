@@ -18,13 +18,13 @@ from tests.simulation.cluster.world import StorageMachine
 
 
 def impatient(script: Script) -> None:
-    """New members have 2 seconds to answer and 20 to store something."""
+    """Give new members 2 seconds to reply and 20 seconds to persist something."""
     for each in script.world.chunkservers:
         object.__setattr__(each.host.config.raft, "change_timeout", 2.0)
 
 
 def lose_a_follower(script: Script) -> tuple[StorageMachine, int]:
-    """The leader, and who is lost."""
+    """Kill a follower, and return the leader and that follower."""
     leader = script.world.term().core.monitor.leaders[1, 1].leader
     lost = min(script.members() - {leader})
     script.world.kill(script.machine(lost).process, power=True)

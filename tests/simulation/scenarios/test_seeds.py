@@ -83,7 +83,7 @@ def test_corrupt_state_file_is_named_in_the_error(tmp_path: Path) -> None:
 
 
 def drawn(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> list[tuple[str, int]]:
-    """What the runner would run."""
+    """Return the seeds that the runner would run."""
     found: list[tuple[str, int]] = []
 
     def run(self: run_seeds.Runner, work: Iterator[tuple[str, int]], *_: object) -> None:

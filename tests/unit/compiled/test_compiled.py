@@ -23,7 +23,7 @@ def source(module: str) -> ast.Module:
 
 @pytest.mark.parametrize("module", MODULES)
 def test_hot_modules_run_in_the_expected_compiled_or_pure_form(module: str) -> None:
-    """Compiled where that is asked for (`make compiled`, the stage of this name), pure elsewhere."""
+    """The modules must be compiled in the `compiled` test stage, and pure Python elsewhere."""
     file = importlib.import_module(f"curve_storage.{module}").__file__
     assert file is not None
     assert file.endswith(".so") == (os.environ.get("CURVE_EXPECT_COMPILED") == "1"), file
@@ -40,9 +40,12 @@ def test_compiled_modules_define_no_msgspec_structs(module: str) -> None:
 
 @pytest.mark.parametrize("module", MODULES)
 def test_compiled_modules_do_not_await_while_handling_an_exception(module: str) -> None:
-    """Compiled coroutines share one place for the exception in hand. After a wait it is another's, or none: `raise`
-    alone and the end of a `finally` would pass that on. And of two handlers that overlap, the one that ends last
-    puts the other's exception back for good: a chain of contexts grows, which every later `raise` walks."""
+    """Compiled coroutines share one slot for the exception being handled.
+
+    After an await, the slot holds another coroutine's exception or none, which a bare `raise` or the end of a `finally`
+    would propagate. Overlapping handlers also restore each other's exception permanently, so the context chain grows
+    and slows every later `raise`.
+    """
     found = []
     for node in ast.walk(source(module)):
         if isinstance(node, ast.Try):

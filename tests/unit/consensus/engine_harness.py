@@ -22,7 +22,7 @@ NEW = b"new"
 
 
 class Machine:
-    """Keeps the headers it has applied. Its checkpoints hold everything, at once."""
+    """A state machine that records applied headers. Its checkpoints are complete and instantaneous."""
 
     def __init__(self) -> None:
         self.applied: list[bytes] = []
@@ -60,7 +60,7 @@ class Member:
         self.start()
 
     def start(self) -> None:
-        """From what its disk holds: the log, and the machine as of its checkpoint."""
+        """Start the member from its WAL and its state machine's checkpoint."""
         machine = Machine()
         machine.index = machine.durable = self.machine.durable
         machine.applied = self.machine.applied[: self.lab.commands_until(self.machine)]
@@ -105,7 +105,7 @@ class Member:
             self.engine.log.pool.recycle(file)
 
     def turn(self) -> bool:
-        """Flushes, writes and sends; whether there was anything."""
+        """Flush, write and send once, and return whether there was any work."""
         engine = self.engine
         if engine is None:
             return False
@@ -143,7 +143,7 @@ class Member:
 
 
 class Lab:
-    """old: numbers of the members that run the older version."""
+    """A Raft group under test. `old` lists the members that run the older version."""
 
     def __init__(self, path: Path, *, old: tuple[int, ...] = (), members: int = 3) -> None:
         self.path = path

@@ -22,7 +22,7 @@ def opened(path: Path, config: LogConfig = SMALL) -> SharedLog:
 
 
 def commit(log: SharedLog) -> None:
-    """Makes durable what was put into the log since the last time: something, unless the log is full."""
+    """Make pending WAL records durable. There must be some, unless the WAL is full."""
     while log.pool.wants_more():
         log.pool.prepare()
     log.resume()

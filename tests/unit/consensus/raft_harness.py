@@ -44,7 +44,7 @@ class Member:
         self.last: Ready = Ready()
 
     def work(self) -> list[Message]:
-        """Performs everything asked for; the messages to be sent."""
+        """Perform all work that the Raft core requested, and return the messages to send."""
         sent: list[Message] = []
         while (ready := self.raft.ready()) is not None:
             self.last = ready

@@ -36,7 +36,7 @@ async def test_entries_are_retained_for_catch_up_after_a_long_snapshot_transfer(
 async def test_entries_dropped_for_lack_of_space_are_not_retained_for_the_next_snapshot_receiver(
     tmp_path: Path,
 ) -> None:
-    """Else the log's last segments would count as needed however often their entries are copied, and grow for ever."""
+    """Otherwise the last segments would stay pinned despite relocation, and the WAL would grow without bound."""
     log = opened(tmp_path)
     still = log.create_group(1, MEMBERS)
     group: Any = SimpleNamespace(id=1, raft=None, log=still)

@@ -54,7 +54,7 @@ def test_halted_member_resumes_after_an_upgrade(tmp_path: Path) -> None:
 
 
 def test_leadership_moves_from_a_halted_member_to_one_that_can_serve(tmp_path: Path) -> None:
-    """The only one that knows the command comes back with the oldest log: an old member has to lead for a moment."""
+    """The only member that knows the command returns with the oldest log, so an old member must lead briefly."""
     lab = Lab(tmp_path, old=(1, 2))
     leader = lab.lead(3)
     leader.propose(NEW)

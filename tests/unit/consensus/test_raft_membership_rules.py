@@ -126,7 +126,7 @@ def test_truncating_a_membership_entry_reverts_the_membership() -> None:
 
 
 def member_left_behind() -> tuple[Lab, Raft]:
-    """3 is cut off while ten commands, "0" to "9", are committed; with the leader, 1."""
+    """Cut off member 3 while leader 1 commits ten commands, "0" to "9"."""
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.cut = {3}
@@ -161,7 +161,7 @@ def test_failed_snapshot_transfer_is_retried() -> None:
 
 
 def test_member_that_declines_a_snapshot_because_it_has_the_entries_is_sent_appends() -> None:
-    """It was started again: it has everything, and does not know what of it is committed."""
+    """After a restart, the member has all entries but does not know which are committed."""
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     leader.propose([(b"%d" % number, b"") for number in range(10)], lab.now)

@@ -202,7 +202,7 @@ def test_leader_lease_starts_at_send_time_not_at_reply_time() -> None:
 
 
 def test_leader_lease_is_no_longer_than_the_followers_grant() -> None:
-    """The election timeout is raised on one chunkserver after the other: its members elect another leader sooner."""
+    """During a rolling increase of the election timeout, members with the old value start elections sooner."""
     slow = replace(timing(5.0), hibernate_after=0.0)
     lab = Lab(1, 2, 3)
     lab.members[1] = Member(lab, 1, Membership(voters=(1, 2, 3)), slow)

@@ -19,7 +19,7 @@ CONFIG = LogConfig(segment_size=SEGMENT, max_size=8 * SEGMENT)
 
 
 class Host:
-    """One piece of maintenance at a time, as in a process. After each the log goes on, and then the process ends."""
+    """A fake Raft host that runs one maintenance job at a time, then writes to the WAL and simulates a crash."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

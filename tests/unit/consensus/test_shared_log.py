@@ -59,7 +59,7 @@ def test_record_sequence_number_of_a_group_can_wrap_around(tmp_path: Path) -> No
 
 
 def test_retained_log_holds_any_number_of_membership_entries(tmp_path: Path) -> None:
-    """A member that cannot be added is tried again and again."""
+    """Adding an unreachable member is retried indefinitely, and each attempt logs a membership."""
     config = LogConfig(segment_size=8 * SMALL.segment_size, max_size=64 * SMALL.segment_size)
     log = opened(tmp_path, config)
     state = log.create_group(5, MEMBERS)
@@ -119,7 +119,7 @@ def test_released_entries_are_not_retained_for_a_snapshot_receiver(tmp_path: Pat
 
 
 def test_segment_size_can_be_increased(tmp_path: Path) -> None:
-    """Some configurations are to be corrected so."""
+    """Increasing the size is the remedy for some configuration errors."""
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 60)
@@ -140,7 +140,7 @@ def test_segment_size_can_be_increased(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("count", [20, 60])
 def test_segment_size_can_be_decreased(count: int, tmp_path: Path) -> None:
-    """What is beyond the new size in the old ones is there all the same, also when it is only the newest."""
+    """Records beyond the new size in old segments are still read, including in the newest segment."""
     larger = LogConfig(segment_size=3 * SMALL.segment_size, max_size=4 * SMALL.max_size)
     log = opened(tmp_path, larger)
     log.create_group(5, MEMBERS)
@@ -211,7 +211,7 @@ def test_stalled_group_does_not_pin_segments_of_other_groups(tmp_path: Path) -> 
 
 
 def test_entries_replaced_by_a_new_leader_are_not_relocated(tmp_path: Path) -> None:
-    """They are read in another thread: the new ones may come meanwhile, and be durable already."""
+    """Entries are read for relocation in another thread, so their replacements may already be durable."""
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 4)
@@ -226,8 +226,9 @@ def test_entries_replaced_by_a_new_leader_are_not_relocated(tmp_path: Path) -> N
 
 
 def test_free_file_is_not_mistaken_for_a_segment_after_a_torn_write(tmp_path: Path) -> None:
-    """Whatever is left of the old header, of the erased one and of that of a new segment whose number differs from the
-    old one's in one bit: it opens without damage, and the old segment stays forgotten."""
+    """The WAL opens cleanly for any mix of the old header, the erased one and a new one whose number differs by one
+    bit.
+    """
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 100)
@@ -356,7 +357,7 @@ def test_corrupt_record_marks_only_its_own_group_corrupt(tmp_path: Path, where: 
 
 
 def test_damaged_last_record_of_a_group_is_noticed_too(tmp_path: Path) -> None:
-    """Its header is gone, and no later record of the group shows the gap: no group is trusted without proof."""
+    """The record's header is lost and no later record reveals the gap, so no group is trusted without proof."""
     log = opened(tmp_path)
     for group in (5, 6, 7):
         log.create_group(group, MEMBERS)

@@ -30,7 +30,10 @@ Promise = tuple[int, int, int, tuple[tuple[int, bytes, bytes], ...]]
 
 
 def promise(log: SharedLog, group: int) -> Promise:
-    """Term, vote, last index, entries: what this replica has acknowledged. Raises Corruption when reading finds rot."""
+    """Return the term, vote, last index and entries that a replica acknowledged.
+
+    Raise Corruption if they are unreadable.
+    """
     state = log.groups[group]
     entries = state.read(state.base_index + 1, state.last_index, 1 << 30) if state.last_index > state.base_index else []
     found = tuple((entry.index, bytes(entry.header), bytes(entry.payload)) for entry in entries)
@@ -39,7 +42,7 @@ def promise(log: SharedLog, group: int) -> Promise:
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Two segments with every kind of record, sealed at the end as a log at rest is."""
+    """Write two segments with every kind of record, sealed at the end like an idle WAL."""
     path = tmp_path_factory.mktemp("log")
     log = opened(path)
     for group in GROUPS:
@@ -84,7 +87,7 @@ def records(path: Path) -> list[tuple[Path, int, Record]]:
 
 
 def check(work: Path, good: dict[int, Promise], what: str, *, named: bool) -> set[str]:
-    """What happened to the groups: {"whole"}, {"condemned"} or both."""
+    """Return the outcomes for the groups: "whole" (intact), "condemned" (marked corrupt) or both."""
     log = opened(work)
     try:
         outcomes = set()
@@ -155,7 +158,7 @@ def test_bit_flip_in_any_wal_structure_leaves_each_group_intact_or_marked_corrup
 
 
 def test_corrupt_last_batch_without_a_seal_is_treated_as_a_torn_write(original: Path, tmp_path: Path) -> None:
-    """Why the seal is there: this test fails the day the first one no longer needs it."""
+    """This shows why the seal exists. The test fails if recovery ever stops needing it."""
     work = tmp_path / "log"
     shutil.copytree(original, work)
     *_, (hard_file, hard, _), (file, offset, seal) = records(work)
@@ -186,7 +189,7 @@ def test_only_segment_is_recovered_despite_a_corrupt_header(tmp_path: Path) -> N
 
 
 def test_recreated_replica_is_not_lost_when_its_predecessors_removal_record_is_corrupt(tmp_path: Path) -> None:
-    """Its vote would be, too: with the log's word that it is not there, an empty one takes its place."""
+    """Otherwise an empty replica would take its place, and its vote would be lost."""
     log = opened(tmp_path)
     for group in (5, 6):
         log.create_group(group, MEMBERS)

@@ -19,7 +19,7 @@ CHANGED = Membership(voters=(1, 2), epoch=2)
 
 
 def begun(path: Path) -> SharedLog:
-    """A group stands still with 92 entries that it needs, in four segments, of two terms and with a new membership."""
+    """Stall a group with 92 needed entries that span four segments, two terms and a membership change."""
     log = opened(path, LARGE)
     for group in (STILL, BUSY):
         log.create_group(group, MEMBERS)
@@ -31,7 +31,7 @@ def begun(path: Path) -> SharedLog:
 
 
 def step(log: SharedLog, copying: Copying, last: int, count: int = 5) -> bool:
-    """Copies a few entries, and the other group writes as much. False: that was all."""
+    """Relocate a few entries while the other group writes as much. Return False when none are left."""
     entries = copying.log.read(copying.next, min(copying.next + count - 1, last), 1 << 30)
     assert log.copy(copying, entries) == len(entries)
     put(log, BUSY, count)
@@ -184,7 +184,7 @@ def test_checkpoint_during_relocation_makes_relocated_entries_unnecessary(tmp_pa
 
 
 def test_wal_recovers_after_the_first_segments_of_a_relocation_were_released(tmp_path: Path) -> None:
-    """The state at the start of the oldest segment knows the last entry, but not which ones come with copies."""
+    """The state in the oldest segment records the last entry, but not which entries were relocated."""
     log = begun(tmp_path)
     put(log, BUSY, 40)  # the copies begin in another segment
     copying = finished(log)

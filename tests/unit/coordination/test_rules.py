@@ -71,7 +71,7 @@ async def test_key_count_does_not_wait_for_an_unresponsive_member_when_a_majorit
 
 
 class PlayedEtcd:
-    """What Election asks of EtcdClient, with one key and a switch that makes it unreachable."""
+    """A fake EtcdClient for Election, with one key and a switch that makes it unreachable."""
 
     def __init__(self, clock: ManualClock) -> None:
         self.clock = clock
@@ -191,7 +191,7 @@ async def test_leader_with_an_unconfirmed_lease_waits_and_resumes_if_it_is_still
 
 
 async def test_late_replies_do_not_extend_the_wait_for_lease_confirmation() -> None:
-    """They keep the lease alive, and so the next candidate from leading."""
+    """Late renewals keep the lease alive, which would prevent the next candidate from leading."""
     clock = ManualClock()
     etcd = PlayedEtcd(clock)
     election = elect(clock, etcd)

@@ -77,7 +77,7 @@ def _commit(shared: Any) -> None:
 
 
 def test_wal_with_relocated_entries_is_compatible_with_the_previous_release(tmp_path: Path) -> None:
-    """One that several groups share, over several segments; entries that a group still needs are moved to its end."""
+    """The WAL is shared by several groups and spans several segments."""
     config = LogConfig(segment_size=32 * KiB, max_size=8 * 32 * KiB)
     shared = shared_log.SharedLog(RealDisk(tmp_path), config)
     shared.open()

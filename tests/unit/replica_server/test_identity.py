@@ -166,7 +166,7 @@ def test_bit_flip_in_the_address_book_never_yields_a_wrong_address(tmp_path: Pat
 
 
 def test_reused_address_resolves_to_its_current_owner(tmp_path: Path) -> None:
-    """A chunkserver with a new disk registers anew at its old address: frames for the old one must not go there."""
+    """A chunkserver with a new disk registers at its old address, and must not receive frames for the old ID."""
     book = AddressBook(tmp_path / "addresses.json")
     book.update({1: "a:8200", 2: "b:8200"})
     book.update({5: "a:8200"})
@@ -175,7 +175,7 @@ def test_reused_address_resolves_to_its_current_owner(tmp_path: Path) -> None:
 
 
 def test_a_cluster_token_signed_while_the_clock_was_wrong_is_replaced() -> None:
-    """It would be refused by everybody, and the chunkserver be mute, until its renewal."""
+    """Otherwise all peers would reject the chunkserver until the token's next renewal."""
     keyring = Keyring.generate()
 
     class Wrong(ManualClock):
@@ -198,7 +198,7 @@ def test_a_cluster_token_signed_while_the_clock_was_wrong_is_replaced() -> None:
 
 
 async def test_chunkserver_uses_the_last_known_cluster_time_when_it_starts_without_an_mds(tmp_path: Path) -> None:
-    """Tokens that were good then are good now: nobody can renew them."""
+    """Tokens that were valid then must stay valid, because they cannot be renewed."""
     clock = ManualClock()
 
     async def opened() -> Daemon:

@@ -241,8 +241,11 @@ async def test_requests_that_need_the_wal_are_retryable_during_wal_recovery(
 async def test_disk_reports_its_age_until_the_mds_has_checked_it_for_rollback(
     tmp_path: Path, mds: tuple[Mds, str]
 ) -> None:
-    """Heartbeats may come before the registration. With the time that they bring, a disk that was set back would join
-    at the next start, and a sound one that was away for hours would be refused."""
+    """Heartbeats may precede registration, and must not update the disk's recorded time.
+
+    Otherwise a rolled-back disk would be admitted at its next start, and a good one that was offline for hours would be
+    refused.
+    """
     heard, address = mds
     log = LogConfig(segment_size=9 * MiB, max_size=27 * MiB)
     config = DaemonConfig(

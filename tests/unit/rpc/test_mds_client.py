@@ -215,7 +215,7 @@ async def test_mutual_tls_works_across_certificate_rotation(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("gone", ["ca", "cert", "key"])
 async def test_loaded_certificates_stay_in_use_when_their_files_are_deleted(tmp_path: Path, gone: str) -> None:
-    """As when a Secret is deleted to be made anew. A volume takes a ConfigError for the end of its session."""
+    """This happens when a Secret is deleted and recreated. A ConfigError would end a volume's session."""
     authority, servers = Authority(), [FakeMds(), FakeMds()]
     addresses = [await each.start(authority.issue(tmp_path / "server", "mds")) for each in servers]
     files = authority.issue(tmp_path / "client", "node")
@@ -234,7 +234,7 @@ async def test_loaded_certificates_stay_in_use_when_their_files_are_deleted(tmp_
 
 @pytest.mark.parametrize("of", ["mds", "etcd"])
 async def test_channels_stop_using_replaced_certificates(tmp_path: Path, of: str) -> None:
-    """Also not the one to a peer that is not asked again, such as an MDS that does not lead."""
+    """This includes idle channels, such as one to an MDS that is not the leader."""
     handshakes = [0, 0]
 
     async def refuse(peer: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -288,7 +288,7 @@ async def test_long_calls_are_not_cut_by_keepalive(two: tuple[FakeMds, FakeMds])
 
 
 async def test_call_cancelled_by_the_server_is_retried(two: tuple[FakeMds, FakeMds]) -> None:
-    """A server that is stopped cancels what it has under way: to the caller that is an MDS that went away."""
+    """A stopping server cancels its calls in progress, which the caller must treat as an unavailable MDS."""
     client = MdsClient([each.address for each in two])
     assert (await client.namespace.GetVolume(get("/cancelled-once"), timeout=20)).volume.id == 7
     assert sum(each.calls for each in two) == 2

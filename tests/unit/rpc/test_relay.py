@@ -17,7 +17,7 @@ from tests.support.ports import free_ports
 
 
 class Mds(mds_pb2_grpc.NamespaceServicer):
-    """known_as: the address that a client gets to hear, where it may reach nobody."""
+    """A test MDS. `known_as` is the address that it advertises, which may be unreachable for clients."""
 
     def __init__(self, leader: Mds | None = None, known_as: str = "") -> None:
         self.leader = leader

@@ -156,7 +156,7 @@ async def test_request_contexts_do_not_mix() -> None:
 
 
 async def test_client_that_floods_the_endpoint_is_throttled_without_delaying_others() -> None:
-    """The pages are made on the loop that serves the disk, and everybody may ask."""
+    """Pages are rendered on the event loop that serves disk I/O, and anyone may request them."""
     endpoint = HttpEndpoint("127.0.0.1", 0, CollectorRegistry(), lambda: None, lambda: None)
     port = await endpoint.start()
     answered = 0

@@ -69,7 +69,7 @@ async def test_reply_callback_runs_once_and_its_exceptions_are_isolated() -> Non
 
 
 def test_completed_call_releases_its_callback() -> None:
-    """What a call refers to, such as its payload, is gone with it, and not only when garbage is collected."""
+    """The call's payload must be freed with it, without waiting for garbage collection."""
 
     class Call:
         def __init__(self) -> None:
@@ -131,7 +131,7 @@ async def test_request_of_a_newer_version_is_refused_and_the_connection_stays(mo
 
 
 async def test_server_returns_a_retryable_error_before_its_handlers_are_registered() -> None:
-    """A chunkserver listens before it is registered; its peers and clients must not take that for the end."""
+    """A chunkserver listens before it has registered, and its callers must not treat that as a permanent failure."""
     server = Server(verifier=None)
     server.not_ready = "the chunkserver is starting"
     async with connected(server) as channel:

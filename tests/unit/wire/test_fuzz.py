@@ -62,7 +62,7 @@ class Sink:
 
 
 def feed(connection: Any, stream: bytes, rng: random.Random) -> None:
-    """As the kernel would: in pieces, never more than the buffer offered."""
+    """Feed data in pieces that fit the offered buffer, as the kernel would."""
     position = 0
     pieces = rng.choice((1, 1, 1, 2, 5))
     step = max(1, len(stream) // pieces)
@@ -105,7 +105,7 @@ class Fuzzer:
         return self.rng.randbytes(self.rng.choice((1, 27, 28, 100, 2000)))
 
     def lengths(self) -> bytes:
-        """Intact in all but lengths that nobody may ask for, or that nothing follows."""
+        """Build a frame that is valid except for lengths that are excessive or not followed by data."""
         rng = self.rng
         kind = rng.choice((1, 2, 16, 17, 33, 48, 50, 999))
         meta = rng.choice((0, 100, 64 * KiB, 64 * KiB + 1, 4 * MiB, 4 * MiB + 1, 1 << 31, (1 << 32) - 1))
@@ -118,7 +118,7 @@ class Fuzzer:
         return frame[: self.rng.randrange(len(frame))]
 
     def fields(self) -> bytes:
-        """A right checksum over wrong contents: types, flags, statuses and metas at random."""
+        """Build a frame with a valid checksum over random types, flags, statuses and metadata."""
         rng = self.rng
         return encode(
             rng.choice((0, 1, 2, 3, 16, 17, 18, 32, 48, 51, 65535)),
@@ -206,7 +206,7 @@ async def _malformed_streams() -> None:
 
 
 def test_client_survives_malformed_replies() -> None:
-    """The client's end survives the same: its calls fail, nothing else happens."""
+    """The client's calls fail, with no other effect."""
     print(f"CURVE_FUZZ_SEED={SEED}")
 
     async def run() -> None:

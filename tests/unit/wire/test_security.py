@@ -111,7 +111,7 @@ async def test_token_expires_and_is_renewed_on_an_open_connection() -> None:
 
 
 class SetWrong(ManualClock):
-    """Its time of day is `ahead` seconds from the right one."""
+    """A clock whose wall time is `ahead` seconds wrong."""
 
     ahead = 0.0
 
@@ -121,7 +121,7 @@ class SetWrong(ManualClock):
 
 @pytest.mark.parametrize("wrong_at_hello", [False, True])
 async def test_token_rejected_during_clock_skew_is_accepted_afterwards(wrong_at_hello: bool) -> None:
-    """The peer sees nothing wrong with its token: it would be refused until it renews it."""
+    """The peer considers its token valid, so it would otherwise be rejected until its next renewal."""
     clock = SetWrong()
     keyring = Keyring.generate()
     token = keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=clock.wall() + 3600)
