@@ -23,7 +23,7 @@ _STAMP = 9
 
 
 class Ledger:
-    """Of the one file system. named: the objects of its records, after the newest command."""
+    """Tracks the file system's applied commands. `named` holds the objects referenced after the latest command."""
 
     def __init__(self, world: Any, history: FileHistory) -> None:
         self.world = world
@@ -93,7 +93,7 @@ def everything(machine: Any) -> list[tuple[bytes, bytes]]:
 
 
 def inconsistency(partition: Partition) -> str | None:
-    """Counts everything anew: what is not as the partition has it."""
+    """Recount a partition's contents, and return a description of any mismatch with its own records."""
     inodes = {inode.node: inode for inode in (decode_inode(value) for _, value in partition.below(keys.INODE))}
     entries: dict[int, list[int]] = {}
     listed = set()

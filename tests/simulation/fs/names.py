@@ -26,7 +26,7 @@ _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
 
 
 class Outcome(NamedTuple):
-    """errors: any of them is right. after: the state if it may succeed, and then with this result."""
+    """What the model allows for a call: any of `errors`, or, if `after` is set, success with that state and `result`."""
 
     errors: frozenset[int] | set[int]
     after: State | None = None
@@ -34,7 +34,10 @@ class Outcome(NamedTuple):
 
 
 class Model:
-    """tops: directories that nobody removes. kinds: by tag "file", "directory" or "link"."""
+    """A sequential model of the namespace.
+
+    `tops` are the directories that are never removed, and `kinds` maps each tag to "file", "directory" or "link".
+    """
 
     def __init__(self) -> None:
         self.tops: set[int] = set()
@@ -128,8 +131,14 @@ class Model:
 
 
 class _Step(NamedTuple):
-    """A call in the search. until: it has had its effect by then, if any. open: nobody knows whether. promised: it
-    may be late, but not lost. doubted: the search tries first that it was lost."""
+    """A call in the linearizability search.
+
+    Attributes:
+        until: The moment by which the call took effect, if it did.
+        open: Whether it is unknown if the call took effect.
+        promised: Whether its effect may be delayed but not lost.
+        doubted: Whether the search first assumes that it was lost.
+    """
 
     call: Call
     until: float
@@ -144,7 +153,7 @@ class _Step(NamedTuple):
 
 
 class _Search(NamedTuple):
-    """stuck: the first step that no order which was tried gets past, with the state there; None: one explains all."""
+    """The result of a search. `stuck` is the first step that no tried order gets past, or None on success."""
 
     steps: list[_Step]
     stuck: _Step | None
@@ -169,8 +178,11 @@ class Names:
         self.calls: list[Call] = []
 
     def check(self) -> None:
-        """Raises Broken. That a change was lost may show only much later, with more orders between than can be tried.
-        So short searches find out first which changes to doubt: those that let them get further."""
+        """Raise if no order explains the calls.
+
+        A lost change may become apparent much later, with too many orders in between to try. Short searches therefore
+        first find the changes whose assumed loss lets the search get further.
+        """
         search = self._search(self._steps(), _SHORT_SEARCH)
         while search.cut_short and (better := self._guess_again(search)) is not search:
             search = better
@@ -184,7 +196,7 @@ class Names:
         raise Broken(f"{what} explains {call}; the model has {search.state}", call.line)
 
     def _guess_again(self, search: _Search) -> _Search:
-        """The one that gets furthest, of this and those that think otherwise of one change."""
+        """Return the search that gets furthest, among this one and those that flip the assumption about one change."""
         best = search
         for step in search.steps:
             if step.losses and step.changes and step.call.begun < search.stuck_at and best.stuck is not None:
@@ -239,8 +251,11 @@ class Names:
         return steps
 
     def _arrived(self) -> dict[int, int]:
-        """By mount: when it began to make the last node that another mount has met. What had ended before did not go
-        with its machine. A search that supposed so would learn better only much later, with all between to try anew."""
+        """Return, for each mount, when it began creating the last inode that another mount observed.
+
+        Calls that ended earlier cannot have been lost with the node, which saves the search from backtracking over
+        them.
+        """
         makers = {call.arguments[2]: call for call in self.calls if call.kind == "make"}
         arrived: dict[int, int] = {}
         for call in self.calls:
@@ -251,7 +266,10 @@ class Names:
         return arrived
 
     def _next(self, steps: list[_Step], due: list[int], place: _Place) -> Iterator[_Place]:
-        """What changes nothing and fits is taken at once: no order is better for having it later."""
+        """Yield the next search states.
+
+        A matching call that changes nothing is taken first, as delaying it never helps.
+        """
         done, state, lost, late = place
         ways: list[_Place] = []
         worse: list[_Place] = []
@@ -280,7 +298,7 @@ class Names:
         return iter(ways + worse)
 
     def _after(self, step: _Step, state: State) -> State | None:
-        """None: here the model answers otherwise."""
+        """Return the state after the step, or None if the model gives a different result."""
         call = step.call
         outcome: Outcome = getattr(self.model, call.kind)(state, *call.arguments)
         if step.open:
@@ -291,7 +309,7 @@ class Names:
 
 
 def _due(steps: list[_Step], done: int) -> list[int]:
-    """Those that may come next: nothing that is left had ended when they began."""
+    """Return the steps that may come next: those that began before any remaining step ended."""
     due, end = [], NEVER
     for number in range((~done & done + 1).bit_length() - 1, len(steps)):
         if steps[number].call.begun > end:

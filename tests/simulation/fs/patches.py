@@ -39,7 +39,7 @@ _JIFFY = 4_000_000
 
 
 class NodeOs(SimOs):
-    """With times of files, and the FUSE devices of `world.devices`."""
+    """A simulated `os` that also supports file times and the FUSE devices in `world.devices`."""
 
     SIMULATED = (
         "pwrite", "pwritev", "write", "writev", "readv", "fstat", "ftruncate", "utime", "open", "stat", "scandir",
@@ -160,5 +160,8 @@ def simulated_files(world: Any) -> Iterator[None]:
 
 
 def _inside(simulated: Any, other: Any) -> Any:
-    """Python itself needs some of them, for instance to show a traceback."""
+    """Use the simulated function only inside a simulated process.
+
+    Python needs the real one, for example for tracebacks.
+    """
     return lambda *given, **named: (other if RUNNING.process is None else simulated)(*given, **named)

@@ -53,7 +53,7 @@ _SYNCS = frozenset({Opcode.FSYNC, Opcode.FSYNCDIR})
 
 
 class Administrator(Director):
-    """Makes the file system, and then directs the volumes, if there are any."""
+    """Creates the file system, then manages the block volumes if the run has any."""
 
     def __init__(self, world: FilesWorld, history: History, volumes: bool) -> None:
         super().__init__(world, history, floods=0.0)
@@ -118,7 +118,7 @@ class FileFaults(Faults):
         return next((node for node in self.world.nodes if node.process is process), None)
 
     def _victim(self) -> Process:
-        """No node: the loss of its power is a fault of its own."""
+        """Choose a process other than a client node, whose power loss is a separate fault."""
         if self.rng.random() < 0.7:
             return self.rng.choice(self.world.metaservers).process
         return self.rng.choice(super().processes())
@@ -151,7 +151,7 @@ class FileFaults(Faults):
         process.paused_until = max(process.paused_until, self.world.scheduler.time + seconds)
 
     def _at_an_answer(self, among: frozenset[int], fault: Callable[[FileNode], None]) -> None:
-        """Just before some node gives the next of this kind."""
+        """Inject the fault just before a random node next replies to one of these opcodes."""
         node = self.rng.choice(self.world.nodes)
         if len(node.kernel.device.traps) < 2:
             node.kernel.device.traps.append((among, lambda: fault(node) if self.world.storm else None))
@@ -161,7 +161,7 @@ class FileFaults(Faults):
         self._at_an_answer(among, lambda node: world.scheduler.later(delay, lambda: world.storm and fault(node)))
 
     def takeover(self) -> None:
-        """kill -9 of a data process: when it has done a request and not said so, or after some of its steps."""
+        """Kill a data process, either between executing a request and replying, or after a random number of steps."""
         if self.rng.random() < 0.5:
             self._at_an_answer(self.rng.choice((_CHANGES, _OF_CONTENTS, _SYNCS)), lambda node: self._kill(node, 1))
         else:
@@ -205,7 +205,7 @@ class FileFaults(Faults):
         self._after_an_answer(self.rng.choice((_CHANGES, _CHANGES, _OF_CONTENTS)), self._cut)
 
     def _cut(self, node: FileNode) -> None:
-        """For longer than leases last, or locks."""
+        """Partition a node from the cluster, usually for long enough that its leases or locks expire."""
         if self._cut_off:
             return
         name, seconds = node.process.name, self.rng.choice((7.0, 22.0, 22.0, 40.0))
@@ -316,7 +316,7 @@ class FilesLife(Life):
             world.step()
 
     def _watch_replicas(self) -> None:
-        """Nothing rots here. A rebuild would hide that a crash has lost what it must not."""
+        """Fail on any corrupt replica. No corruption is injected here, and a rebuild would hide data lost in a crash."""
         for machine in self.world.metaservers:
             if machine.serving and machine.server.copysets.damaged:
                 self.world.fail(f"a replica of {machine.process.name} is damaged: {machine.server.copysets.damaged}")
@@ -347,7 +347,7 @@ class FilesLife(Life):
         return f"by mount, {waiting}" if waiting else True
 
     def _partition(self) -> Any:
-        """Of the replica that has applied most; None while there is none."""
+        """Return the partition of the most up-to-date replica, or None if no replica is available."""
         serving = [each.server.copysets for each in self.world.metaservers if each.serving]
         replicas = [replica for each in serving for replica in each.by_group.values() if not replica.busy.locked()]
         return self.world.ledger.partition(max(replicas, key=lambda each: each.applied)) if replicas else None

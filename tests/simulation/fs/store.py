@@ -15,8 +15,13 @@ _TIMEOUT = 4.0
 
 
 class Store:
-    """Implements objectstore.api.ObjectStore, for whichever process calls. away: it refuses everything. flaky: share of
-    requests that fail, before or after their effect. on_delete: told each name first."""
+    """A simulated ObjectStore that all processes share.
+
+    Attributes:
+        away: Whether it refuses all requests.
+        flaky: The share of requests that fail, before or after taking effect.
+        on_delete: Called with an object's name before it is deleted.
+    """
 
     where = "/store"
 

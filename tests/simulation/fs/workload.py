@@ -32,9 +32,13 @@ _MADE_WITH = (0o644, 0o755, 0o777)
 
 
 class Workload:
-    """strangers: share of the work in other nodes' directories. syncs: share of changes that an fsync follows. patient:
-    the life goes on until files without a name are gone, and some are open for longer than that takes. busy: much
-    work on names, which gets leases."""
+    """The shared settings and checkers of the programs in all mounts.
+
+    Attributes:
+        strangers: The share of operations in other nodes' directories.
+        syncs: The share of changes that are followed by an fsync.
+        patient: Whether the run lasts until unlinked files are collected, with some held open for longer than that.
+    """
 
     def __init__(self, world: FilesWorld, nodes: int, *, patient: bool, busy: bool) -> None:
         self.world = world
@@ -91,7 +95,7 @@ class Workload:
 
 
 class Program:
-    """All that run in one mount."""
+    """The programs that run in one mount."""
 
     def __init__(self, load: Workload, node: FileNode, home: int) -> None:
         self.load = load
@@ -137,7 +141,7 @@ class Program:
                     )
 
     async def watch(self) -> None:
-        """Looks at what it has made last: that goes on while all others wait."""
+        """Keep checking the most recently created inodes, even while all other programs are blocked."""
         while not self.world.calm:
             await asyncio.sleep(self.rng.uniform(0.5, 2.0))
             for seen in self._made[-2:]:
@@ -162,7 +166,7 @@ class Program:
         self._beside.append(asyncio.create_task(work))
 
     async def do(self, call: Call, work: Awaitable[Any], result: Callable[[Any], Any] = lambda _: None) -> Any:
-        """None when it has failed."""
+        """Run and record a call. Return its result, or None if it failed."""
         try:
             found = await work
         except OSError as error:
@@ -172,7 +176,7 @@ class Program:
         return found
 
     async def must(self, call: Call, work: Awaitable[Any], result: Callable[[Any], Any] = lambda _: None) -> Any:
-        """For what has no reason to fail."""
+        """Run and record a call that is expected to succeed."""
         found = await self.do(call, work, result)
         if call.error:
             self.history.failures.append(call)
@@ -198,7 +202,7 @@ class Program:
         return call
 
     async def close(self, handle: Handle, then: Callable[[], None] = lambda: None) -> Call:
-        """then: the kernel has let go of it, for which no program waits."""
+        """Close a handle. `then` runs after the kernel's asynchronous RELEASE."""
 
         async def release() -> None:
             await self.must(self.call("release", handle.node), self.kernel.release(handle))
@@ -322,7 +326,7 @@ class Program:
             self._start(self._read_whole(seen, self.rng.choice((0.0, 0.0, 1.0, 1.5 * KEEP * self.load.patient))))
 
     async def _read_whole(self, seen: Seen, pause: float) -> None:
-        """It stays while it is open, whatever becomes of its names."""
+        """Read a whole file, which must stay readable while it is open, even if it is unlinked."""
         call = self._named("read", seen.tag)
         try:
             handle = await self.kernel.open(seen.node, os.O_RDONLY)
@@ -351,7 +355,7 @@ class Program:
         return await self.must(self.call("open", home, name, oct(flags)), open_(), lambda handle: handle.node)
 
     async def _borrow(self, home: int) -> None:
-        """A second name for a moment: so such a file comes under a lease."""
+        """Create a temporary hard link, which brings a long-lived file under a lease."""
         parent, name = self._kept[home].node, b"%d" % next(self.load.numbers)
 
         async def borrow() -> None:
@@ -397,7 +401,7 @@ class Program:
     # --- the end -----------------------------------------------------------------------------------------------------
 
     async def verify(self) -> None:
-        """Looks at everything, and takes every lock: those of lost nodes go after a while."""
+        """Inspect every file and acquire every lock. Locks of lost nodes must be released eventually."""
         directories = list(self._tops)
         for directory in directories:
             for seen in (await self._list(directory)).values():

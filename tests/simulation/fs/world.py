@@ -34,7 +34,7 @@ FILESYSTEM = "shared"
 
 
 class FilesWorld(World):
-    """Metaservers are among the `chunkservers`, as for the MDS."""
+    """A simulated cluster with a file system. Metaservers are listed in `chunkservers`, as they are in the MDS."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
@@ -71,9 +71,13 @@ class MetaMachine(StorageMachine):
 
 
 class FileNode:
-    """process: the data process; it does what `curve-fs` does, and this what the volume host does. programs: all
-    others, which end only with the node; `work` runs in each of their lives, when the file system is mounted. unsaved:
-    the last generation of each lost mount whose folder is still to be saved; here the data process does that, too."""
+    """A client node. It plays the volume host, while its data process does what `curve-fs` does.
+
+    Attributes:
+        process: The data process.
+        programs: All other processes, which die only with the node. `work` runs there after each mount.
+        unsaved: The last generation of each lost mount whose directory the data process has yet to recover.
+    """
 
     def __init__(self, world: FilesWorld, name: str, work: Callable[[FileNode], Coroutine[Any, Any, None]]) -> None:
         self.world = world
@@ -88,7 +92,7 @@ class FileNode:
         self._write_behind = world.rng.random() >= 0.1
 
     def boot(self) -> None:
-        """With a new mount."""
+        """Start the node with a new mount."""
         self.mount = next(self.world.mounts)
         self.kernel = Kernel(self.process)
         self.mounted = False
@@ -102,7 +106,7 @@ class FileNode:
         self.programs.start()
 
     def lose(self) -> None:
-        """Its power, or only its keeper and data process."""
+        """Lose the mount, through power loss or the death of its keeper and data process."""
         world, history = self.world, self.world.history
         history.lost[self.mount] = now = history.now()
         history.silences.append(Silence(self.mount, now, NEVER, NEVER))
@@ -182,7 +186,7 @@ class FileNode:
         self.unmounted = True
 
     def hand_over(self, then: Callable[[], None]) -> None:
-        """As for an upgrade: the data process answers what it can, and leaves the rest. then: it has ended."""
+        """Stop the data process gracefully, as for an upgrade, and call `then` when it has exited."""
         loop, session = self.process.loop, self._session
         if loop is None or session is None:
             return

@@ -33,13 +33,13 @@ class SimOs:
         self._rng = rng
 
     def __getattr__(self, name: str) -> Any:
-        """Where it stands for the whole module."""
+        """Forward constants and harmless functions to the real `os` module."""
         if name.isupper() or name in ("strerror", "getpid"):
             return getattr(real_os, name)
         raise AttributeError(f"os.{name} is not simulated")
 
     def replace_real(self, put: Callable[[Any, str, Any], None]) -> None:
-        """Puts itself into the module, where compiled code looks too. No other program runs in this process then."""
+        """Patch the real `os` module, which compiled code also uses. Nothing else runs in this process meanwhile."""
         real_os.close = close  # for good: handles may be collected after their disk
         for name in self.SIMULATED:
             put(real_os, name, getattr(self, name))
@@ -109,7 +109,7 @@ class SimOs:
         return len(data)
 
     def write(self, fd: int, data: Any) -> int:
-        """Only ever used to fill a new file from its beginning."""
+        """Append to the file. The product uses this only to fill a new file from its beginning."""
         file, data = self._file(fd), bytes(data)
         _disk_of(fd).grow(file, file.size + len(data))
         file.write(file.size, data)
@@ -137,7 +137,7 @@ class SimOs:
     fdatasync = fsync
 
     def sync_file_range(self, fd: int, offset: int, length: int, flags: int) -> int:
-        """As C's, of the whole file: what is written is not durable, but errors are told, and told only once."""
+        """Write the whole file back without making it durable. Errors are reported once, as by the system call."""
         disk = _disk_of(fd)
         found = disk.handles.get(fd)
         assert isinstance(found, File)

@@ -39,7 +39,7 @@ _PRESENT_PACKAGES = ("aio", "block.chunkserver", "block.client", "replica_server
 
 
 class SimSync:
-    """The thread that writes log batches: one at a time, each after as long as the disk takes."""
+    """Replaces the WAL writer thread. It writes one batch at a time, after the disk's latency."""
 
     def __init__(self, finished: Callable[[Batch, CurveError | None, float], None]) -> None:
         self._finished = finished
@@ -74,7 +74,7 @@ class SimSync:
 
 
 class SimEvent:
-    """threading.Event of the pool's worker."""
+    """Replaces the threading.Event of the file pool's worker."""
 
     def __init__(self) -> None:
         self._set = False
@@ -96,7 +96,7 @@ class SimEvent:
 
 
 def start_pool(pool: Any) -> None:
-    """The pool's worker, as steps of the event loop."""
+    """Run the file pool's worker as steps of the event loop instead of a thread."""
     process = RUNNING.process
     assert process is not None and process.loop is not None
     loop = process.loop
@@ -196,8 +196,11 @@ async def _keep_level(_levels: Levels) -> None:
 
 
 def _machine(rng: random.Random, disk: SimOs, put: Callable[[Any, str, Any], None]) -> None:
-    """What the product takes from Python's library. In the library itself, for compiled modules look nowhere else; no
-    other program runs in this process meanwhile."""
+    """Patch the standard library's clocks, randomness and file access.
+
+    The library itself is patched, because compiled modules look names up there. Nothing else runs in this process
+    meanwhile.
+    """
     disk.replace_real(put)
     for name in ("monotonic", "perf_counter"):
         put(time, name, partial(_clock, getattr(time, name), Process.monotonic))
@@ -283,7 +286,7 @@ def _patch(release: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> N
 
 
 class _AtOnce:
-    """A thread that has ended when it was started."""
+    """A replacement for Thread that runs its target synchronously."""
 
     def __init__(self, target: Callable[[], None], daemon: bool) -> None:
         self._target = target
@@ -299,7 +302,7 @@ class _AtOnce:
 
 
 def _tell_all(word: Any, request: Any, addresses: dict[str, None]) -> bool:
-    """The process that says it does not live to hear an answer."""
+    """Send a final heartbeat to every MDS without waiting for replies, because the process is exiting."""
     process = RUNNING.process
     assert process is not None
     for address in addresses:
@@ -308,6 +311,6 @@ def _tell_all(word: Any, request: Any, addresses: dict[str, None]) -> bool:
 
 
 def _tuned(config: Any, **values: Any) -> Any:
-    """The configuration of consensus, with what is drawn for this machine."""
+    """Build the consensus configuration with this machine's randomly chosen settings."""
     assert RUNNING.process is not None
     return config(**values, **RUNNING.process.consensus)

@@ -26,7 +26,7 @@ def failure(code: grpc.StatusCode, details: str, trailing: Any = ()) -> aio.AioR
 
 
 class Rpc:
-    """What listens at an address: `serve(method, request, timeout, answer)`, in whatever process that is."""
+    """The registry of gRPC servers. Each address maps to a process and its `serve(method, request, timeout, answer)`."""
 
     def __init__(self, world: Any) -> None:
         self.world = world
@@ -34,7 +34,7 @@ class Rpc:
         self.streams: dict[str, Callable[[SimStream, bytes], None]] = {}
 
     def tell(self, source: str, address: str, method: str, request: bytes) -> None:
-        """Whoever sends it does not wait for an answer."""
+        """Send a request without waiting for a reply."""
 
         def arrive() -> None:
             found = self.servers.get(address)
@@ -94,7 +94,7 @@ class Rpc:
 
 
 class SimChannel:
-    """Of the process that makes it."""
+    """A simulated gRPC channel, owned by the process that creates it."""
 
     def __init__(self, address: str, *_: Any, **__: Any) -> None:
         assert RUNNING.process is not None and RUNNING.process.loop is not None
@@ -126,7 +126,7 @@ class SimChannel:
         return open_
 
     def unary_stream(self, method: str, **options: Any) -> Callable[..., Any]:
-        """Stubs ask for it; nobody calls it."""
+        """Return a placeholder. Generated stubs require this method, but no simulated call uses it."""
         return self.unary_unary(method, **options)
 
     async def close(self, grace: float | None = None) -> None:

@@ -6,7 +6,7 @@ import asyncio
 
 
 class SimTask(asyncio.Task):  # type: ignore[type-arg]
-    """number: by creation, in its event loop. asyncio hashes a task before its maker can tell it one."""
+    """A task hashed by its creation number, assigned on demand because asyncio hashes it during construction."""
 
     number = 0
 
