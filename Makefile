@@ -38,8 +38,9 @@ proto: setup ## Regenerate the protobuf modules
 crds: setup ## Regenerate the CRDs and the chart schema from the operator's models
 	python -m curve_operator.codegen.crd
 
-docs: setup ## Regenerate docs/reference/cli.md and docs/reference/configuration.md
+docs: setup ## Regenerate the reference pages and the performance chart in docs/
 	python docs/generate.py
+	python -m bench.harness.chart
 
 site: setup ## Build the documentation site in build/site; fails on broken links
 	sphinx-build --quiet --fail-on-warning --fresh-env docs build/site

@@ -17,6 +17,8 @@ extensions = ["myst_parser", "sphinxcontrib.mermaid"]
 nitpicky = True
 
 myst_heading_anchors = 4
+# The troubleshooting pages list messages and their fixes as definition lists.
+myst_enable_extensions = ["deflist"]
 myst_fence_as_directive = ["mermaid"]
 # Keep "--flag" and straight quotes as they are written.
 smartquotes = False

@@ -1,4 +1,4 @@
-"""Generate the CLI and configuration references in docs/reference from the code (`make docs`).
+"""Generate the references of the CLI, configuration, CRDs and chart values in docs/reference from the code (`make docs`).
 
 A test fails when the committed pages are out of date.
 """
@@ -66,47 +66,47 @@ TEXTS: dict[str, dict[str, str]] = {
         "http": "host:port of /metrics, /healthz and /readyz",
         "mds": "host:port of the MDS members",
         "keyring": "JSON file of token keys, shared by MDS and chunkservers",
-        "log_level": "How much is logged: debug, info, warning or error",
+        "log_level": "Log level: debug, info, warning or error",
         "tls": "PEM files for mutual TLS; without it connections are not encrypted",
-        "tls.ca": "Certificates of the authorities that are trusted",
-        "tls.cert": "Own certificate",
-        "tls.key": "Its private key",
+        "tls.ca": "Trusted CA certificates",
+        "tls.cert": "This component's certificate",
+        "tls.key": "The certificate's private key",
     },
     "mds": {
-        "etcd": "Where the metadata are kept",
+        "etcd": "The etcd cluster that stores the metadata",
         "etcd.tls": "PEM files for etcd",
-        "etcd.tls.ca": "Certificates of the authorities that are trusted",
-        "etcd.tls.cert": "Own certificate",
-        "etcd.tls.key": "Its private key",
-        "election_ttl": "Seconds until another MDS may take over from one that is silent",
-        "heartbeat": "When a silent chunkserver is called what",
-        "heartbeat.unhealthy_after": "Seconds of silence until a chunkserver counts as unstable",
-        "heartbeat.offline_after": "Seconds of silence until it counts as lost and its data are copied elsewhere",
-        "heartbeat.grace": "Seconds after a change of leader in which nobody is called missing",
+        "etcd.tls.ca": "Trusted CA certificates",
+        "etcd.tls.cert": "This component's certificate",
+        "etcd.tls.key": "The certificate's private key",
+        "election_ttl": "Seconds until another MDS may replace an unresponsive leader",
+        "heartbeat": "Timeouts for chunkservers that miss heartbeats",
+        "heartbeat.unhealthy_after": "Seconds without a heartbeat until a chunkserver is unstable",
+        "heartbeat.offline_after": "Seconds without a heartbeat until a chunkserver's replicas are rebuilt",
+        "heartbeat.grace": "Seconds after a leader change during which no chunkserver is marked offline",
         "session_ttl": "Seconds an open volume's session lives without being refreshed",
         "token_ttl": "Seconds a data token is valid; clients renew it in time",
         "recycle_retention": "Seconds a deleted volume can be recovered",
-        "over_provisioning": "How much may be promised to volumes, as a multiple of the usable space",
+        "over_provisioning": "Maximum total size of all volumes, as a multiple of the usable space",
         "min_volume_size": "Smallest volume",
         "max_volume_size": "Largest volume",
         "volume_granularity": "Sizes of volumes are multiples of this",
         "fence_timeout": "Seconds an attach waits until every copyset knows the new epoch",
-        "schedulers": "What moves data and leaders",
-        "schedulers.interval": "Seconds between rounds",
+        "schedulers": "The schedulers that move replicas and leaders",
+        "schedulers.interval": "Seconds between scheduler passes",
         "schedulers.recover": "Replaces replicas on lost or failed chunkservers",
         "schedulers.replica": "Adds missing and removes surplus replicas",
         "schedulers.copyset": "Evens out copysets over chunkservers, and empties drained ones",
         "schedulers.leader": "Evens out leaders over chunkservers",
-        "schedulers.transfer_timeout": "Seconds until a leader move is given up",
-        "schedulers.change_timeout": "Seconds until a membership change is given up",
+        "schedulers.transfer_timeout": "Seconds until a leadership transfer times out",
+        "schedulers.change_timeout": "Seconds until a membership change times out",
     },
     "chunkserver": {
         "name": "Name in logs",
         "data": "Directory on the disk it serves; one chunkserver per disk",
-        "advertise": "host:port under which others reach it; empty: found out from the route to the MDS",
-        "server": "Machine it runs on; empty: the host name",
-        "zone": "Failure zone; replicas of one chunk lie in different zones",
-        "physical_pool": "Which chunkservers a pool may use",
+        "advertise": "host:port that others connect to. By default, derived from the route to the MDS",
+        "server": "Name of the machine. The default is the host name",
+        "zone": "Failure zone; the replicas of a chunk are in different zones",
+        "physical_pool": "The group of chunkservers on which pools are placed",
         "poolset": "Set of pools, chosen when a volume is created",
         "disk_type": "Free text, shown to the MDS",
         "pool": "Pre-allocated chunk files",
@@ -115,12 +115,12 @@ TEXTS: dict[str, dict[str, str]] = {
         "log.max_size": "Size of all log files together. Writes wait when it is used up; a chunkserver that was away "
         "catches up from what three quarters of it hold. Larger only while copysets without a majority need much of it",
         "scrub": "Background check of all data against their checksums",
-        "scrub.enabled": "Whether it runs",
-        "heartbeat_interval": "Seconds between heartbeats; without news they are sent less often",
+        "scrub.enabled": "Whether the scrub runs",
+        "heartbeat_interval": "Seconds between heartbeats; they are sent less often while nothing changes",
         "full_report_every": "Every n-th heartbeat reports all copysets, not only changed ones",
         "election_timeout_ms": "Milliseconds without a leader until a copyset elects another",
-        "max_inflight": "Requests in hand at a time; beyond it they are answered `overloaded` and repeated",
-        "open_chunks": "Chunk files held open",
+        "max_inflight": "Maximum concurrent requests. Others get `overloaded` and are retried",
+        "open_chunks": "Maximum number of open chunk files",
     },
     "objectserver": {},
     "volumehost": {},
@@ -129,11 +129,11 @@ TEXTS: dict[str, dict[str, str]] = {
 TEXTS["metaserver"] = {
     key: text for key, text in TEXTS["chunkserver"].items() if key.partition(".")[0] in MetaServerConfig.model_fields
 } | {
-    "data": "Its directory",
-    "physical_pool": "Which metaservers a pool may use",
+    "data": "Directory for the metaserver's data",
+    "physical_pool": "The group of metaservers on which pools are placed",
     "poolset": "Set of pools, chosen when a file system is created",
     "log.max_size": "Size of all log files together",
-    "max_connections": "Every mount has one to each metaserver that it uses",
+    "max_connections": "Maximum connections. Each mount opens one to every metaserver that it uses",
 }
 
 
@@ -164,7 +164,7 @@ def render_cli() -> str:
         "error: what happened, to what, and after an arrow what to do.\n"
     )
     statuses = re.findall(r"^- (\d+): (.+)\.$", cli.__doc__ or "", re.MULTILINE)
-    out.append(table(("exit status", "meaning"), statuses))
+    out.append(table(("Exit status", "Meaning"), statuses))
     out.append(
         "Completion: `curve --install-completion` for your shell. Without other options the command uses the cluster\n"
         "of `/etc/curve/client.yaml` or the running playground (see [configuration](configuration.md#client-file)).\n"
@@ -187,7 +187,7 @@ def _command(path: tuple[str, ...], command: Any) -> str:
     for parameter in command.params:
         help_text = str(getattr(parameter, "help", "") or "")
         if parameter.param_type_name == "argument":
-            name = (parameter.metavar or parameter.name).strip("[]").upper()
+            name = (parameter.metavar or parameter.name).replace("[", "").replace("]", "").upper()
             words.append(name if parameter.required else f"[{name}]")
             rows.append((f"`{name}`", help_text, _default(parameter)))
             continue
@@ -204,7 +204,7 @@ def _command(path: tuple[str, ...], command: Any) -> str:
         words.append("[OPTIONS]")
     parts = [f"### `{' '.join(words)}`\n\n{(command.help or '').strip()}\n"]
     if rows:
-        parts.append(table(("argument or option", "meaning", "default"), rows))
+        parts.append(table(("Argument or option", "Meaning", "Default"), rows))
     return "\n".join(parts)
 
 
@@ -286,11 +286,30 @@ def render_configuration() -> str:
             elif not info.description:
                 used.add(("*", key))
             rows.append((f"`{key}`", type_word(info.annotation, hint), default_word(info, hint), text))
-        out.append(f"## {title}\n\n{what}\n\n" + table(("key", "type", "default", "meaning"), rows))
+        out.append(f"## {title}\n\n{what}\n\n" + table(("Key", "Type", "Default", "Meaning"), rows))
     stale = {(kind, key) for kind, texts in TEXTS.items() for key in texts} - used
     if stale:
         raise SystemExit(f"descriptions of keys that do not exist or describe themselves: {sorted(stale)}")
-    out += [_resource("CurveCluster"), _resource("CurveFilesystem")]
+    return "\n".join(out)
+
+
+def render_crds() -> str:
+    """Return the page that lists the fields of the custom resources."""
+    introduction = (
+        "The API version of these resources is `operator.curve.io/v1`. For their status, see\n"
+        "[Conditions and events](conditions.md).\n"
+    )
+    return "\n".join(
+        [f"{NOTE}# Custom resources\n", introduction, *map(_resource, ("CurveCluster", "CurveFilesystem"))]
+    )
+
+
+def render_chart_values() -> str:
+    """Return the page that shows each chart's default values with their comments."""
+    out = [f"{NOTE}# Chart values\n", "These are the default values of the Helm charts. Helm rejects unknown values.\n"]
+    for chart in ("curve-operator", "curve-cluster", "curve-csi"):
+        values = (ROOT / "charts" / chart / "values.yaml").read_text()
+        out.append(f"## {chart}\n\n```yaml\n# values of {chart}\n\n{values}```\n")
     return "\n".join(out)
 
 
@@ -321,14 +340,14 @@ def _resource(title: str) -> str:
     walk(schema["properties"]["spec"], "")
     return (
         f"## {title}\n\nFields of `spec`, as in `kubectl explain {title.lower()}.spec`. Older spellings that are "
-        "accepted too are left out.\n\n" + table(("field", "type", "default", "meaning"), rows)
+        "accepted too are left out.\n\n" + table(("Field", "Type", "Default", "Meaning"), rows)
     )
 
 
 SPEC_TEXTS = {
     "imagePullPolicy": "IfNotPresent, Always or Never",
     "imagePullSecrets": "Secrets with access to the registry, each `{name: NAME}` or `NAME`",
-    "etcd": "Where the metadata are kept",
+    "etcd": "The etcd cluster that stores the metadata",
     "mds": "Metadata servers",
     "storage": "Disks and their chunkservers",
     "placement": "Where the pods may run",
@@ -336,24 +355,24 @@ SPEC_TEXTS = {
     "tolerations": "As in a pod",
     "nodeAffinity": "As in a pod",
     "priorityClassName": "As in a pod; system-cluster-critical unless given",
-    "storageClassName": "Class of the claims; the default class unless given",
-    "size": "Of each claim",
+    "storageClassName": "StorageClass of the PVCs. The default is the cluster's default class",
+    "size": "Size of each PVC",
     "clientPort": "Port for the MDS",
     "peerPort": "Port between the members",
     "port": "Service port of the daemon",
-    "httpPort": "Metrics and health",
-    "useSelectedNodes": "Only the nodes in selectedNodes",
-    "selectedNodes": "Nodes with disks of their own",
-    "node": "Its name in Kubernetes",
+    "httpPort": "Port for metrics and health checks",
+    "useSelectedNodes": "Use only the nodes in selectedNodes",
+    "selectedNodes": "Nodes that each have their own list of disks",
+    "node": "Name of the Kubernetes node",
     "zone": "Failure zone; the label topology.kubernetes.io/zone unless given",
     "devices": "Block devices, each for one chunkserver",
     "directories": "Directories, each for one chunkserver",
-    "pool": "The pool that is made; fixed once it exists",
-    "name": "Of the pool",
-    "replicas": "Copies of everything",
-    "scatterWidth": "On how many other chunkservers the data of one lie, at least",
+    "pool": "The pool to create. It cannot change afterwards",
+    "name": "Name of the pool",
+    "replicas": "Number of replicas",
+    "scatterWidth": "Minimum number of other chunkservers with which each one shares copysets",
     "tls": "Encryption between the daemons",
-    "region": "Of the bucket",
+    "region": "Region of the bucket",
     "logLevel": "debug, info, warning or error",
 }
 
@@ -363,7 +382,12 @@ LEGACY = {"curveVersion", "chunkserver", "snapShotClone", "snapshotclone", "moni
 
 def files() -> dict[str, str]:
     """Return the text of each generated page, keyed by its file name in docs/reference."""
-    return {"cli.md": render_cli(), "configuration.md": render_configuration()}
+    return {
+        "cli.md": render_cli(),
+        "configuration.md": render_configuration(),
+        "crds.md": render_crds(),
+        "chart-values.md": render_chart_values(),
+    }
 
 
 def main() -> int:

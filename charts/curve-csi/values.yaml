@@ -55,7 +55,7 @@ controller:
   affinity: {}
   priorityClassName: system-cluster-critical
   podAnnotations: {}
-  # These are added to the container, for example for a workload identity (see docs/s3.md).
+  # These are added to the container, for example for a workload identity (see docs/how-to/s3.md).
   extraEnv: []
   extraVolumes: []
   extraVolumeMounts: []
@@ -103,7 +103,7 @@ volumehost:
   affinity: {}
   priorityClassName: system-node-critical
   podAnnotations: {}
-  # These are added to the container, for example for a workload identity (see docs/s3.md).
+  # These are added to the container, for example for a workload identity (see docs/how-to/s3.md).
   extraEnv: []
   extraVolumes: []
   extraVolumeMounts: []

@@ -37,7 +37,7 @@ priorityClassQuota: auto
 podAnnotations: {}
 podLabels: {}
 extraArgs: []
-# These are added to the container, for example for a workload identity (see docs/s3.md).
+# These are added to the container, for example for a workload identity (see docs/how-to/s3.md).
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

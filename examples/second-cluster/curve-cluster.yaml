@@ -1,4 +1,4 @@
-# Values of the chart curve-cluster for a second cluster on the same nodes. See docs/install.md.
+# Values of the chart curve-cluster for a second cluster on the same nodes. See docs/how-to/multiple-clusters.md.
 driverName: block.team-a.curve.io
 spec:
   storage:

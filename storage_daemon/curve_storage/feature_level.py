@@ -5,7 +5,7 @@ raises `LEVEL` by one and lists the addition in `Feature`. The MDS stores the cl
 daemon supports at least that level. A feature is used only if `FeatureLevel.allows` it, so a rollback to the previous
 release is possible until the level is raised.
 
-`docs/versions.md` lists the version of each format.
+`docs/development/formats.md` lists the version of each format.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Download a backup of the cluster's metadata from the MDS, and restore one. See docs/backup.md."""
+"""Download a backup of the cluster's metadata from the MDS, and restore one. See docs/how-to/restore.md."""
 
 from __future__ import annotations
 

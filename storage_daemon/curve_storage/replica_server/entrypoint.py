@@ -47,7 +47,7 @@ def run(name: str, description: str, model: type[DaemonConfig], make: Callable[.
     `create_server` is called with the configuration and `on_failed` (see `ReplicaDaemon`).
     """
     parser = argparse.ArgumentParser(prog=f"curve-{name}", description=description)
-    parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/install.md")
+    parser.add_argument("--config", type=Path, required=True, help="YAML file, see docs/reference/configuration.md")
     arguments = parser.parse_args()
     try:
         config = load(model, arguments.config)

@@ -1,4 +1,4 @@
-"""The playground's quick start, literally as docs/playground.md has it: file system, growth, data found again, end."""
+"""Run the commands of the playground tutorials in docs/tutorials exactly as they are written."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ ROOT = Path(__file__).resolve().parents[3]
 LIMIT = 600.0
 
 
-def script(name: str) -> str:
-    """All shell blocks of the section, one after the other."""
-    page = (ROOT / "docs" / name).read_text()
-    section = page.partition("\n## Quick start\n")[2].partition("\n## ")[0]
+def script(name: str, heading: str) -> str:
+    """Return the concatenated shell blocks of one section of a tutorial."""
+    page = (ROOT / "docs" / "tutorials" / name).read_text()
+    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     blocks = re.findall(r"^```sh\n(.*?)^```$", section, re.M | re.S)
     return "".join(blocks)
 
@@ -98,14 +98,14 @@ def run(text: str, home: Path) -> str:
     return output
 
 
-def test_the_file_systems_quick_start_works_as_written(home: Path) -> None:
-    output = run(script("file-system.md"), home)
+def test_file_system_tutorial_works_as_written(home: Path) -> None:
+    output = run(script("first-file-system.md", "On the playground"), home)
     assert "+ cat there/note\nwritten here\n" in output
     assert re.search(r"^curve:shared:\w+ +10G ", output, re.M) and "shared deleted" in output
 
 
-def test_the_quick_start_works_as_written(home: Path) -> None:
-    text = script("playground.md")
+def test_playground_tutorial_works_as_written(home: Path) -> None:
+    text = script("playground.md", "Create and use a volume")
     for step in ("playground up", "mkfs.ext4", "mount ", "sha256sum --check", "volume recover", "down --delete"):
         assert step in text
     output = run(text, home)

@@ -1,15 +1,16 @@
-"""The pages, their fenced blocks, and the shell commands in them."""
+"""Extract fenced code blocks and shell commands from the Markdown pages."""
 
 from __future__ import annotations
 
 import re
 import shlex
+import textwrap
 from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 DOCS = tuple(sorted((ROOT / "docs").rglob("*.md")))
-PAGES = (ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *DOCS)
+PAGES = (ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", ROOT / "examples" / "README.md", *DOCS)
 SHELL = ("sh", "bash", "shell", "console")
 
 _ASSIGNMENT = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*=")
@@ -31,7 +32,7 @@ class Block:
 
 @dataclass(frozen=True)
 class Command:
-    """mention: in running text, where arguments may be left out."""
+    """A command from a page. `mention` is true for inline code, which may omit required arguments."""
 
     where: str
     words: tuple[str, ...]
@@ -42,14 +43,14 @@ class Command:
 
 
 def blocks(page: Path) -> list[Block]:
-    """Fenced blocks, and indented ones without a language."""
+    """Return the fenced code blocks of a page."""
     found: list[Block] = []
     language, start, lines = "", 0, []
     inside = False
     for number, line in enumerate(page.read_text().splitlines(), 1):
         if _FENCE.match(line):
             if inside:
-                found.append(Block(page, start, language, "\n".join(lines) + "\n"))
+                found.append(Block(page, start, language, textwrap.dedent("\n".join(lines)) + "\n"))
             else:
                 language, start, lines = line.strip().strip("`"), number + 1, []
             inside = not inside
@@ -60,7 +61,7 @@ def blocks(page: Path) -> list[Block]:
 
 
 def commands(block: Block) -> list[Command]:
-    """Simple commands of a shell block, those in $( ) too, without assignments in front."""
+    """Return the simple commands of a shell block, including those in `$(...)`, without leading assignments."""
     found = []
     for number, line in enumerate(block.text.splitlines(), block.line):
         pending = [line]
@@ -93,7 +94,7 @@ def split(line: str) -> list[tuple[str, ...]]:
 
 
 def inline_commands(page: Path) -> list[Command]:
-    """`curve …` and the like in running text, where it is one whole command."""
+    """Return the commands that a page mentions as inline code, except those with placeholders."""
     text = re.sub(r"```.*?```", lambda match: "\n" * match.group(0).count("\n"), page.read_text(), flags=re.S)
     found = []
     for number, line in enumerate(text.splitlines(), 1):

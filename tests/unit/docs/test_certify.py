@@ -1,4 +1,4 @@
-"""The script with which the documents make certificates without Kubernetes."""
+"""The example script certify.sh creates a valid certificate for each role."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.docs.documents import ROOT
 def test_each_certificate_has_its_role_and_only_servers_may_serve(tmp_path: Path) -> None:
     roles = {"mds": ADMINISTRATOR, "server": SERVER, "administrator": ADMINISTRATOR, "node a": Caller(Role.NODE, "a")}
     for arguments, caller in roles.items():
-        subprocess.run([ROOT / "docs/systemd/certify.sh", *arguments.split()], cwd=tmp_path, check=True)
+        subprocess.run([ROOT / "examples/systemd/certify.sh", *arguments.split()], cwd=tmp_path, check=True)
         file = tmp_path / f"{arguments.replace(' ', '-')}.crt"
         extensions = x509.load_pem_x509_certificate(file.read_bytes()).extensions
         names = [each.value for each in extensions.get_extension_for_class(x509.SubjectAlternativeName).value]

@@ -82,12 +82,12 @@ def writers() -> set[str]:
     return found
 
 
-def test_everything_that_is_written_is_in_the_table() -> None:
+def test_every_stored_structure_is_documented() -> None:
     assert writers() == WRITERS.keys() | NOTHING_TO_LOSE.keys(), "say here what the module writes, and in the table"
     assert rows().keys() == set().union(*WRITERS.values())
 
 
-def test_every_structure_has_a_test() -> None:
+def test_every_stored_structure_names_an_existing_corruption_test() -> None:
     for structure, (found_by, _healed_from, shown_by) in rows().items():
         assert found_by, structure
         tests = re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", shown_by)

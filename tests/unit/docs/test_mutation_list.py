@@ -14,7 +14,7 @@ def rows(text: str) -> list[tuple[str, str, str]]:
     return re.findall(r"^\| `(\w+)` \| (.+?) \| (.+?) \|$", section, re.M)
 
 
-def test_the_table_is_the_list(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_mutations_match_the_registry(monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.simulation.mutations.registry import all_mutations
 
     expected = [(one.name, one.what, one.check) for one in all_mutations()]

@@ -1,5 +1,4 @@
-"""The systemd units for plain hosts: systemd finds nothing wrong with them, their commands exist, and stopping the
-volume host touches neither the keeper nor the processes that serve volumes."""
+"""The example systemd units are valid, and stopping the volume host stops neither the keeper nor data processes."""
 
 from __future__ import annotations
 
@@ -22,10 +21,10 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.volumehost.config import VolumeHostConfig
 from tests.unit.docs.documents import ROOT
 
-FOLDER = ROOT / "docs" / "systemd"
+FOLDER = ROOT / "examples" / "systemd"
 UNITS = sorted(FOLDER.glob("*.service"))
 INSTALLED = "/opt/curve/bin/"
-PAGE = (ROOT / "docs" / "systemd.md").read_text()
+PAGE = (ROOT / "docs" / "how-to" / "install-without-kubernetes.md").read_text()
 DEPENDENCIES = ("Requires", "Requisite", "BindsTo", "PartOf", "Upholds", "Conflicts")
 # Each gives the service a mount namespace of its own (systemd.exec).
 NAMESPACING = (
@@ -47,13 +46,13 @@ def words(path: Path) -> list[str]:
     return shlex.split(unit(path)["Service"]["ExecStart"])
 
 
-def test_there_is_a_unit_for_every_daemon_of_a_host() -> None:
+def test_every_block_storage_daemon_has_a_unit() -> None:
     started = {words(path)[0].removeprefix(INSTALLED) for path in UNITS}
     assert started == {"curve-mds", "curve-chunkserver", "curve-keeper", "curve-volumehost"}
 
 
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
-def test_commands_and_options_exist(path: Path) -> None:
+def test_unit_commands_and_options_exist(path: Path) -> None:
     program, *arguments = words(path)
     name = program.removeprefix(INSTALLED)
     scripts = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
@@ -66,11 +65,11 @@ def test_commands_and_options_exist(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
-def test_systemd_accepts_them(path: Path, tmp_path: Path) -> None:
+def test_units_pass_systemd_analyze_verify(path: Path, tmp_path: Path) -> None:
     analyze = shutil.which("systemd-analyze")
     if analyze is None:
         pytest.skip("systemd-analyze is not installed")
-    for other in UNITS:  # the programs at a place where this machine has some
+    for other in UNITS:  # Point the units at stub programs, which systemd requires to exist.
         text = other.read_text().replace(INSTALLED, f"{tmp_path}/bin/")
         (tmp_path / other.name).write_text(text)
     (tmp_path / "bin").mkdir()
@@ -91,7 +90,7 @@ def test_systemd_accepts_them(path: Path, tmp_path: Path) -> None:
     assert "kill mode" in verify(wrong) and "NoSuchOption" in verify(wrong)
 
 
-def test_the_volume_host_ends_alone() -> None:
+def test_stopping_the_volume_host_leaves_keeper_and_data_processes_running() -> None:
     host, keeper = unit(FOLDER / "curve-volumehost.service"), unit(FOLDER / "curve-keeper.service")
     service = host["Service"]
     assert service["KillMode"] == "process", "else systemd ends the processes that serve the volumes"
@@ -104,14 +103,14 @@ def test_the_volume_host_ends_alone() -> None:
 
 
 @pytest.mark.parametrize("name", ["curve-keeper", "curve-volumehost"])
-def test_mounts_are_the_machines(name: str) -> None:
+def test_node_units_run_as_root_in_the_host_mount_namespace(name: str) -> None:
     service = unit(FOLDER / f"{name}.service")["Service"]
     assert "User" not in service, "mounting needs root"
     assert not [key for key in service if key in NAMESPACING]
 
 
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
-def test_daemons_are_always_restarted_but_not_for_a_wrong_configuration(path: Path) -> None:
+def test_units_restart_except_after_a_configuration_error(path: Path) -> None:
     from curve_storage.mds.main import EXIT_CONFIG as mds
     from curve_storage.replica_server.entrypoint import EXIT_CONFIG as chunkserver
 
@@ -130,12 +129,12 @@ def test_daemons_are_always_restarted_but_not_for_a_wrong_configuration(path: Pa
 )  # fmt: skip
 def test_configuration_files_are_valid(name: str, model: type[BaseModel]) -> None:
     load(model, FOLDER / name, {})
-    assert f"docs/systemd/{name}" in PAGE, "the page installs it"
+    assert "install -m 0644 examples/systemd/*.yaml /etc/curve/" in PAGE
 
 
-def test_the_page_names_every_unit_and_the_places_agree() -> None:
+def test_guide_lists_every_unit_and_paths_match_the_configuration() -> None:
     for path in UNITS:
-        assert f"`{path.name}`" in PAGE and f"docs/systemd/{path.name}" in PAGE
+        assert f"`{path.name}`" in PAGE and "examples/systemd/*.service /etc/systemd/system/" in PAGE
     keeper = words(FOLDER / "curve-keeper.service")[-1]
     host = load(VolumeHostConfig, FOLDER / "volumehost.yaml", {})
     assert Path(keeper) == host.keeper

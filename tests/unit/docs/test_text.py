@@ -1,4 +1,4 @@
-"""The text of the pages: links lead somewhere, metrics, reasons, conditions and messages that it names exist."""
+"""Links in the documentation resolve, and the metrics, health reasons, conditions and messages that it names exist."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.docs.documents import DOCS, PAGES, ROOT
+from bench.harness import chart
+from tests.unit.docs.documents import DOCS, PAGES, ROOT, blocks, commands
 
 
 def anchors(page: Path) -> set[str]:
@@ -16,7 +17,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-def test_links_lead_somewhere() -> None:
+def test_links_and_anchors_resolve() -> None:
     count = 0
     for page in PAGES:
         for target in re.findall(r"\]\(([^)]+)\)", page.read_text()):
@@ -46,16 +47,24 @@ def test_pages_named_in_code_and_charts_exist() -> None:
     assert not [f"{path.relative_to(ROOT)}: {page}" for path, page in named if not (ROOT / page).is_file()]
 
 
-def test_the_readme_opens_with_the_two_commands() -> None:
-    code = [line.split("#")[0].strip() for line in (ROOT / "README.md").read_text().splitlines() if line[:4] == "    "]
-    assert code[:2] == ["make up", "make test"]
+def test_readme_starts_with_make_up_and_make_test() -> None:
+    first = next(block for block in blocks(ROOT / "README.md") if block.language == "sh")
+    assert [command.words for command in commands(first)] == [("make", "up"), ("make", "test")]
+    assert "make test" in (ROOT / ".ci" / "run").read_text()
 
 
-def test_metrics_named_exist() -> None:
-    """Names are made in one piece, or from a table of chunkserver or object server; the library adds _total."""
+def test_readme_performance_chart_is_current() -> None:
+    assert f"]({chart.CHART.relative_to(ROOT)})" in (ROOT / "README.md").read_text()
+    assert chart.CHART.read_text() == chart.render_latest(), "the chart is out of date: run `make docs`"
+
+
+def test_documented_metrics_exist() -> None:
+    """Some names are assembled from a prefix and a table, and prometheus_client adds the suffix `_total`."""
     sources = [p.read_text() for part in ("storage_daemon", "operator", "csi") for p in (ROOT / part).rglob("*.py")]
     code = "\n".join(sources)
     code += "".join(f'"curve_objectserver_disk_{each}_bytes"' for each in re.findall(r'\("(total|free)", "', code))
+    metaserver = (ROOT / "storage_daemon" / "curve_storage" / "fs" / "metaserver" / "metrics.py").read_text()
+    code += "".join(f'"curve_metaserver_deletion_backlog_{key}"' for key in re.findall(r'"(\w+)": "', metaserver))
     named = {name for page in PAGES for name in re.findall(r"`(curve_[a-z_]+)`", page.read_text())}
     named -= {"curve_storage", "curve_operator", "curve_csi"}
     assert len(named) > 25
@@ -65,22 +74,18 @@ def test_metrics_named_exist() -> None:
         assert any(spelling in code for spelling in spellings), name
 
 
-def test_reasons_are_all_explained() -> None:
+def test_reference_lists_exactly_the_health_reasons() -> None:
     source = (ROOT / "storage_daemon" / "curve_storage" / "mds" / "health.py").read_text()
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
     assert len(codes) >= 12
-    text = (ROOT / "docs" / "troubleshooting.md").read_text()
-    assert not {code for code in codes if f"| `{code}` |" not in text}
-    section = text.partition("## The cluster is degraded or unavailable")[2].partition("\n## ")[0]
-    assert set(re.findall(r"^\| `(\w+)` \|", section, re.M)) == codes
+    text = (ROOT / "docs" / "reference" / "health-reasons.md").read_text()
+    assert set(re.findall(r"^`(\w+)`\n: ", text, re.M)) == codes
 
 
-def test_conditions_named_exist() -> None:
-    code = "".join(path.read_text() for path in (ROOT / "operator" / "curve_operator").rglob("*.py"))
-    text = (ROOT / "docs" / "operations.md").read_text()
-    named = text.partition("the conditions ")[2].partition("Changes of them")[0]
-    found = re.findall(r"`(\w+)`", named)
-    assert len(found) > 8
+def test_documented_conditions_and_events_exist() -> None:
+    code = "".join(path.read_text() for part in ("operator", "csi") for path in (ROOT / part).rglob("*.py"))
+    found = re.findall(r"^\| `(\w+)` \|", (ROOT / "docs" / "reference" / "conditions.md").read_text(), re.M)
+    assert len(found) > 25
     assert not [name for name in found if f'"{name}"' not in code]
 
 
@@ -101,8 +106,8 @@ MESSAGES = [
 
 
 @pytest.mark.parametrize("message", MESSAGES)
-def test_messages_quoted_are_the_programs(message: str) -> None:
-    assert message in (ROOT / "docs" / "troubleshooting.md").read_text()
+def test_quoted_messages_exist_in_the_source(message: str) -> None:
+    assert any(message in page.read_text() for page in (ROOT / "docs" / "troubleshooting").glob("*.md"))
     code = [p for part in ("storage_daemon", "operator", "csi") for p in (ROOT / part).rglob("*.py")]
     assert any(message in path.read_text() for path in code)
 
@@ -111,7 +116,7 @@ def _word_absent(pattern: str) -> Callable[[str], bool]:
     return lambda text: re.search(pattern, text) is None
 
 
-def test_no_places_of_one_machine() -> None:
+def test_pages_contain_no_machine_specific_paths() -> None:
     absent = _word_absent(r"/work/|/root/|localhost:\d|/home/\w")
     assert all(absent(page.read_text()) for page in PAGES)
     assert not absent("see /root/x")

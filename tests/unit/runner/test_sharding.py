@@ -43,7 +43,7 @@ def test_unmarked_files_are_not_split_across_shards() -> None:
         ("storage_daemon/curve_storage/playground/cleanup.py", "tests/integration/playground/test_cli.py", True),
         ("storage_daemon/curve_storage/wire/frame.py", "tests/integration/fuse/test_session.py", False),
         ("e2e/chaos/faults.py", "tests/integration/chaos/test_chaos.py", True),
-        ("docs/playground.md", "tests/integration/docs/test_quick_start.py", True),
+        ("docs/tutorials/playground.md", "tests/integration/docs/test_quick_start.py", True),
         ("tests/integration/fuse/test_a.py", "tests/integration/fuse/test_a.py", True),
         ("tests/integration/fuse/test_b.py", "tests/integration/fuse/test_a.py", False),
         ("tests/integration/fuse/conftest.py", "tests/integration/fuse/test_a.py", True),

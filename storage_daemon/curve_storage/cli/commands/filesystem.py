@@ -320,7 +320,7 @@ def kept(
     discard: Annotated[bool, typer.Option("--discard", help="Delete the mount's data, after any export.")] = False,
     host_socket: HostOption = None,
 ) -> None:
-    """List, export or discard unsynced writes that the cluster rejected and that were saved on this cleanup."""
+    """List, export or discard unsynced writes that the cluster rejected and that were saved on this node."""
     from curve_storage.volumehost.fs import kept_writes
 
     root = find_host_socket(host_socket).parent

@@ -1,0 +1,62 @@
+"""Draw the README's performance chart from the latest run in bench/history.jsonl (`make docs`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from bench.harness import history
+
+ROOT = Path(__file__).resolve().parents[2]
+HISTORY = ROOT / "bench" / "history.jsonl"
+CHART = ROOT / "docs" / "images" / "performance.svg"
+
+WORKLOADS = {
+    "read_1m_qd4": "1 MiB sequential reads, depth 4",
+    "write_1m_qd4": "1 MiB sequential writes, depth 4",
+    "read_4k_qd32": "4 KiB random reads, depth 32",
+    "write_4k_qd32": "4 KiB random writes, depth 32",
+    "mix_4k_qd16": "4 KiB, 70% reads, depth 16",
+    "read_4k_qd1": "4 KiB random reads, depth 1",
+    "write_4k_qd1": "4 KiB random writes, depth 1",
+}
+"""The label of each fio job in the chart, in display order."""
+
+# The layout, in pixels.
+WIDTH, BARS_LEFT, BARS_TOP, MAX_BAR_WIDTH, ROW_HEIGHT = 720, 240, 64, 420, 28
+
+
+def render(run: Mapping[str, Any]) -> str:
+    """Return an SVG bar chart of a run's throughput over NBD, relative to the raw disk."""
+    ratios = {label: run["ratios"][job]["nbd/raw"] for job, label in WORKLOADS.items()}
+    scale = MAX_BAR_WIDTH / max(1.0, *ratios.values())
+    bottom = BARS_TOP + ROW_HEIGHT * len(ratios)
+    raw_disk = round(BARS_LEFT + scale)
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{bottom + 12}" '
+        'font-family="sans-serif" font-size="13" fill="#1f2328">',
+        '<rect width="100%" height="100%" rx="6" fill="#fff"/>',
+        '<text x="16" y="26" font-size="15" font-weight="bold">'
+        "Throughput of a volume with three replicas, relative to the raw disk</text>",
+        f'<path d="M{raw_disk} {BARS_TOP - 6}V{bottom}" stroke="#8c959f" stroke-dasharray="4"/>',
+        f'<text x="{raw_disk}" y="{BARS_TOP - 12}" text-anchor="middle" fill="#59636e">raw disk</text>',
+    ]
+    for row, (label, ratio) in enumerate(ratios.items()):
+        top, width = BARS_TOP + row * ROW_HEIGHT, round(ratio * scale)
+        lines += [
+            f'<text x="{BARS_LEFT - 10}" y="{top + 14}" text-anchor="end">{label}</text>',
+            f'<rect x="{BARS_LEFT}" y="{top}" width="{width}" height="19" fill="#2f6fb7"/>',
+            f'<text x="{BARS_LEFT + width + 6}" y="{top + 14}">{ratio:.0%}</text>',
+        ]
+    return "\n".join([*lines, "</svg>", ""])
+
+
+def render_latest() -> str:
+    """Return the chart of the most recently recorded run."""
+    return render(history.read(HISTORY)[-1])
+
+
+if __name__ == "__main__":
+    CHART.write_text(render_latest())
+    print(CHART.relative_to(ROOT))

@@ -1,0 +1,20 @@
+# A shared file system on a Curve volume, and its StorageClass. See docs/how-to/create-a-file-system.md.
+apiVersion: operator.curve.io/v1
+kind: CurveFilesystem
+metadata:
+  name: shared
+  namespace: curve-system
+spec:
+  clusterName: curve
+  objectServer:
+    size: 10Gi
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: curve-fs
+provisioner: fs.csi.curve.io
+volumeBindingMode: Immediate
+allowVolumeExpansion: true
+parameters:
+  filesystem: shared

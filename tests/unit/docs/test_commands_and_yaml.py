@@ -1,0 +1,458 @@
+"""Generated pages are current, and the commands and YAML examples in the documentation are valid."""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import importlib.util
+import re
+from pathlib import Path
+from typing import Any
+
+import jsonschema
+import pytest
+import typer
+import yaml
+
+from curve_storage import config
+from curve_storage.cli import main as cli
+from tests.unit.docs import documents
+from tests.unit.docs.documents import PAGES, ROOT, Command
+
+GENERATOR = ROOT / "docs" / "generate.py"
+CRD = ROOT / "crds" / "operator.curve.io_curveclusters.yaml"
+
+COMMANDS = documents.all_commands()
+BLOCKS = [block for page in PAGES for block in documents.blocks(page)]
+LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
+# Programs of the system that the pages may call.
+SYSTEM = {
+    ".", "base64", "blockdev", "cat", "chown", "dd", "df", "docker", "e2fsck", "echo", "export", "fuser", "grep",
+    "git", "head", "install", "mkdir", "mkfs.ext4", "mount", "pre-commit", "printf", "resize2fs", "sha256sum",
+    "systemctl", "umount", "useradd",
+}  # fmt: skip
+
+
+def of(program: str) -> list[Command]:
+    return [command for command in COMMANDS if command.words[0] == program]
+
+
+def generator() -> Any:
+    spec = importlib.util.spec_from_file_location("docs_generate", GENERATOR)
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+# ---- generated pages
+
+
+@pytest.mark.parametrize("name", ["cli.md", "configuration.md", "crds.md", "chart-values.md"])
+def test_generated_pages_are_current(name: str) -> None:
+    files = generator().files()
+    assert (ROOT / "docs" / "reference" / name).read_text() == files[name], f"{name} is out of date: run `make docs`"
+
+
+def test_config_keys_do_not_collide_with_other_environment_variables() -> None:
+    """`CURVE_<KEY>` overrides a key: a setting named `cache` would pick up the Makefile's `CURVE_CACHE`."""
+    others = ("CURVE_CACHE", "CURVE_ETCD", "CURVE_IMAGE", "CURVE_VOLUMEHOST", "CURVE_CLIENT_CONFIG")
+    for title, _, model, _ in generator().FILES:
+        assert not [name for name in others if config._is_scalar(model, name.removeprefix("CURVE_").lower())], title
+
+
+def test_every_command_is_in_the_reference() -> None:
+    text = (ROOT / "docs" / "reference" / "cli.md").read_text()
+    found = list(generator().commands(typer.main.get_command(cli.app)))
+    assert len(found) > 25
+    for path, _ in found:
+        assert f"### `curve {' '.join(path)}" in text
+
+
+# ---- commands
+
+
+def test_commands_are_extracted_from_the_pages() -> None:
+    """Without this check, the parametrized tests below would pass if no commands were extracted."""
+    assert len(of("curve")) > 40 and len(of("kubectl")) > 30 and len(of("helm")) > 8 and len(of("make")) > 15
+    assert {block.language for block in BLOCKS} <= LANGUAGES
+
+
+def test_pages_call_only_known_programs() -> None:
+    known = SYSTEM | {"curve", "kubectl", "helm", "make", "python", "python3", "pytest", "/opt/curve/bin/pip"}
+    unknown = [str(command) for command in COMMANDS if command.words[0] not in known]
+    assert not unknown
+
+
+def check_curve(words: tuple[str, ...]) -> None:
+    """Parse a `curve` command line, raising typer's usage error if it is invalid."""
+    program: Any = typer.main.get_command(cli.app)
+    context = program.make_context("curve", list(words), resilient_parsing=False)
+    while hasattr(context.command, "commands"):
+        rest = [*context._protected_args, *context.args]
+        name, command, rest = context.command.resolve_command(context, rest)
+        context = command.make_context(name, rest, parent=context)
+
+
+@pytest.mark.parametrize("command", [c for c in of("curve") if not c.mention], ids=str)
+def test_curve_commands_parse(command: Command) -> None:
+    check_curve(command.words[1:])
+
+
+@pytest.mark.parametrize("command", [c for c in of("curve") if c.mention], ids=str)
+def test_curve_commands_in_the_text_exist(command: Command) -> None:
+    node: Any = typer.main.get_command(cli.app)
+    words = list(command.words[1:])
+    while words and hasattr(node, "commands") and not words[0].startswith("-"):
+        node = node.commands[words.pop(0)]
+    options = {option for parameter in node.params for option in (*parameter.opts, *parameter.secondary_opts)}
+    assert {word for word in words if word.startswith("-")} <= options
+
+
+@pytest.mark.parametrize(
+    "words",
+    [("volume", "snapshot", "/a"), ("volume", "create", "/a"), ("status", "--colour"), ("chunkserver", "drain", "x")],
+)
+def test_invalid_curve_commands_are_rejected(words: tuple[str, ...]) -> None:
+    with pytest.raises(Exception) as caught:  # typer brings its own copy of click's exceptions
+        check_curve(words)
+    assert (
+        "Usage" in type(caught.value).__name__
+        or "Option" in type(caught.value).__name__
+        or hasattr(caught.value, "exit_code")
+    )
+
+
+def make_targets() -> set[str]:
+    return set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.M))
+
+
+@pytest.mark.parametrize("command", of("make"), ids=str)
+def test_make_targets_exist(command: Command) -> None:
+    variables = [word.partition("=")[0] for word in command.words[1:] if "=" in word]
+    assert {word for word in command.words[1:] if "=" not in word} <= make_targets()
+    assert all(f"$({name}" in (ROOT / "Makefile").read_text() for name in variables)
+
+
+class Parsed(Exception):
+    """Raised to stop a program after it has parsed its arguments."""
+
+
+def check_main(name: str, arguments: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a program's `main` until it has parsed its arguments."""
+    module = importlib.import_module(name)
+    if hasattr(module, "__path__"):
+        module = importlib.import_module(f"{name}.__main__")
+    parse = argparse.ArgumentParser.parse_args
+
+    def parse_and_stop(self: argparse.ArgumentParser, *given: Any, **more: Any) -> None:
+        parse(self, *given, **more)
+        raise Parsed
+
+    monkeypatch.setattr(argparse.ArgumentParser, "parse_args", parse_and_stop)
+    monkeypatch.setattr("sys.argv", [name, *arguments])
+    with pytest.raises(Parsed):
+        module.main()
+
+
+@pytest.mark.parametrize("arguments", [["--no-such-option"], ["--jobs"]], ids=str)
+def test_invalid_python_module_arguments_are_rejected(arguments: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(SystemExit):
+        check_main("bench.block", arguments, monkeypatch)
+
+
+@pytest.mark.parametrize("command", [c for c in of("python") if c.words[1] == "-m"], ids=str)
+def test_documented_python_module_arguments_parse(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    if command.words[2] in ("e2e.chaos", "e2e.lifecycle"):
+        importlib.import_module(f"{command.words[2]}.cli").parser().parse_args(list(command.words[3:]))
+        return
+    if command.words[2].startswith(("bench.", "tests.")):
+        check_main(command.words[2], list(command.words[3:]), monkeypatch)
+        return
+    assert command.words[2] == "e2e.testcluster", "say here how to check another module"
+    from e2e.testcluster.cli import app
+
+    program: Any = typer.main.get_command(app)
+    arguments = list(command.words[3:])
+    assert arguments[0] in program.commands
+    if arguments[0] == "kubectl":
+        check_kubectl(tuple(arguments))
+        return
+    context = program.commands[arguments[0]].make_context(arguments[0], arguments[1:])
+    if arguments[0] == "node":
+        assert context.params["action"] in program.commands["node"].params[0].help
+
+
+@pytest.mark.parametrize("command", of("pytest"), ids=str)
+def test_named_tests_exist(command: Command) -> None:
+    path = ROOT / command.words[1]
+    assert path.exists()
+    if "-k" in command.words:
+        assert command.words[command.words.index("-k") + 1] in path.read_text()
+
+
+def test_test_files_named_in_the_text_exist() -> None:
+    for page in PAGES:
+        for name in re.findall(
+            r"`((?:tests|e2e|bench|charts|docs|storage_daemon|operator|csi)/[\w/.-]+)`", page.read_text()
+        ):
+            assert (ROOT / name).exists(), f"{page.name}: {name}"
+
+
+def test_modules_named_in_the_text_exist() -> None:
+    sources = {"curve_storage": "storage_daemon", "curve_operator": "operator", "curve_csi": "csi"}
+    named = {
+        name for page in PAGES for name in re.findall(r"`(curve_(?:storage|operator|csi)\.[\w.]+)`", page.read_text())
+    }
+    paths = {name: ROOT / sources[name.partition(".")[0]] / name.replace(".", "/") for name in named}
+    assert len(named) > 30
+    assert not [name for name, path in paths.items() if not (path.is_dir() or path.with_suffix(".py").is_file())]
+
+
+@pytest.mark.parametrize("source", ["storage_daemon/curve_storage", "operator/curve_operator", "csi/curve_csi"])
+def test_code_map_lists_exactly_the_top_level_packages(source: str) -> None:
+    package = ROOT / source
+    code_map = documents.blocks(ROOT / "docs" / "development" / "code-map.md")
+    (tree,) = [block.text for block in code_map if block.text.startswith(f"{package.name}/\n")]
+    packages = {path.parent.name for path in package.glob("*/__init__.py")}
+    assert set(re.findall(r"^  (\w+)/", tree, re.M)) == packages
+
+
+# ---- kubectl and helm
+
+
+def chart_objects() -> dict[str, set[str]]:
+    """Return the names, by kind, of the objects that the charts and the operator create by default."""
+    found: dict[str, set[str]] = {}
+    for template in ROOT.glob("charts/*/templates/*.yaml"):
+        text = template.read_text()
+        for kind, name in re.findall(r"^kind: (\w+)\nmetadata:\n  name: ([\w-]+)$", text, re.M):
+            found.setdefault(kind.lower(), set()).add(name)
+    controllers = (ROOT / "charts" / "curve-csi" / "templates" / "controller.yaml").read_text()
+    (components,) = re.findall(r'\$component := .* ternary "([\w-]+)" "([\w-]+)"', controllers)
+    found["deployment"] |= {f"curve-csi-{component}" for component in components}
+    found["deploy"] = found["deployment"]
+    found["ds"] = found["daemonset"]
+    found["statefulset"] = {"curve-mds"}
+    return found
+
+
+VERBS = {
+    "get", "describe", "logs", "wait", "exec", "annotate", "label", "create", "delete", "drain", "uncordon", "taint",
+    "apply", "edit", "explain",
+}  # fmt: skip
+
+
+def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="kubectl", exit_on_error=False)
+    parser.add_argument("-n", "--namespace")
+    parser.add_argument("-A", action="store_true")
+    parser.add_argument("-o", "--output", choices=["wide", "yaml", "json"])
+    parser.add_argument("-l", "--selector")
+    parser.add_argument("-c", "--container")
+    for flag in ("--stdin", "--watch", "--ignore-daemonsets", "--delete-emptydir-data", "--overwrite", "--follow"):
+        parser.add_argument(flag, action="store_true")
+    for option in (
+        "--from",
+        "--for",
+        "--timeout",
+        "--tail",
+        "-f",
+        "--clusterrole",
+        "--group",
+        "--from-file",
+        "--from-literal",
+    ):
+        parser.add_argument(option)
+    parser.add_argument("verb", choices=sorted(VERBS))
+    parser.add_argument("rest", nargs="*")
+    found, unknown = parser.parse_known_intermixed_args(words)
+    assert not unknown, unknown
+    return found
+
+
+def check_kubectl(words: tuple[str, ...]) -> None:
+    rest: tuple[str, ...] = ()
+    if "--" in words:
+        words, rest = words[: words.index("--")], words[words.index("--") + 1 :]
+    options = kubectl_arguments(words[1:])
+    if rest:
+        assert options.verb == "exec" and rest[0] in ("curve", "cat", "cp", "df")
+        if rest[0] == "curve":
+            check_curve(rest[1:])
+    if options.f:
+        assert (ROOT / options.f).is_file()
+    objects = chart_objects()
+    for word in options.rest:
+        kind, slash, name = word.partition("/")
+        if slash and kind in objects:
+            assert name in objects[kind], f"no {kind} {name} in the charts"
+    if options.container:
+        charts = "".join(path.read_text() for path in ROOT.glob("charts/curve-csi/templates/*"))
+        assert f"name: {options.container}" in charts or f'"{options.container}"' in charts
+    annotations = [word for word in options.rest if "operator.curve.io/" in word]
+    names = (ROOT / "operator" / "curve_operator" / "names.py").read_text()
+    for word in annotations:
+        assert "/" + word.split("/")[1].split("=")[0].rstrip("-") in names
+
+
+@pytest.mark.parametrize("command", of("kubectl"), ids=str)
+def test_kubectl_commands_parse_and_name_existing_objects(command: Command) -> None:
+    check_kubectl(command.words)
+
+
+def deep(values: dict[str, Any], key: str) -> bool:
+    node: Any = values
+    for part in key.split("."):
+        if not isinstance(node, dict) or part not in node:
+            return False
+        node = node[part]
+    return True
+
+
+def chart_values(chart: Path) -> dict[str, Any]:
+    found: dict[str, Any] = yaml.safe_load((chart / "values.yaml").read_text())
+    return found
+
+
+@pytest.mark.parametrize("command", of("helm"), ids=str)
+def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
+    words = [word for word in command.words[1:] if word]
+    if words[0] == "show":
+        assert (ROOT / words[2] / "Chart.yaml").exists()
+        return
+    parser = argparse.ArgumentParser(exit_on_error=False)
+    parser.add_argument("verb", choices=["upgrade", "rollback", "uninstall"])
+    parser.add_argument("release")
+    parser.add_argument("chart", nargs="?")
+    parser.add_argument("-n", dest="namespace", required=True)
+    parser.add_argument("--set", action="append", default=[])
+    parser.add_argument("--values")
+    for flag in ("--install", "--create-namespace", "--reset-then-reuse-values"):
+        parser.add_argument(flag, action="store_true")
+    options = parser.parse_args(words)
+    if options.verb != "upgrade":
+        assert (ROOT / "charts" / options.release / "Chart.yaml").exists()
+        return
+    values = chart_values(ROOT / options.chart)
+    for setting in options.set:
+        assert deep(values, setting.partition("=")[0]), f"{options.chart} has no value {setting}"
+
+
+# Values that the text names, without the rest of their context.
+@pytest.mark.parametrize(
+    ("chart", "key"),
+    [
+        ("curve-csi", "keeper.image"), ("curve-csi", "volumehost.config"), ("curve-csi", "metrics.podMonitor.enabled"),
+        ("curve-cluster", "monitoring.podMonitor.enabled"), ("curve-cluster", "storageClasses"),
+        ("curve-operator", "metrics.serviceMonitor.enabled"), ("curve-operator", "daemonImage"),
+        ("curve-operator", "global.imagePullSecrets"), ("curve-csi", "global.imageRegistry"),
+    ],
+)  # fmt: skip
+def test_values_named_in_the_text_exist(chart: str, key: str) -> None:
+    assert deep(chart_values(ROOT / "charts" / chart), key)
+    assert any(f"`{key}" in page.read_text() or f"{key}`" in page.read_text() for page in PAGES)
+
+
+# ---- YAML
+
+
+def yaml_blocks() -> list[documents.Block]:
+    return [block for block in BLOCKS if block.language == "yaml"]
+
+
+def closed(schema: Any) -> Any:
+    """Return a copy of the schema that rejects unknown fields, like the API server's strict validation."""
+    if isinstance(schema, list):
+        return [closed(item) for item in schema]
+    if not isinstance(schema, dict):
+        return schema
+    result = {key: closed(value) for key, value in schema.items()}
+    if "properties" in result and not result.get("x-kubernetes-preserve-unknown-fields"):
+        result.setdefault("additionalProperties", False)
+    return result
+
+
+def cluster_schema(crd: Path = CRD) -> dict[str, Any]:
+    found = yaml.safe_load(crd.read_text())["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
+    result: dict[str, Any] = closed(found)
+    result["properties"]["metadata"] = {"type": "object"}
+    return result
+
+
+def test_documented_resources_match_the_crd_schemas() -> None:
+    from curve_operator.controllers.cluster.parse_spec import interpret
+
+    count = 0
+    for block in yaml_blocks():
+        for document in yaml.safe_load_all(block.text):
+            if document.get("kind") == "CurveFilesystem":
+                jsonschema.validate(document, cluster_schema(CRD.with_name("operator.curve.io_curvefilesystems.yaml")))
+            if document.get("kind") != "CurveCluster":
+                continue
+            jsonschema.validate(document, cluster_schema())
+            resource = {**document, "metadata": {**document["metadata"], "uid": "0"}}
+            assert not interpret(resource, default_image="curve:0").problems, block.where
+            count += 1
+    assert count >= 2
+
+
+def test_cluster_schema_rejects_unknown_fields() -> None:
+    wrong = {
+        "apiVersion": "operator.curve.io/v1",
+        "kind": "CurveCluster",
+        "metadata": {"name": "a"},
+        "spec": {"storage": {"useEveryNode": True}},
+    }
+    with pytest.raises(jsonschema.ValidationError):
+        jsonschema.validate(wrong, cluster_schema())
+
+
+def merged(defaults: Any, own: Any) -> Any:
+    """Merge values as Helm does: maps are merged, null removes a default, and anything else replaces it."""
+    if not (isinstance(defaults, dict) and isinstance(own, dict)):
+        return own
+    result = dict(defaults)
+    for key, value in own.items():
+        if value is None:
+            result.pop(key, None)
+        else:
+            result[key] = merged(defaults.get(key), value)
+    return result
+
+
+def test_documented_chart_values_match_the_chart_schemas() -> None:
+    import json
+
+    from curve_operator.controllers.cluster.parse_spec import interpret
+
+    count = 0
+    for block in yaml_blocks():
+        named = re.match(r"# values of ([\w-]+)\n", block.text)
+        if named is None:
+            continue
+        chart = ROOT / "charts" / named.group(1)
+        values = merged(chart_values(chart), yaml.safe_load(block.text))
+        jsonschema.validate(values, json.loads((chart / "values.schema.json").read_text()))
+        if chart.name != "curve-cluster":
+            continue
+        resource = {"metadata": {"name": "curve", "namespace": "curve-system", "uid": "0"}, "spec": values["spec"]}
+        jsonschema.validate({"spec": values["spec"]}, cluster_schema())
+        assert not interpret(resource, default_image="curve:0").problems, block.where
+        count += 1
+    assert count >= 2
+
+
+def test_every_yaml_block_is_one_of_the_checked_kinds() -> None:
+    for block in yaml_blocks():
+        for document in yaml.safe_load_all(block.text):
+            known = document.get("kind") in ("CurveCluster", "CurveFilesystem", "PersistentVolumeClaim", "StorageClass")
+            assert known or block.text.startswith("# values of "), block.where
+
+
+def test_storage_class_parameters_are_documented() -> None:
+    from curve_csi.block.parameters import KNOWN
+
+    rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs" / "reference" / "storage-classes.md").read_text(), re.M)
+    named = {name for row in rows for name in re.findall(r"`([\w./-]+)`", row)}
+    assert {"fsType", "mkfsOptions", "onDelete", "poolset", "accessibility", "owner"} <= named & set(KNOWN)

@@ -1,0 +1,77 @@
+"""Every manifest in examples/ is valid and is listed in the index."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import jsonschema
+import pytest
+import yaml
+
+from curve_csi.block.parameters import KNOWN as BLOCK_PARAMETERS
+from curve_csi.fs.parameters import KNOWN as FS_PARAMETERS
+from curve_operator.api.kinds import ALL
+from curve_operator.controllers.cluster.parse_spec import interpret
+from tests.unit.docs.documents import ROOT
+from tests.unit.docs.test_commands_and_yaml import chart_values, cluster_schema, merged
+
+EXAMPLES = ROOT / "examples"
+# test_systemd_units.py checks the daemons' configuration files.
+FILES = sorted(path for path in EXAMPLES.rglob("*.yaml") if path.parent.name != "systemd")
+HELM_VALUES = [path for path in FILES if path.parent.name == "second-cluster"]
+MANIFESTS = [path for path in FILES if path not in HELM_VALUES]
+CUSTOM_KINDS = {kind.kind: kind for kind in ALL}
+PARAMETERS = {"block.csi.curve.io": BLOCK_PARAMETERS, "fs.csi.curve.io": FS_PARAMETERS}
+
+
+def relative_name(path: Path) -> str:
+    return str(path.relative_to(EXAMPLES))
+
+
+def load_objects(path: Path) -> list[dict[str, Any]]:
+    return list(yaml.safe_load_all(path.read_text()))
+
+
+def names_of_kind(kind: str, paths: list[Path]) -> set[str]:
+    return {item["metadata"]["name"] for path in paths for item in load_objects(path) if item["kind"] == kind}
+
+
+def check_custom_resource(resource: dict[str, Any]) -> None:
+    """Validate a resource against its CRD schema and the operator's model."""
+    kind = CUSTOM_KINDS[resource["kind"]]
+    jsonschema.validate(resource, cluster_schema(ROOT / "crds" / f"operator.curve.io_{kind.plural}.yaml"))
+    kind.spec.model_validate(resource["spec"])
+    if kind.kind == "CurveCluster":
+        stored = {**resource, "metadata": {**resource["metadata"], "uid": "0"}}
+        assert not interpret(stored, default_image="curve:0").problems
+
+
+@pytest.mark.parametrize("path", MANIFESTS, ids=relative_name)
+def test_example_manifest_is_valid(path: Path) -> None:
+    for item in load_objects(path):
+        if item["kind"] == "StorageClass":
+            parameters = set(item["parameters"]) - {"csi.storage.k8s.io/fstype"}
+            assert parameters <= set(PARAMETERS[item["provisioner"]])
+        elif item["kind"] == "PersistentVolumeClaim":
+            assert item["spec"]["storageClassName"] in names_of_kind("StorageClass", MANIFESTS)
+        elif item["kind"] == "Pod":
+            claims = {volume["persistentVolumeClaim"]["claimName"] for volume in item["spec"]["volumes"]}
+            assert claims == names_of_kind("PersistentVolumeClaim", [path])
+        else:
+            check_custom_resource(item)
+
+
+@pytest.mark.parametrize("path", HELM_VALUES, ids=relative_name)
+def test_example_values_match_the_chart_schema(path: Path) -> None:
+    chart = ROOT / "charts" / path.stem
+    values = merged(chart_values(chart), yaml.safe_load(path.read_text()))
+    jsonschema.validate(values, json.loads((chart / "values.schema.json").read_text()))
+
+
+def test_index_lists_every_example() -> None:
+    listed = set(re.findall(r"\]\(([^)]+\.yaml)\)", (EXAMPLES / "README.md").read_text()))
+    assert len(FILES) > 10
+    assert listed == {relative_name(path) for path in FILES}
