@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import BLOCKS, DATA_START
 from tests.simulation.cluster.checker import Broken, History
 from tests.simulation.cluster.faults import Faults
@@ -214,7 +215,7 @@ class Life:
         return _replica(machine, group)
 
 
-def _waits_for_room(copyset: Any, machines: list[StorageMachine]) -> bool:
+def _waits_for_room(copyset: Copyset, machines: list[StorageMachine]) -> bool:
     """Return whether the replica needs a Raft snapshot with more new chunks than its file pool can hold."""
     return any(
         (other := machine.server.copysets.by_group.get(copyset.group)) is not None

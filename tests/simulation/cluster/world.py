@@ -12,11 +12,17 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.daemon import ChunkServer
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
+from curve_storage.consensus.host.raft_host import Host
 from curve_storage.errors import Corruption, CurveError, DiskFailed
 from curve_storage.feature_level import Feature
+from curve_storage.mds.daemon import Daemon
+from curve_storage.mds.health import CopysetCounts
+from curve_storage.mds.leader_term import Term
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import CHUNKS_PER_SEGMENT, KiB, MiB
 from tests.releases.kept import counterpart
@@ -175,7 +181,7 @@ class World:
         """
         if self.releases:
             return set()
-        replicas: dict[int, dict[int, Any]] = {}
+        replicas: dict[int, dict[int, Copyset]] = {}
         for machine in self.chunkservers:
             if machine.process.alive and machine.server is not None and hasattr(machine.server, "copysets"):
                 for group, copyset in machine.server.copysets.by_group.items():
@@ -192,14 +198,14 @@ class World:
                 found |= {(group, chunk) for chunk, count in left.items() if count > 1}
         return found
 
-    def copysets(self) -> Any:
+    def copysets(self) -> CopysetCounts | None:
         """Return the MDS leader's CopysetCounts, or None if there is no leader."""
         term = self.term()
         if term is None:
             return None
         return import_module(f"{type(term).__module__.partition('.')[0]}.mds.health").counts(term.core)
 
-    def term(self) -> Any:
+    def term(self) -> Term | None:
         """Return the MDS leader's term object, or None if there is no leader."""
         for machine in self.mds:
             daemon = machine.daemon
@@ -212,7 +218,7 @@ class World:
 class MdsMachine:
     def __init__(self, world: World, address: str) -> None:
         self.process = Process(world, address.partition(":")[0], self._boot)
-        self.daemon: Any = None
+        self.daemon: Daemon | None = None
         """The MDS daemon, of whichever release is running."""
         self.release = ""
         """The release to run from the next start. Empty means the current code."""
@@ -248,7 +254,7 @@ class StorageMachine:
         self.world = world
         self.process = process = Process(world, f"{prefix}{number}", self._boot)
         self.disk = Disk(process)
-        self.server: Any = None
+        self.server: ChunkServer | None = None
         """The ChunkServer, of whichever release is running."""
         self.release = ""
         """The release to run from the next start. Empty means the current code."""
@@ -314,7 +320,7 @@ class StorageMachine:
             daemon.say_last_word(error if isinstance(error, CurveError) else disk_failed(error, Path("/data")))
 
     @property
-    def host(self) -> Any:
+    def host(self) -> Host:
         """The Raft host, or None if the process is not running."""
         if not self.process.alive or self.server is None:
             return None

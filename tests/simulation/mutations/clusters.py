@@ -72,7 +72,7 @@ def sessions_are_not_deduplicated(patch: pytest.MonkeyPatch) -> None:
 def data_without_space_are_dropped(patch: pytest.MonkeyPatch) -> None:
     original = Copyset._put
 
-    def put(self: Any, number: int, change: Any) -> bool:
+    def put(self: Copyset, number: int, change: Any) -> bool:
         if not original(self, number, change) and not self.chunks.exists(number):
             self.chunks.leave_to_others(number, self.applied, change.volume)
         return True
@@ -87,7 +87,7 @@ def each_machine_trusts_its_own_clock(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A chunkserver whose disk has failed hangs instead of exiting", LASTING, "disk error")
 def chunkserver_survives_disk_failure(patch: pytest.MonkeyPatch) -> None:
-    def fatal(self: Any, error: CurveError) -> None:
+    def fatal(self: Host, error: CurveError) -> None:
         if self.fatal_error is None:
             self.fatal_error = error
             self._running = False
@@ -116,7 +116,7 @@ def wal_entries_are_never_relocated(patch: pytest.MonkeyPatch) -> None:
 def checkpoint_ignores_enospc(patch: pytest.MonkeyPatch) -> None:
     original = Copyset.checkpoint
 
-    async def checkpoint(self: Any) -> int:
+    async def checkpoint(self: Copyset) -> int:
         try:
             return await original(self)
         except StoreReadOnly:
@@ -127,7 +127,7 @@ def checkpoint_ignores_enospc(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A client does not report that it cannot reach a leader", LASTING, "link")
 def unreachable_leader_is_not_reported(patch: pytest.MonkeyPatch) -> None:
-    async def tell(self: Any, copyset: Any, reached: Any, pool: Any) -> None: ...
+    async def tell(self: BrokenLinks, copyset: Any, reached: Any, pool: Any) -> None: ...
 
     patch.setattr(BrokenLinks, "_tell", tell)
 

@@ -25,7 +25,7 @@ from tests.simulation.mutations.registry import GROUPS, mutation
 def leader_counts_itself_before_its_disk(patch: pytest.MonkeyPatch) -> None:
     original = Replication.match_of
 
-    def match_of(self: Any, node: int) -> int:
+    def match_of(self: Replication, node: int) -> int:
         return self.log.last if node == self.out.node else original(self, node)
 
     patch.setattr(Replication, "match_of", match_of)
@@ -35,7 +35,7 @@ def leader_counts_itself_before_its_disk(patch: pytest.MonkeyPatch) -> None:
 def follower_acknowledges_before_its_disk(patch: pytest.MonkeyPatch) -> None:
     original = Follower.on_append
 
-    def on_append(self: Any, message: Message) -> None:
+    def on_append(self: Follower, message: Message) -> None:
         original(self, message)
         self.out.reply(message, APPEND_REPLY, self.verified, self.log.last)
 
@@ -44,7 +44,7 @@ def follower_acknowledges_before_its_disk(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("An old term's entry is committed by counting replicas", GROUPS)
 def entries_of_earlier_terms_are_committed_by_counting(patch: pytest.MonkeyPatch) -> None:
-    def advance_commit(self: Any) -> bool:
+    def advance_commit(self: Replication) -> bool:
         index = quorum_value(self.log.membership, self.match_of)
         if index <= self.log.commit:
             return False
@@ -58,7 +58,7 @@ def entries_of_earlier_terms_are_committed_by_counting(patch: pytest.MonkeyPatch
 def vote_is_not_persisted(patch: pytest.MonkeyPatch) -> None:
     original = SharedLog.save
 
-    def save(self: Any, log: Any, hard: Any, entries: Any, token: Any) -> None:
+    def save(self: SharedLog, log: Any, hard: Any, entries: Any, token: Any) -> None:
         original(self, log, hard._replace(vote=0) if hard is not None else None, entries, token)
 
     patch.setattr(SharedLog, "save", save)
@@ -73,7 +73,7 @@ def votes_go_to_stale_logs(patch: pytest.MonkeyPatch) -> None:
 def lease_starts_at_reply_time(patch: pytest.MonkeyPatch) -> None:
     original = Raft.step
 
-    def step(self: Any, message: Message, now: float) -> None:
+    def step(self: Raft, message: Message, now: float) -> None:
         if message.stamp and self.role is Role.LEADER:
             message.stamp = int(now * 1e9)
         original(self, message, now)
@@ -96,7 +96,7 @@ def read_index_skips_the_quorum(patch: pytest.MonkeyPatch) -> None:
 
     original = Reads._await_quorum
 
-    def await_quorum(self: Any, number: int) -> None:
+    def await_quorum(self: Reads, number: int) -> None:
         original(self, number)
         confirm(self)
 
@@ -107,7 +107,7 @@ def read_index_skips_the_quorum(patch: pytest.MonkeyPatch) -> None:
 def conflicting_entries_are_kept(patch: pytest.MonkeyPatch) -> None:
     original = Follower.on_append
 
-    def on_append(self: Any, message: Message) -> None:
+    def on_append(self: Follower, message: Message) -> None:
         message.entries = [entry for entry in message.entries or [] if entry.index > self.log.last]
         original(self, message)
 
@@ -118,7 +118,7 @@ def conflicting_entries_are_kept(patch: pytest.MonkeyPatch) -> None:
 def late_sync_marks_replaced_entries_durable(patch: pytest.MonkeyPatch) -> None:
     original = RaftLog.truncate
 
-    def truncate(self: Any, index: int) -> None:
+    def truncate(self: RaftLog, index: int) -> None:
         before = [batch[1] for batch in self._batches]
         original(self, index)
         for batch, last in zip(self._batches, before, strict=True):
@@ -131,7 +131,7 @@ def late_sync_marks_replaced_entries_durable(patch: pytest.MonkeyPatch) -> None:
 def membership_change_skips_joint_consensus(patch: pytest.MonkeyPatch) -> None:
     original = MembershipChange.next_step
 
-    def next_step(self: Any) -> Membership | None:
+    def next_step(self: MembershipChange) -> Membership | None:
         membership = original(self)
         if membership is not None and membership.outgoing:
             return Membership(voters=membership.voters, epoch=membership.epoch + 1)
@@ -143,7 +143,7 @@ def membership_change_skips_joint_consensus(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A snapshot is installed without a record in the log beforehand", GROUPS)
 def snapshot_install_is_not_logged(patch: pytest.MonkeyPatch) -> None:
-    def begin(self: Any, group: Any, index: int, term: int, membership: Any, done: Any) -> bool:
+    def begin(self: Engine, group: Any, index: int, term: int, membership: Any, done: Any) -> bool:
         raft = group.raft
         if raft is None or group.installing or raft.role is Role.LEADER or not raft.lacks(index, term):
             return False
@@ -156,7 +156,7 @@ def snapshot_install_is_not_logged(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A leader serves reads by its lease after the lease has ended", GROUPS)
 def reads_after_the_end_of_the_lease(patch: pytest.MonkeyPatch) -> None:
-    def lease_valid(self: Any, now: float) -> bool:
+    def lease_valid(self: Raft, now: float) -> bool:
         return self.role is Role.LEADER and self.applied >= self.leadership.replication.term_start
 
     patch.setattr(Raft, "lease_valid", lease_valid)
@@ -164,7 +164,7 @@ def reads_after_the_end_of_the_lease(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A lease is kept through a pause of the process", GROUPS)
 def the_lease_is_kept_through_a_pause(patch: pytest.MonkeyPatch) -> None:
-    def lease_valid(self: Any, now: float) -> bool:
+    def lease_valid(self: Raft, now: float) -> bool:
         return (
             self.role is Role.LEADER
             and self.applied >= self.leadership.replication.term_start

@@ -25,7 +25,7 @@ from curve_storage.fs.metaserver.kv_store import Frozen
 from curve_storage.fs.metaserver.service import MetaService
 from curve_storage.fs.metaserver.state_machine import Machine
 from curve_storage.fs.protocol.model import Objects, Record
-from curve_storage.fs.protocol.requests import HEAD, Evict, Head
+from curve_storage.fs.protocol.requests import HEAD, Evict, Head, Write
 from tests.simulation.mutations.registry import FILES, mutation
 
 
@@ -62,7 +62,7 @@ def staged_writes_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
 def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
     original = Filesystem.open
 
-    async def open_(self: Any, *given: Any, **named: Any) -> Any:
+    async def open_(self: Filesystem, *given: Any, **named: Any) -> Any:
         handle, _, *more = await original(self, *given, **named)
         return handle, True, *more
 
@@ -78,7 +78,7 @@ def unlock_does_not_flush(patch: pytest.MonkeyPatch) -> None:
 def uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
     original = RecordObjects._patiently
 
-    async def patiently(self: Any, attempt: Any) -> Any:
+    async def patiently(self: RecordObjects, attempt: Any) -> Any:
         if "_put" not in attempt.__code__.co_names:
             return await original(self, attempt)
         try:
@@ -108,7 +108,7 @@ def lost_mounts_keep_locks(patch: pytest.MonkeyPatch) -> None:
 def restarts_skip_commands(patch: pytest.MonkeyPatch) -> None:
     original = Machine._open
 
-    def open_(self: Any) -> None:
+    def open_(self: Machine) -> None:
         original(self)
         self.applied = self._durable = self.applied and self.applied + 1
 
@@ -119,7 +119,7 @@ def restarts_skip_commands(patch: pytest.MonkeyPatch) -> None:
 def dumps_lack_sessions(patch: pytest.MonkeyPatch) -> None:
     original = Frozen.take
 
-    def take(self: Any, size: int) -> Any:
+    def take(self: Frozen, size: int) -> Any:
         return [pair for pair in original(self, size) if pair[0][8:9] not in (keys.SESSION, keys.LOCKS)]
 
     patch.setattr(Frozen, "take", take)
@@ -129,7 +129,7 @@ def dumps_lack_sessions(patch: pytest.MonkeyPatch) -> None:
 def followers_serve_queries(patch: pytest.MonkeyPatch) -> None:
     original = MetaService._query
 
-    def query(self: Any, request: Any) -> None:
+    def query(self: MetaService, request: Any) -> None:
         self._host.lease_valid = lambda group: True
         try:
             original(self, request)
@@ -143,7 +143,7 @@ def followers_serve_queries(patch: pytest.MonkeyPatch) -> None:
 def usage_never_falls(patch: pytest.MonkeyPatch) -> None:
     original = Partition.count
 
-    def count(self: Any, inode: Any, size: int, files: int = 0, **how: bool) -> None:
+    def count(self: Partition, inode: Any, size: int, files: int = 0, **how: bool) -> None:
         original(self, inode, max(0, size), max(0, files), **how)
 
     patch.setattr(Partition, "count", count)
@@ -161,7 +161,7 @@ def journals_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
 def journaled_requests_are_executed_again(patch: pytest.MonkeyPatch) -> None:
     original = Lease.recover
 
-    async def recover(self: Any) -> list[Any]:
+    async def recover(self: Lease) -> list[Any]:
         await original(self)
         return []
 
@@ -177,7 +177,7 @@ def syncs_do_not_wait_for_the_journal(patch: pytest.MonkeyPatch) -> None:
 def queries_do_not_recall_leases(patch: pytest.MonkeyPatch) -> None:
     original = Partition._under_another
 
-    def under_another(self: Any, inode: Any) -> None:
+    def under_another(self: Partition, inode: Any) -> None:
         try:
             original(self, inode)
         except Occupied:
@@ -192,7 +192,7 @@ def queries_do_not_recall_leases(patch: pytest.MonkeyPatch) -> None:
 def recalled_journals_are_dropped(patch: pytest.MonkeyPatch) -> None:
     original = Lease.end
 
-    def end(self: Any) -> None:
+    def end(self: Lease) -> None:
         self._unsent.clear()
         original(self)
 
@@ -213,7 +213,7 @@ def leases_end_early(patch: pytest.MonkeyPatch) -> None:
 def small_file_uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
     original = RecordObjects.store_data
 
-    async def store_data(self: Any, node: int, record: Record) -> Record:
+    async def store_data(self: RecordObjects, node: int, record: Record) -> Record:
         objects = Objects(self._session, self._count + 1, checksums_of(record.data))
         eager.begin(original(self, node, record))
         return Record(record.offset, record.length, objects)
@@ -255,7 +255,7 @@ def leases_exceed_the_quota(patch: pytest.MonkeyPatch) -> None:
 def fsync_hides_a_full_quota(patch: pytest.MonkeyPatch) -> None:
     original = slices.write
 
-    def write(state: Any, wanted: Any) -> Any:
+    def write(state: Partition, wanted: Write) -> Any:
         tree = state.tree(state.inode(wanted.node).tree) if type(state) is Partition else None
         if tree and tree.usage.bytes + sum(record.length for record in wanted.records) > tree.usage.most_bytes:
             wanted = replace(wanted, records=[])

@@ -89,7 +89,7 @@ def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: Verdict) -> None:
     """Make the writer table apply requests that it should have rejected with these decisions."""
     original = WriterTable.admit
 
-    def admit(self: Any, *request: int) -> Verdict:
+    def admit(self: WriterTable, *request: int) -> Verdict:
         verdict = original(self, *request)
         return Verdict.APPLY if verdict in verdicts else verdict
 

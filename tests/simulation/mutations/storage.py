@@ -30,7 +30,7 @@ def torn_records_are_trusted(patch: pytest.MonkeyPatch) -> None:
 def truncations_are_not_recorded(patch: pytest.MonkeyPatch) -> None:
     original = SharedLog._put
 
-    def put(self: Any, log: Any, kind: int, **fields: Any) -> bool:
+    def put(self: SharedLog, log: Any, kind: int, **fields: Any) -> bool:
         return True if kind == TRUNCATE else original(self, log, kind, **fields)
 
     patch.setattr(SharedLog, "_put", put)
@@ -46,7 +46,7 @@ def stale_records_in_reused_segments_are_accepted(patch: pytest.MonkeyPatch) -> 
 def new_segments_omit_group_state(patch: pytest.MonkeyPatch) -> None:
     original = SharedLog._write
 
-    def write(self: Any, kind: int, **fields: Any) -> None:
+    def write(self: SharedLog, kind: int, **fields: Any) -> None:
         if kind != STATE:
             original(self, kind, **fields)
 
@@ -57,7 +57,7 @@ def new_segments_omit_group_state(patch: pytest.MonkeyPatch) -> None:
 def relocation_takes_effect_before_it_is_durable(patch: pytest.MonkeyPatch) -> None:
     original = SharedLog.relocate
 
-    def relocate(self: Any, *arguments: Any) -> bool:
+    def relocate(self: SharedLog, *arguments: Any) -> bool:
         done = original(self, *arguments)
         if done:
             entries, truncation, end = self._batch.parts[-3:]
@@ -71,7 +71,7 @@ def relocation_takes_effect_before_it_is_durable(patch: pytest.MonkeyPatch) -> N
 def relocation_takes_effect_before_its_last_step(patch: pytest.MonkeyPatch) -> None:
     original = SharedLog.copy
 
-    def copy(self: Any, copying: Any, entries: Any) -> int:
+    def copy(self: SharedLog, copying: Any, entries: Any) -> int:
         done = original(self, copying, entries)
         if copying.moves:
             begin = copying.moves[0][2] >> 32
@@ -95,7 +95,7 @@ def changed_blocks_are_not_sent(patch: pytest.MonkeyPatch) -> None:
 def retained_chunks_are_not_synced(patch: pytest.MonkeyPatch) -> None:
     original = raft_snapshot.CopysetSink.commit
 
-    async def commit(self: Any, index: int) -> None:
+    async def commit(self: raft_snapshot.CopysetSink, index: int) -> None:
         async def nothing() -> None: ...
 
         self._copyset.checkpoint = self._copyset.save_chunks = nothing
@@ -109,7 +109,7 @@ def retained_chunks_are_not_synced(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The log is written but not synced before the acknowledgement", COPYSET)
 def the_log_is_not_synced(patch: pytest.MonkeyPatch) -> None:
-    def write(self: Any) -> None:
+    def write(self: Batch) -> None:
         for file, offset, buffers in self.parts:
             file.write(offset, buffers)
 
@@ -133,7 +133,7 @@ def checkpoints_claim_what_is_not_synced(patch: pytest.MonkeyPatch) -> None:
 def checkpoints_hold_newer_writers(patch: pytest.MonkeyPatch) -> None:
     original = state_machine.Copyset._save
 
-    async def save(self: Any, meta: Any, changes: bytes, dirty: Any) -> None:
+    async def save(self: state_machine.Copyset, meta: Any, changes: bytes, dirty: Any) -> None:
         ahead, self.around.io.ahead = self.around.io.ahead, None
         if ahead is not None:
             ahead()
@@ -197,7 +197,7 @@ def late_requests_are_applied(patch: pytest.MonkeyPatch) -> None:
 def checksums_are_not_compared(patch: pytest.MonkeyPatch) -> None:
     original = ChunkFile.check
 
-    def check(self: Any, offset: int, data: Any) -> list[int]:
+    def check(self: ChunkFile, offset: int, data: Any) -> list[int]:
         original(self, offset, data)
         return []
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import LogConfig, RaftConfig
+from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.messages import HEARTBEAT, HEARTBEAT_REPLY, Message
 from curve_storage.errors import FailedPrecondition, NotLeader
 from tests.simulation.raft.model import Seen, Truth, Violation
@@ -373,7 +374,7 @@ class Simulation:
             if self.truth.applied.get(index, (0, b""))[1] != header:
                 raise Violation(f"acknowledged command {header!r} at {index} is lost")
 
-    def _equal(self, raft: Any) -> bool:
+    def _equal(self, raft: Raft) -> bool:
         top = self.truth.acked_top
         for number in raft.membership.voters:
             node = self.nodes[number]
