@@ -26,16 +26,16 @@ from typing import Any
 from rich.table import Table
 
 from bench.harness import output
-from bench.harness.cluster import Say, progress
-from bench.harness.goals import Goal, word_at_most
-from bench.harness.latency_probe import middle_and_worst
+from bench.harness.cluster import LogFunction, progress
+from bench.harness.goals import Goal, verdict_for_upper_limit
+from bench.harness.latency_probe import median_and_max
 from curve_storage.errors import CurveError
 from e2e.smoke.workload import DEFAULT, claim, pod
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 
 LABEL = "curve-bench"
 GOALS = {"bound": Goal(1.0, 1.0), "ready": Goal(5.0, 5.0), "burst": Goal(30.0, 30.0)}
-PATIENCE = 180.0
+TIMEOUT = 180.0
 
 
 @dataclass
@@ -77,13 +77,13 @@ class Watch:
             self.ended = why or "the watch has ended"
             self._changed.notify_all()
 
-    def last(self, names: list[str], patience: float) -> float:
+    def last(self, names: list[str], timeout: float) -> float:
         """Wait until all named objects have met the condition, and return the latest time.
 
         Raises:
             RuntimeError: The timeout expired or the watch ended first.
         """
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         with self._changed:
             while True:
                 missing = [name for name in names if name not in self.moments]
@@ -91,7 +91,7 @@ class Watch:
                     return max(self.moments[name] for name in names)
                 left = deadline - time.monotonic()
                 if left <= 0 or self.ended:
-                    why = self.ended or f"not within {patience:g} s"
+                    why = self.ended or f"not within {timeout:g} s"
                     raise RuntimeError(f"{len(missing)} of {len(names)}, such as {missing[0]}: {why}")
                 self._changed.wait(left)
 
@@ -115,7 +115,7 @@ def documents(read: Callable[[int], str]) -> Iterator[dict[str, Any]]:
 
 
 @contextmanager
-def watching(box: Box, kind: str, condition: Callable[[Mapping[str, Any]], bool]) -> Iterator[Watch]:
+def watching(box: KubeCluster, kind: str, condition: Callable[[Mapping[str, Any]], bool]) -> Iterator[Watch]:
     watch = Watch(condition)
     argv = box.command("kubectl", "get", kind, "-n", DEFAULT, "-l", LABEL, "--watch", "-o", "json")
     process = subprocess.Popen(
@@ -131,7 +131,7 @@ def watching(box: Box, kind: str, condition: Callable[[Mapping[str, Any]], bool]
     decoder = codecs.getincrementaldecoder("utf-8")()
 
     def follow() -> None:
-        for item in documents(lambda most: decoder.decode(out.read(most))):
+        for item in documents(lambda limit: decoder.decode(out.read(limit))):
             for each in item.get("items", [item]):
                 watch.see(each, time.monotonic())
         watch.end((process.stderr.read() if process.stderr else b"").decode().strip())
@@ -154,8 +154,8 @@ def labelled(document: dict[str, Any]) -> dict[str, Any]:
 class Measurement:
     """Runs the measurements and cleans up the objects that they create."""
 
-    def __init__(self, box: Box, options: argparse.Namespace, say: Say) -> None:
-        self._box, self._options, self._say = box, options, say
+    def __init__(self, box: KubeCluster, options: argparse.Namespace, report: LogFunction) -> None:
+        self._box, self._options, self._say = box, options, report
         self.figures = Figures(claims=options.burst)
         self._run = secrets.token_hex(3)
 
@@ -173,7 +173,7 @@ class Measurement:
         kubectl = self._box.kubectl
         for kind in ("pod", "pvc"):
             kubectl("delete", kind, "-n", DEFAULT, "-l", LABEL, "--ignore-not-found", "--timeout=170s", timeout=180)
-        self._box.wait("benchmark volumes gone", lambda: not self._volumes(), PATIENCE)
+        self._box.wait("benchmark volumes gone", lambda: not self._volumes(), TIMEOUT)
 
     def _volumes(self) -> list[str]:
         found = self._box.get("pv")["items"]
@@ -185,10 +185,10 @@ class Measurement:
         with watching(self._box, "pvc", is_bound) as claims, watching(self._box, "pod", is_ready) as pods:
             started = time.monotonic()
             self._box.apply(labelled(claim(alone)))
-            self.figures.bound.append(claims.last([alone], PATIENCE) - started)
+            self.figures.bound.append(claims.last([alone], TIMEOUT) - started)
             started = time.monotonic()
             self._box.apply(labelled(claim(used)), labelled(pod(used, used, "sleep 3600")))
-            self.figures.ready.append(pods.last([used], PATIENCE) - started)
+            self.figures.ready.append(pods.last([used], TIMEOUT) - started)
         self._say(f"round {number + 1}: bound {self.figures.bound[-1]:.2f} s, ready {self.figures.ready[-1]:.2f} s")
         self.clean()
 
@@ -197,7 +197,7 @@ class Measurement:
         with watching(self._box, "pvc", is_bound) as claims:
             started = time.monotonic()
             self._box.apply(*[labelled(claim(name)) for name in names])
-            self.figures.burst.append(claims.last(names, PATIENCE) - started)
+            self.figures.burst.append(claims.last(names, TIMEOUT) - started)
         self._say(f"burst {number + 1}: {len(names)} claims bound after {self.figures.burst[-1]:.2f} s")
         self.clean()
 
@@ -210,10 +210,10 @@ def table(figures: Figures) -> Table:
         (f"burst of {figures.claims} PVCs, all Bound", "burst", figures.burst),
     ):
         if values:
-            middle, worst = middle_and_worst(values)
-            verdict = word_at_most(GOALS[key], worst)
+            middle, worst = median_and_max(values)
+            verdict = verdict_for_upper_limit(GOALS[key], worst)
             out.add_row(
-                what, str(len(values)), f"{middle:.2f} s", f"{worst:.2f} s", f"{GOALS[key].least:g} s",
+                what, str(len(values)), f"{middle:.2f} s", f"{worst:.2f} s", f"{GOALS[key].acceptable:g} s",
                 "met" if verdict == "aim" else verdict,
             )  # fmt: skip
     return out
@@ -234,7 +234,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
 def main() -> None:
     options = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    box = Box()
+    box = KubeCluster()
     if not box.running():
         sys.exit("bench: the test cluster is not running; start it with `make up`")
     measurement = Measurement(box, options, progress())

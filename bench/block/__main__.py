@@ -26,8 +26,8 @@ from rich.table import Table
 from bench.block import baseline
 from bench.harness import history, output
 from bench.harness.block_jobs import JOBS, KEYS, Job, Result, fill, run
-from bench.harness.cluster import Rig, passes, progress, require, rig, workspace
-from bench.harness.goals import FUSE_OF_NBD, GOALS, short, word
+from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, passes, progress, require, workspace
+from bench.harness.goals import FUSE_OF_NBD, GOALS, format_compact, verdict
 from bench.harness.history import HISTORY, ratios
 from curve_storage.playground.processes import usage
 from curve_storage.units import GiB, MiB, format_size, parse_size
@@ -38,7 +38,7 @@ TARGETS = ("raw", "bare", "unsynced", "fuse", "nbd")
 class Meter:
     """Reads the CPU time and memory of the cluster's processes, including the volumes' data processes."""
 
-    def __init__(self, cluster: Rig) -> None:
+    def __init__(self, cluster: BenchmarkCluster) -> None:
         self._names = cluster.processes()
 
     def read(self) -> dict[str, float]:
@@ -56,9 +56,9 @@ class Meter:
 class Bench:
     """Runs the selected fio jobs on the selected targets and collects the results."""
 
-    def __init__(self, options: argparse.Namespace, say: Callable[[str], None]) -> None:
+    def __init__(self, options: argparse.Namespace, report: Callable[[str], None]) -> None:
         self.options = options
-        self.say = say
+        self.log = report
         self.results: dict[str, dict[str, Any]] = {}
         self.memory: dict[str, int] = {}
         self.jobs = [job for job in JOBS if not options.jobs or job.key in options.jobs]
@@ -74,7 +74,7 @@ class Bench:
 
     def _raw(self, directory: Path) -> None:
         file = directory / "raw.dat"
-        self.say("raw disk: filling")
+        self.log("raw disk: filling")
         fill("raw", str(file), size=self.options.size, report=directory / "fill.json")
         for job in self.jobs:
             self._one(job, "raw", str(file), directory, None)
@@ -86,7 +86,7 @@ class Bench:
     def _bare(self, directory: Path, target: str) -> None:
         """Measure the baseline replicator. Read-only jobs are skipped for "unsynced", because they never sync."""
         with baseline.serve(directory, self.options.size, synced=target == "bare") as place:
-            self.say(f"{target}: filling")
+            self.log(f"{target}: filling")
             fill("nbd", place, size=self.options.size, report=directory / "fill.json")
             for job in self.jobs:
                 if target == "bare" or job.writes:
@@ -94,14 +94,14 @@ class Bench:
 
     def _cluster(self, directory: Path) -> None:
         need = self.options.size // GiB + 2
-        with rig(directory, self.say, pool_size=2 * need * GiB) as cluster:
+        with benchmark_cluster(directory, self.log, pool_size=2 * need * GiB) as cluster:
             for target in ("fuse", "nbd"):
                 if target in self.options.targets:
                     self._target(cluster, target, need, directory)
 
-    def _target(self, cluster: Rig, target: str, need: int, directory: Path) -> None:
+    def _target(self, cluster: BenchmarkCluster, target: str, need: int, directory: Path) -> None:
         place = cluster.attach(target, need)
-        self.say(f"{target}: filling {place}")
+        self.log(f"{target}: filling {place}")
         fill(target, place, size=self.options.size, report=directory / "fill.json", passes=passes(self.options.size))
         meter = Meter(cluster)
         for job in self.jobs:
@@ -126,7 +126,7 @@ class Bench:
                 for name, seconds in sorted(spent.items())
                 if seconds > 0
             }
-        self.say(f"{target} {job.key}: {result.value:,.0f} {job.unit}")
+        self.log(f"{target} {job.key}: {result.value:,.0f} {job.unit}")
 
     def _run(self, job: Job, target: str, place: str, directory: Path, extra: tuple[str, ...] = ()) -> Result:
         # Flush first, so that writeback from earlier jobs does not disturb this one.
@@ -164,8 +164,8 @@ def table(results: dict[str, dict[str, Any]], jobs: list[Job]) -> Table:
         out.add_row(
             f"{job.key} ({job.unit})", cell("raw"), cell("raw_sync"),
             cell("bare"), cell("unsynced"), cell("nbd"), share("nbd/raw"), share("nbd/bare"),
-            short(goal.least) if goal else "", short(goal.aim) if goal else "", word(goal, entry.get("nbd")),
-            cell("fuse"), share("fuse/raw"), share("fuse/nbd"), word(FUSE_OF_NBD, shares.get("fuse/nbd")),
+            format_compact(goal.acceptable) if goal else "", format_compact(goal.aim) if goal else "", verdict(goal, entry.get("nbd")),
+            cell("fuse"), share("fuse/raw"), share("fuse/nbd"), verdict(FUSE_OF_NBD, shares.get("fuse/nbd")),
             f"{cpu['volume']:.0f}" if "volume" in cpu else "-", f"{servers:.0f}" if servers else "-",
         )  # fmt: skip
     return out
@@ -180,12 +180,12 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument(
         "--targets",
-        type=output.some_of(TARGETS),
+        type=output.subset_of(TARGETS),
         default=",".join(TARGETS),
         help="comma-separated subset of " + ",".join(TARGETS),
     )
     parser.add_argument(
-        "--jobs", type=output.some_of(KEYS), default="", help="comma-separated jobs to run (default: all)"
+        "--jobs", type=output.subset_of(KEYS), default="", help="comma-separated jobs to run (default: all)"
     )
     parser.add_argument("--output", type=Path, default=Path("build/bench.json"))
     parser.add_argument(
@@ -203,9 +203,9 @@ def main() -> None:
         options.targets = [target for target in options.targets if target in ("raw", "fuse")]
     # Treat SIGTERM like Ctrl-C, so that the playground is torn down.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    say = progress()
-    bench = Bench(options, say)
-    with workspace(options.dir, say) as directory:
+    report = progress()
+    bench = Bench(options, report)
+    with workspace(options.dir, report) as directory:
         bench.all(directory)
     output.write(options.output, bench.results)
     out = output.console(220)
@@ -215,7 +215,7 @@ def main() -> None:
             "\nmemory: " + ", ".join(f"{name} {format_size(size)}" for name, size in sorted(bench.memory.items()))
         )
     if options.record is not None:
-        history.append(options.record, history.entry(history.facts(), history.commit(), bench.results))
+        history.append(options.record, history.entry(history.describe_machine(), history.commit(), bench.results))
         out.print(f"added to {options.record}")
     out.print(f"written to {options.output}")
 

@@ -109,7 +109,7 @@ class Replica:
             os.pwritev(self._log, small, self._end, os.RWF_DSYNC if self._synced else 0)
             self._end += size
 
-    def settle(self, writes: list[Request]) -> None:
+    def apply_logged_writes(self, writes: list[Request]) -> None:
         """Copy the logged small writes to the data file."""
         for write in writes:
             if write.length < _LARGE:
@@ -137,7 +137,7 @@ def follow(replica: Replica, leader: socket.socket) -> None:
             replica.write(writes)
             count += len(writes)
             leader.sendall(_COUNT.pack(count))
-            replica.settle(writes)
+            replica.apply_logged_writes(writes)
 
 
 def lead(replica: Replica, door: socket.socket, followers: list[socket.socket]) -> None:
@@ -173,7 +173,7 @@ def lead(replica: Replica, door: socket.socket, followers: list[socket.socket]) 
             answers.append(waiting.popleft()[1])
         if answers:
             door.sendall(b"".join(answers))
-        replica.settle(writes)
+        replica.apply_logged_writes(writes)
 
 
 def _done(request: Request) -> bytes:
@@ -188,7 +188,7 @@ def _head(request: Request) -> bytes:
     return head + nbd.CHUNK_OFFSET.pack(request.offset)
 
 
-def open_door(listener: socket.socket, leader: socket.socket, size: int) -> None:
+def run_frontend(listener: socket.socket, leader: socket.socket, size: int) -> None:
     """Run the NBD frontend, which relays one client at a time to the leader with a thread per direction."""
     clients: list[socket.socket] = []
 
@@ -273,7 +273,7 @@ def main(role: str, directory: str, size: str, synced: str, *numbers: str) -> No
     ends = [socket.socket(fileno=int(number)) for number in numbers]
     with suppress(EOFError, ConnectionError):
         if role == "door":
-            open_door(ends[0], ends[1], int(size))
+            run_frontend(ends[0], ends[1], int(size))
             return
         replica = Replica(Path(directory), role, int(size), synced=synced == "1")
         if role == "leader":

@@ -30,7 +30,7 @@ from rich.table import Table
 from bench.block.compare_worker import SIZE
 from bench.harness import output
 from bench.harness.block_jobs import JOBS, KEYS, run
-from bench.harness.cluster import Say, progress, require
+from bench.harness.cluster import LogFunction, progress, require
 from bench.harness.history import ROOT
 
 PREFIX = "compare-"
@@ -108,7 +108,7 @@ def resolve(name: str) -> str:
 
 
 @contextmanager
-def checkouts(build: Path, commits: Sequence[str], say: Say) -> Iterator[list[Path]]:
+def checkouts(build: Path, commits: Sequence[str], say: LogFunction) -> Iterator[list[Path]]:
     """Yield a detached git worktree for each commit, and remove them afterwards, along with any stale ones."""
     build.mkdir(parents=True, exist_ok=True)
     with (build / f"{PREFIX}lock").open("w") as lock:
@@ -129,7 +129,7 @@ def checkouts(build: Path, commits: Sequence[str], say: Say) -> Iterator[list[Pa
     (build / f"{PREFIX}lock").unlink(missing_ok=True)
 
 
-def _remove_all(build: Path, say: Say) -> None:
+def _remove_all(build: Path, say: LogFunction) -> None:
     for place in sorted(build.glob(f"{PREFIX}[ab]-*")):
         try:
             _git("worktree", "remove", "--force", "--force", str(place))
@@ -162,7 +162,7 @@ def verify(place: Path) -> None:
 
 
 @contextmanager
-def side(place: Path, options: argparse.Namespace) -> Iterator[dict[str, str]]:
+def running_cluster(place: Path, options: argparse.Namespace) -> Iterator[dict[str, str]]:
     """Run a cluster from one checkout, and yield the device or socket path of each target."""
     # Each commit starts its cluster with its own harness, because module names differ between commits.
     worker = "bench.side" if (place / "bench" / "side.py").exists() else "bench.block.compare_worker"
@@ -200,9 +200,9 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("a", help="the baseline commit")
     parser.add_argument("b", help="the commit to compare with the baseline")
     parser.add_argument(
-        "--jobs", type=output.some_of(KEYS), default="write_4k_qd1,write_4k_qd32,read_4k_qd1,read_4k_qd32"
+        "--jobs", type=output.subset_of(KEYS), default="write_4k_qd1,write_4k_qd32,read_4k_qd1,read_4k_qd32"
     )
-    parser.add_argument("--targets", type=output.some_of(("nbd", "fuse")), default="nbd", help="some of nbd,fuse")
+    parser.add_argument("--targets", type=output.subset_of(("nbd", "fuse")), default="nbd", help="some of nbd,fuse")
     parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--runtime", type=float, default=1.0, help="seconds per job and round")
     parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
@@ -227,7 +227,7 @@ def main() -> None:
                 subprocess.run(options.prepare, shell=True, cwd=place, env=environment(place), check=True)
             verify(place)
         say("starting and filling both clusters")
-        with side(places[0], options) as a, side(places[1], options) as b:
+        with running_cluster(places[0], options) as a, running_cluster(places[1], options) as b:
             for number in range(options.rounds):
                 rounds.append(one_round((a, b), options, places[0] / "fio.json", first=number % 2))
                 now = compare(rounds[-1:], options.jobs, options.targets)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.harness.block_jobs import fill
-from bench.harness.cluster import passes, progress, rig, workspace
+from bench.harness.cluster import benchmark_cluster, passes, progress, workspace
 from curve_storage.units import GiB, MiB
 
 SIZE: Final = 512 * MiB
@@ -29,8 +29,11 @@ def main() -> None:
     parser.add_argument("--dir", type=Path, default=None)
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    say = progress()
-    with workspace(options.dir, say) as directory, rig(directory, say, pool_size=4 * GiB) as cluster:
+    report = progress()
+    with (
+        workspace(options.dir, report) as directory,
+        benchmark_cluster(directory, report, pool_size=4 * GiB) as cluster,
+    ):
         places = {target: cluster.attach(target, 2) for target in options.targets}
         for target, place in places.items():
             fill(target, place, size=SIZE, report=directory / "fill.json", passes=passes(SIZE))

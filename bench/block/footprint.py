@@ -21,10 +21,10 @@ from pathlib import Path
 from rich.table import Table
 
 from bench.harness import block_jobs, output, proc_stats
-from bench.harness.cluster import Rig, Say, progress, require, rig, workspace
-from bench.harness.goals import Goal, word_at_most
+from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, progress, require, workspace
+from bench.harness.goals import Goal, verdict_for_upper_limit
 from curve_storage.errors import CurveError
-from curve_storage.playground.processes import alive
+from curve_storage.playground.processes import is_alive
 from curve_storage.proto import mds_pb2
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import GiB, MiB, format_size, parse_size
@@ -57,10 +57,10 @@ class Footprint:
     cpu: dict[str, float] = field(default_factory=dict)
 
 
-def chunkserver_memory(cluster: Rig) -> dict[str, dict[str, int]]:
+def chunkserver_memory(cluster: BenchmarkCluster) -> dict[str, dict[str, int]]:
     found = {}
     for known, name in cluster.processes().items():
-        if name.startswith("chunkserver") and alive(known):
+        if name.startswith("chunkserver") and is_alive(known):
             found[name] = proc_stats.memory(known.pid)
     return found
 
@@ -76,16 +76,16 @@ def highest(a: dict[str, dict[str, int]], b: dict[str, dict[str, int]]) -> dict[
 
 
 @contextmanager
-def watched(cluster: Rig, into: Footprint, every: float = 0.5) -> Iterator[None]:
+def track_peak_memory(cluster: BenchmarkCluster, into: Footprint, every: float = 0.5) -> Iterator[None]:
     """Record the chunkservers' peak memory in `into` while the block runs."""
     done = threading.Event()
 
-    def look() -> None:
+    def sample() -> None:
         while not done.is_set():
             into.loaded = highest(into.loaded, chunkserver_memory(cluster))
             done.wait(every)
 
-    thread = threading.Thread(target=look, daemon=True)
+    thread = threading.Thread(target=sample, daemon=True)
     thread.start()
     try:
         yield
@@ -94,7 +94,7 @@ def watched(cluster: Rig, into: Footprint, every: float = 0.5) -> Iterator[None]
         thread.join()
 
 
-def add_copysets(cluster: Rig, wanted: int, say: Say) -> int:
+def add_copysets(cluster: BenchmarkCluster, wanted: int, report: LogFunction) -> int:
     """Add a pool to reach `wanted` copysets, wait until all are healthy, and return their number."""
 
     async def work() -> int:
@@ -122,11 +122,11 @@ def add_copysets(cluster: Rig, wanted: int, say: Say) -> int:
             await client.close()
 
     count = asyncio.run(work())
-    say(f"{count} copysets, all healthy")
+    report(f"{count} copysets, all healthy")
     return count
 
 
-def asleep(cluster: Rig) -> bool:
+def is_hibernating(cluster: BenchmarkCluster) -> bool:
     """Return whether every Raft group on every chunkserver is hibernating."""
     layout = cluster.playground.layout()
     for name in sorted(name for name in cluster.processes().values() if name.startswith("chunkserver")):
@@ -137,17 +137,17 @@ def asleep(cluster: Rig) -> bool:
     return True
 
 
-def at_rest(cluster: Rig, say: Say, *, patience: float = SETTLE) -> None:
+def wait_until_idle(cluster: BenchmarkCluster, report: LogFunction, *, timeout: float = SETTLE) -> None:
     """Wait until leader balancing has finished and all copysets hibernate, or warn after the timeout."""
-    deadline = time.monotonic() + patience
-    while not asleep(cluster):
+    deadline = time.monotonic() + timeout
+    while not is_hibernating(cluster):
         if time.monotonic() > deadline:
-            say("warning: the cluster did not become idle; measuring anyway")
+            report("warning: the cluster did not become idle; measuring anyway")
             return
         time.sleep(1.0)
 
 
-def cpu(cluster: Rig, seconds: float) -> dict[str, float]:
+def cpu(cluster: BenchmarkCluster, seconds: float) -> dict[str, float]:
     """Measure the CPU usage of each process for `seconds`, in percent of one core."""
     names = cluster.processes()
     before, started = proc_stats.read(names), time.monotonic()
@@ -156,28 +156,28 @@ def cpu(cluster: Rig, seconds: float) -> dict[str, float]:
     return {name: 100 * used.cpu / took for name, used in sorted(proc_stats.spent(before, after, names).items())}
 
 
-def memory(options: argparse.Namespace, directory: Path, found: Footprint, say: Say) -> None:
+def memory(options: argparse.Namespace, directory: Path, found: Footprint, report: LogFunction) -> None:
     need = options.size // GiB + 2
-    with rig(directory, say, pool_size=2 * need * GiB) as cluster:
-        found.copysets_memory = add_copysets(cluster, options.memory_copysets, say)
-        at_rest(cluster, say)
+    with benchmark_cluster(directory, report, pool_size=2 * need * GiB) as cluster:
+        found.copysets_memory = add_copysets(cluster, options.memory_copysets, report)
+        wait_until_idle(cluster, report)
         found.idle = chunkserver_memory(cluster)
         place = cluster.attach("nbd", need)
-        with watched(cluster, found):
+        with track_peak_memory(cluster, found):
             for job in block_jobs.JOBS:
                 if job.key in LOAD_JOBS:
-                    say(f"load: {job.key}")
+                    report(f"load: {job.key}")
                     block_jobs.run(
                         job, "nbd", place, size=options.size, runtime=options.runtime, report=directory / "fio.json"
                     )
         cluster.remove("nbd")
 
 
-def idle_cpu(options: argparse.Namespace, directory: Path, found: Footprint, say: Say) -> None:
-    with rig(directory, say, pool_size=2 * GiB, volumehost=False) as cluster:
-        found.copysets_cpu = add_copysets(cluster, options.cpu_copysets, say)
-        at_rest(cluster, say)
-        say(f"watching for {options.watch:g} s")
+def idle_cpu(options: argparse.Namespace, directory: Path, found: Footprint, report: LogFunction) -> None:
+    with benchmark_cluster(directory, report, pool_size=2 * GiB, volumehost=False) as cluster:
+        found.copysets_cpu = add_copysets(cluster, options.cpu_copysets, report)
+        wait_until_idle(cluster, report)
+        report(f"watching for {options.watch:g} s")
         found.cpu = cpu(cluster, options.watch)
 
 
@@ -191,13 +191,13 @@ def table(found: Footprint) -> Table:
         for name, kinds in sorted(values.items()):
             out.add_row(
                 f"{name}: {what}", f"{kinds['rss'] / MB:.0f} MB", f"{kinds['private'] / MB:.0f} MB",
-                f"{goal.least / MB:.0f} MB", f"{goal.aim / MB:.0f} MB", word_at_most(goal, kinds["rss"]),
+                f"{goal.acceptable / MB:.0f} MB", f"{goal.aim / MB:.0f} MB", verdict_for_upper_limit(goal, kinds["rss"]),
             )  # fmt: skip
     if found.cpu:
         total = sum(found.cpu.values())
         out.add_row(
             f"idle CPU of all processes, {found.copysets_cpu} copysets", f"{total:.2f} %", "",
-            f"{IDLE_CPU.least:g} %", f"{IDLE_CPU.aim:g} %", word_at_most(IDLE_CPU, total),
+            f"{IDLE_CPU.acceptable:g} %", f"{IDLE_CPU.aim:g} %", verdict_for_upper_limit(IDLE_CPU, total),
         )  # fmt: skip
         servers = sum(value for name, value in found.cpu.items() if name.startswith("chunkserver"))
         out.add_row("  of it the three chunkservers", f"{servers:.2f} %")
@@ -216,7 +216,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--runtime", type=float, default=10.0, help="seconds per fio job")
     parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area")
     parser.add_argument(
-        "--parts", type=output.some_of(("memory", "cpu")), default="memory,cpu", help="some of memory,cpu"
+        "--parts", type=output.subset_of(("memory", "cpu")), default="memory,cpu", help="some of memory,cpu"
     )
     parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
     parser.add_argument("--output", type=Path, default=Path("build/footprint.json"))
@@ -227,13 +227,13 @@ def main() -> None:
     options = parse_arguments()
     require("fio")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    say = progress()
+    report = progress()
     found = Footprint(options.memory_copysets, options.cpu_copysets, options.watch)
-    with workspace(options.dir, say) as directory:
+    with workspace(options.dir, report) as directory:
         if "memory" in options.parts:
-            memory(options, directory, found, say)
+            memory(options, directory, found, report)
         if "cpu" in options.parts:
-            idle_cpu(options, directory, found, say)
+            idle_cpu(options, directory, found, report)
     output.write(options.output, asdict(found))
     out = output.console(160)
     out.print(table(found))

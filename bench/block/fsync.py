@@ -22,7 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from bench.harness import output
-from bench.harness.cluster import Rig, progress, require, rig, workspace
+from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
 from curve_csi.block import filesystem
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2 as mds
@@ -39,24 +39,24 @@ KINDS = {"ext4": ("ext4", ""), "ext4-fast_commit": ("ext4", "-O fast_commit"), "
 class Log:
     """An append-only log on one of the file systems in `KINDS`. `synced` counts its durable records."""
 
-    def __init__(self, kind: str, folder: Path) -> None:
+    def __init__(self, kind: str, directory: Path) -> None:
         self.kind = kind
-        self.folder = folder
+        self.mount_point = directory
         self.synced = 0
 
     def mount(self, device: str) -> None:
         """Format the device, or check its existing file system, and mount it."""
         asyncio.run(filesystem.prepare(device, *KINDS[self.kind], read_only=False, written=bool(self.synced)))
-        self.folder.mkdir(exist_ok=True)
-        subprocess.run(["mount", device, self.folder], check=True)
+        self.mount_point.mkdir(exist_ok=True)
+        subprocess.run(["mount", device, self.mount_point], check=True)
 
     def unmount(self) -> None:
         """Unmount the file system, ignoring the error if it is not mounted."""
-        subprocess.run(["umount", self.folder], capture_output=True, check=False)
+        subprocess.run(["umount", self.mount_point], capture_output=True, check=False)
 
     def _place(self, number: int) -> tuple[Path, int, bytes]:
         file, index = divmod(number, PER_FILE)
-        return self.folder / str(file), index * RECORD, (number + 1).to_bytes(8) * (RECORD // 8)
+        return self.mount_point / str(file), index * RECORD, (number + 1).to_bytes(8) * (RECORD // 8)
 
     def append(self, seconds: float) -> float:
         """Append and sync records for `seconds`, and return the rate in records per second."""
@@ -67,11 +67,11 @@ class Log:
                 os.pwrite(file.fileno(), record, offset)
                 os.fdatasync(file)
             if not offset:
-                folder = os.open(self.folder, os.O_RDONLY)
+                directory = os.open(self.mount_point, os.O_RDONLY)
                 try:
-                    os.fsync(folder)
+                    os.fsync(directory)
                 finally:
-                    os.close(folder)
+                    os.close(directory)
             self.synced += 1
         return (self.synced - before) / (time.monotonic() - started)
 
@@ -97,7 +97,7 @@ class Log:
         return self.synced - found
 
 
-async def fence(cluster: Rig, path: str) -> None:
+async def fence(cluster: BenchmarkCluster, path: str) -> None:
     """Fence the volume's writer by force-attaching the volume to another node, then release it."""
     client, volume = MdsClient(cluster.playground.layout().mds_addresses), mds.VolumeRef(path=path)
     try:
@@ -107,7 +107,7 @@ async def fence(cluster: Rig, path: str) -> None:
         await client.close()
 
 
-def after_crashes(cluster: Rig, log: Log, crashes: int) -> str:
+def after_crashes(cluster: BenchmarkCluster, log: Log, crashes: int) -> str:
     """Crash and recover the volume `crashes` times, and describe the first data loss, or return ""."""
     path = f"/{log.kind}"
     for number in range(1, crashes + 1):
@@ -131,19 +131,19 @@ def main() -> None:
     if given.rounds < 2:
         parser.error("--rounds must be 2 or more")
     require("mkfs.ext4", "mkfs.xfs")
-    say = progress()
-    with workspace(given.dir, say) as directory, rig(directory, say, pool_size=4 * GiB) as cluster:
+    report = progress()
+    with workspace(given.dir, report) as directory, benchmark_cluster(directory, report, pool_size=4 * GiB) as cluster:
         logs = [Log(kind, directory / kind) for kind in KINDS]
         try:
             for log in logs:
                 log.mount(cluster.attach("fuse", 1, f"/{log.kind}"))
                 log.append(0.5)
-            say("appending")
+            report("appending")
             rates: dict[str, list[float]] = {kind: [] for kind in KINDS}
             for number in range(given.rounds):
                 for log in logs[:: -1 if number % 2 else 1]:
                     rates[log.kind].append(log.append(0.5))
-            say("crashing")
+            report("crashing")
             lost = {log.kind: after_crashes(cluster, log, given.crashes) for log in logs}
         finally:
             for log in logs:

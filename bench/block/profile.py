@@ -21,8 +21,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from bench.harness import block_jobs, output, proc_stats, profilers
-from bench.harness.cluster import Rig, Say, passes, progress, require, rig, workspace
-from curve_storage.playground.processes import Identity
+from bench.harness.cluster import BenchmarkCluster, LogFunction, benchmark_cluster, passes, progress, require, workspace
+from curve_storage.playground.processes import ProcessIdentity
 from curve_storage.units import GiB, MiB, parse_size
 
 
@@ -66,7 +66,9 @@ class Profile:
 class Profiler:
     """Runs one job under each profiler and combines the results."""
 
-    def __init__(self, rig: Rig, place: str, options: argparse.Namespace, directory: Path, say: Say) -> None:
+    def __init__(
+        self, rig: BenchmarkCluster, place: str, options: argparse.Namespace, directory: Path, say: LogFunction
+    ) -> None:
         self._rig, self._place, self._options, self._directory, self._say = rig, place, options, directory, say
         self._job = next(job for job in block_jobs.JOBS if job.key == options.job)
 
@@ -99,9 +101,9 @@ class Profiler:
 
     def _busiest(
         self,
-        names: dict[Identity, str],
-        before: dict[Identity, proc_stats.Tally],
-        after: dict[Identity, proc_stats.Tally],
+        names: dict[ProcessIdentity, str],
+        before: dict[ProcessIdentity, proc_stats.CpuUsage],
+        after: dict[ProcessIdentity, proc_stats.CpuUsage],
         costs: dict[str, Cost],
     ) -> dict[str, int]:
         """Return the busiest PID for each process name with significant CPU usage, which excludes idle warm spares."""
@@ -226,7 +228,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
         help="skip processes that use fewer microseconds of CPU per request than this",
     )
     parser.add_argument(
-        "--tools", type=output.some_of(("perf", "py-spy")), default="perf,py-spy", help="some of perf,py-spy"
+        "--tools", type=output.subset_of(("perf", "py-spy")), default="perf,py-spy", help="some of perf,py-spy"
     )
     parser.add_argument("--stacks", type=Path, default=None, help="keep py-spy's stacks here, for a flame graph")
     parser.add_argument("--output", type=Path, default=None, help="default: build/profile-JOB-TARGET.json")
@@ -245,7 +247,10 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     say = progress()
     need = options.size // GiB + 2
-    with workspace(options.dir, say) as directory, rig(directory, say, pool_size=2 * need * GiB) as cluster:
+    with (
+        workspace(options.dir, say) as directory,
+        benchmark_cluster(directory, say, pool_size=2 * need * GiB) as cluster,
+    ):
         place = cluster.attach(options.target, need)
         say(f"filling {place}")
         block_jobs.fill(

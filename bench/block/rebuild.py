@@ -25,14 +25,14 @@ from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
 from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSource
 from curve_storage.block.chunkserver.copyset.registry import create_directory
-from curve_storage.block.chunkserver.copyset.state_machine import Copyset, Surroundings
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.clock import SystemClock
-from curve_storage.consensus.api import Membership, Piece, Role
+from curve_storage.consensus.api import Membership, Role, SnapshotPiece
 from curve_storage.consensus.config import ConsensusConfig, LogConfig
-from curve_storage.consensus.host.raft_host import Host
+from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB, parse_size
@@ -85,13 +85,13 @@ class Result:
     seconds: float | None = None
     copies: list[int] = field(default_factory=list)
     alone: list[float] = field(default_factory=list)
-    beside: list[float] = field(default_factory=list)
+    during_rebuild: list[float] = field(default_factory=list)
 
 
 class _Source(CopysetSource):
     copies: list[int]
 
-    async def pieces(self) -> AsyncIterator[Piece]:
+    async def pieces(self) -> AsyncIterator[SnapshotPiece]:
         self.copies.append(0)
         async for piece in super().pieces():
             self.copies[-1] += len(piece.data)
@@ -119,7 +119,7 @@ class _Member:
             pass
         self.io = ThreadPoolExecutor(2)
         monitor = DiskMonitor(root, self.pool, _failed)
-        around = Surroundings(self.pool, OpenFiles(1024), self.io, monitor, _failed)
+        around = CopysetContext(self.pool, OpenFiles(1024), self.io, monitor, _failed)
         create_directory(root / "replica", GROUP)
         self.machine = _Replica(root / "replica", GROUP, around)
         self.machine.copies = group.result.copies
@@ -131,7 +131,7 @@ class _Member:
             snapshot_bytes_per_second=load.copy,
             snapshot_piece=min(MiB, load.copy // 16),
         )
-        self.host = Host(
+        self.host = RaftHost(
             number, root / "log", self.server, self.channels, group, clock=SystemClock(), rng=random.Random(number),
             config=config, on_fatal=_failed,
         )  # fmt: skip
@@ -225,7 +225,7 @@ async def measure(root: Path, load: Load) -> Result:
                 await group.write(chunk, offset, bytes([chunk]) * _FILL)
         await _during(group, result.alone, asyncio.sleep(load.alone))
         await group.add(4, Membership(voters=(1, 2, 3)))
-        await _during(group, result.beside, _rebuild(group))
+        await _during(group, result.during_rebuild, _rebuild(group))
     finally:
         for member in group.members.values():
             await member.stop()
@@ -261,8 +261,8 @@ def report(load: Load, result: Result) -> str:
     size = load.chunks * load.written
     copies = ", ".join(f"{100 * copy / size:.0f} %" for copy in result.copies)
     ended = f"{result.seconds:.1f} s" if result.seconds is not None else f"not ended after {load.longest:.0f} s"
-    middle = [statistics.median(latencies) for latencies in (result.alone, result.beside)]
-    slowest = [max(latencies) for latencies in (result.alone, result.beside)]
+    middle = [statistics.median(latencies) for latencies in (result.alone, result.during_rebuild)]
+    slowest = [max(latencies) for latencies in (result.alone, result.during_rebuild)]
     return (
         f"rebuild beside {load.writes} writes/s: {ended}; at the pace of a copy the replica alone takes "
         f"{size / load.copy:.1f} s\n"

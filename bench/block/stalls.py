@@ -21,19 +21,27 @@ from pathlib import Path
 from rich.table import Table
 
 from bench.harness import block_jobs, output
-from bench.harness.cluster import UP_TIMEOUT, Rig, Say, progress, require, rig, workspace
-from bench.harness.latency_probe import Probe, Wait, middle_and_worst
+from bench.harness.cluster import (
+    UP_TIMEOUT,
+    BenchmarkCluster,
+    LogFunction,
+    benchmark_cluster,
+    progress,
+    require,
+    workspace,
+)
+from bench.harness.latency_probe import Probe, Wait, median_and_max
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.playground import PlaygroundOptions
-from curve_storage.playground.processes import Identity, alive, identity, send
+from curve_storage.playground.processes import ProcessIdentity, identity, is_alive, send
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB, MiB, parse_size
 from curve_storage.wire.messages import split_group
 from e2e.chaos.replica_check import chunks_of
 
 # Seconds after which a stall is treated as permanent.
-LONGEST = 120.0
+MAX_STALL_SECONDS = 120.0
 
 
 @dataclass(frozen=True)
@@ -43,14 +51,14 @@ class Goal:
     Zero means unnoticeable: at most 0.1 s, or twice the slowest request before the fault if that is longer.
     """
 
-    least: float
+    acceptable: float
     aim: float
 
-    def word(self, worst: float, before: float) -> str:
+    def verdict(self, worst: float, before: float) -> str:
         floor = max(2 * before, 0.1)
         if worst <= (self.aim or floor):
             return "aim"
-        return "met" if worst <= (self.least or floor) else "missed"
+        return "met" if worst <= (self.acceptable or floor) else "missed"
 
 
 GOALS = {
@@ -86,8 +94,8 @@ class Outcome:
 class Faults:
     """Injects faults into a running cluster and undoes them."""
 
-    def __init__(self, cluster: Rig, say: Say) -> None:
-        self._rig, self._say = cluster, say
+    def __init__(self, cluster: BenchmarkCluster, report: LogFunction) -> None:
+        self._rig, self._say = cluster, report
 
     def inject(self, fault: str) -> tuple[float, Callable[[], None]]:
         """Inject a fault, and return its time and a function that undoes it."""
@@ -109,7 +117,7 @@ class Faults:
             return moment, lambda: self._resume(known)
         return moment, undo
 
-    def _resume(self, known: Identity) -> None:
+    def _resume(self, known: ProcessIdentity) -> None:
         send(known, signal.SIGCONT)
 
     def _restart(self) -> None:
@@ -123,17 +131,17 @@ class Faults:
         listed = json.loads(self._rig.curve("volume", "attachments", "-o", "json"))
         return dict((listed if isinstance(listed, list) else listed["attachments"])[0])
 
-    def _data_process(self) -> Identity:
+    def _data_process(self) -> ProcessIdentity:
         known = identity(int(str(self._attached()["pid"])))
         if known is None:
             raise RuntimeError("the volume has no data process")
         return known
 
     def _until_attached(self) -> None:
-        deadline = time.monotonic() + LONGEST
+        deadline = time.monotonic() + MAX_STALL_SECONDS
         while time.monotonic() < deadline:
             found = self._attached()
-            if alive(identity(int(str(found["pid"] or 0)))) and str(found["health"]).lower() in ("healthy", "ok"):
+            if is_alive(identity(int(str(found["pid"] or 0)))) and str(found["health"]).lower() in ("healthy", "ok"):
                 return
             time.sleep(0.1)
 
@@ -150,27 +158,27 @@ class Faults:
             server = next(each.server for each in listed.chunkservers if each.id == leader)
             return f"chunkserver{server.removeprefix('server')}"
 
-        return self._ask(ask)
+        return self._query(ask)
 
     def _leading_mds(self) -> str:
         async def ask(cluster: Cluster) -> str:
             return str((await cluster.mds.admin.GetLeader(mds_pb2.Empty(), timeout=20)).name)
 
-        return self._ask(ask)
+        return self._query(ask)
 
-    def _ask(self, question: Callable[[Cluster], object]) -> str:
+    def _query(self, query: Callable[[Cluster], object]) -> str:
         async def work() -> str:
             cluster = Cluster(load_client_config(self._rig.playground.directory / "client.yaml"))
             try:
-                return str(await question(cluster))  # type: ignore[misc]
+                return str(await query(cluster))  # type: ignore[misc]
             finally:
                 await cluster.close()
 
         return asyncio.run(work())
 
 
-def measure(cluster: Rig, device: str, options: argparse.Namespace, say: Say) -> list[Outcome]:
-    faults = Faults(cluster, say)
+def measure(cluster: BenchmarkCluster, device: str, options: argparse.Namespace, report: LogFunction) -> list[Outcome]:
+    faults = Faults(cluster, report)
     outcomes = {fault: Outcome(fault) for fault in options.faults}
     probe = Probe(device, options.size, threads=options.threads)
     probe.start()
@@ -178,32 +186,32 @@ def measure(cluster: Rig, device: str, options: argparse.Namespace, say: Say) ->
         for number in range(options.rounds):
             for fault, outcome in outcomes.items():
                 began = time.monotonic()
-                probe.until_progress(began, LONGEST)
+                probe.until_progress(began, MAX_STALL_SECONDS)
                 # Measure normal latency before the fault.
                 time.sleep(options.calm)
                 usual = probe.waits(began, time.monotonic())
                 moment, undo = faults.inject(fault)
                 try:
-                    probe.until_progress(moment, LONGEST)
+                    probe.until_progress(moment, MAX_STALL_SECONDS)
                     if fault == "stop leader":
                         time.sleep(max(0.0, moment + options.stopped - time.monotonic()))
-                        probe.until_progress(time.monotonic(), LONGEST)
+                        probe.until_progress(time.monotonic(), MAX_STALL_SECONDS)
                 finally:
                     undone = time.monotonic()
                     undo()
                 faults.settle()
                 time.sleep(options.calm)
-                probe.until_progress(time.monotonic(), LONGEST)
+                probe.until_progress(time.monotonic(), MAX_STALL_SECONDS)
                 wait, after = probe.waits(moment, undone), probe.waits(undone, time.monotonic())
                 outcome.before.append(usual.slowest)
                 outcome.waits.append(wait)
                 outcome.returns.append(after)
-                say(
+                report(
                     f"round {number + 1}, {NAMES[fault]}: slowest request {wait.slowest:.3f} s, standstill "
                     f"{wait.standstill:.3f} s; at its return {after.slowest:.3f} s, before it {usual.slowest:.3f} s"
                 )
     finally:
-        probe.stop(LONGEST)
+        probe.stop(MAX_STALL_SECONDS)
     return list(outcomes.values())
 
 
@@ -215,14 +223,14 @@ def table(outcomes: list[Outcome]) -> Table:
     out = output.columns(titles, left=("FAULT", "VERDICT"))
     for outcome in outcomes:
         goal = GOALS[outcome.fault]
-        middle, worst = middle_and_worst([wait.slowest for wait in outcome.waits])
-        still, longest_still = middle_and_worst([wait.standstill for wait in outcome.waits])
+        middle, worst = median_and_max([wait.slowest for wait in outcome.waits])
+        still, longest_still = median_and_max([wait.standstill for wait in outcome.waits])
         before = max(outcome.before)
         after = max(wait.slowest for wait in outcome.returns)
         out.add_row(
             NAMES[outcome.fault], str(len(outcome.waits)), f"{middle:.2f} s", f"{worst:.2f} s", f"{still:.2f} s",
-            f"{longest_still:.2f} s", f"{after:.2f} s", f"{before:.2f} s", f"{goal.least:g} s", f"{goal.aim:g} s",
-            goal.word(worst, before),
+            f"{longest_still:.2f} s", f"{after:.2f} s", f"{before:.2f} s", f"{goal.acceptable:g} s", f"{goal.aim:g} s",
+            goal.verdict(worst, before),
         )  # fmt: skip
     return out
 
@@ -231,7 +239,7 @@ def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.block.stalls", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
-        "--faults", type=output.some_of(GOALS), default=",".join(GOALS), help=f"some of {', '.join(GOALS)}"
+        "--faults", type=output.subset_of(GOALS), default=",".join(GOALS), help=f"some of {', '.join(GOALS)}"
     )
     parser.add_argument("--threads", type=int, default=8)
     parser.add_argument(
@@ -253,13 +261,16 @@ def main() -> None:
     options = parse_arguments()
     require("fio")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    say = progress()
+    report = progress()
     need = options.size // GiB + 2
-    with workspace(options.dir, say) as directory, rig(directory, say, pool_size=2 * need * GiB) as cluster:
+    with (
+        workspace(options.dir, report) as directory,
+        benchmark_cluster(directory, report, pool_size=2 * need * GiB) as cluster,
+    ):
         device = cluster.attach("fuse", need)
-        say(f"filling {device}")
+        report(f"filling {device}")
         block_jobs.fill("fuse", device, size=options.size, report=directory / "fill.json")
-        outcomes = measure(cluster, device, options, say)
+        outcomes = measure(cluster, device, options, report)
         cluster.remove("fuse")
     output.write(options.output, [asdict(outcome) for outcome in outcomes])
     out = output.console(200)

@@ -22,11 +22,11 @@ from statistics import median
 
 from bench.harness import fs_jobs as jobs
 from bench.harness import output
-from bench.harness.cluster import Rig, progress, require, rig, workspace
+from bench.harness.cluster import BenchmarkCluster, benchmark_cluster, progress, require, workspace
 from bench.harness.history import ROOT
 from bench.peers import files as peers
 from bench.peers import libfuse
-from curve_storage.cli.connect import volume_host
+from curve_storage.cli.connect import connect_volume_host
 from curve_storage.playground import PlaygroundOptions
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import GiB, KiB, MiB
@@ -60,7 +60,7 @@ class Row:
 class Bench:
     """The file system benchmarks. Each name in `ROWS` is a method that yields its results."""
 
-    def __init__(self, cluster: Rig, directory: Path, options: argparse.Namespace) -> None:
+    def __init__(self, cluster: BenchmarkCluster, directory: Path, options: argparse.Namespace) -> None:
         self._cluster = cluster
         self._directory = directory
         self._options = options
@@ -96,7 +96,7 @@ class Bench:
     def listing(self) -> Iterator[Row]:
         count = self._scaled(100_000)
         for place in (self._ours, self._local):
-            jobs.make(place / "listed", count, sync="end")
+            jobs.create_files(place / "listed", count, sync="end")
         ours, theirs = (jobs.listing(place / "listed", count) for place in (self._mount("listing"), self._local))
         yield Row(f"ls -l of {count:,}, cold", "local", "files/s", ours, theirs, 0.3)
 
@@ -112,13 +112,13 @@ class Bench:
         ours: list[float] = []
         theirs: list[float] = []
         for turn in range(5):
-            for folder, rates in ((self._local, theirs), (self._ours, ours)):
+            for directory, rates in ((self._local, theirs), (self._ours, ours)):
                 os.sync()
                 # Recently freed pages are much cheaper to allocate, so give both file systems the same advantage.
                 jobs.small_writes(self._local / "freed", self._scaled(64))
                 (self._local / "freed").unlink()
-                rates.append(jobs.small_writes(folder / f"small{turn}", self._scaled(64)))
-                (folder / f"small{turn}").unlink()
+                rates.append(jobs.small_writes(directory / f"small{turn}", self._scaled(64)))
+                (directory / f"small{turn}").unlink()
         yield Row("4 KiB writes, new file", "page cache", "MiB/s", max(ours), max(theirs), 0.08)
 
     def reads(self) -> Iterator[Row]:
@@ -159,13 +159,13 @@ class Bench:
 
     def ceiling(self) -> Iterator[Row]:
         """Measure libfuse's in-memory example, which bounds what any FUSE file system can achieve."""
-        count = min(self._scaled(20_000), libfuse.MOST_FILES)
+        count = min(self._scaled(20_000), libfuse.MAX_FILES)
 
         def creates(at_once: int, place: Path) -> float:
             return jobs.creates(place / "creates", count, at_once, "never")
 
         def listing(place: Path) -> float:
-            jobs.make(place / "listed", count)
+            jobs.create_files(place / "listed", count)
             return jobs.listing(place / "listed", count)
 
         works: list[tuple[str, Callable[[Path], float], str, float]] = [
@@ -205,7 +205,7 @@ class Bench:
         """Return the PID of the data process for a mount, or for the block volume if `path` is None."""
         if path is None:
             return int(json.loads(self._cluster.curve("volume", "attachments", "-o", "json"))[0]["pid"])
-        async with volume_host(self._cluster.playground.layout().host_socket) as host:
+        async with connect_volume_host(self._cluster.playground.layout().host_socket) as host:
             listed = await host.call("ListMounts", pb.ListRequest(), timeout=30)
         return int(next(each.pid for each in listed.mounts if each.path == str(path)))
 
@@ -228,12 +228,12 @@ ROWS = (
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.fs", description=__doc__)
-    parser.add_argument("--rows", type=output.some_of(ROWS), default=ROWS, help=f"some of {','.join(ROWS)}")
+    parser.add_argument("--rows", type=output.subset_of(ROWS), default=ROWS, help=f"some of {','.join(ROWS)}")
     parser.add_argument("--scale", type=float, default=1.0, help="factor for numbers of files and sizes")
     parser.add_argument("--package", default="mypy", help="installed package to use for the pip benchmark")
     parser.add_argument(
         "--peers",
-        type=output.some_of(peers.PACKAGES),
+        type=output.subset_of(peers.PACKAGES),
         default=[],
         help="also run git, tar and pip on these systems: gluster,cephfs",
     )
@@ -248,12 +248,15 @@ def main() -> None:
     if not options.pure:
         subprocess.run(["make", "-s", "compiled"], check=True)
         os.environ["PYTHONPATH"] = str(ROOT / "build" / "compiled")
-    say, rows = progress(), []
-    with workspace(options.dir, say) as directory, rig(directory, say, pool_size=2 * GiB) as cluster:
+    report, rows = progress(), []
+    with (
+        workspace(options.dir, report) as directory,
+        benchmark_cluster(directory, report, pool_size=2 * GiB) as cluster,
+    ):
         bench = Bench(cluster, directory, options)
         parts = [*(getattr(bench, name) for name in options.rows), *(partial(bench.beside, p) for p in options.peers)]
         for row in (row for part in parts for row in part()):
-            say(f"{row.what}: {row.ratio:.2f} of {row.beside}")
+            report(f"{row.what}: {row.ratio:.2f} of {row.beside}")
             rows.append(row)
     output.write(options.output, [{**asdict(row), "ratio": row.ratio, "met": row.met} for row in rows])
     titles = ("WHAT", "BESIDE", "OURS", "THEIRS", "UNIT", "RATIO", "GOAL", "")

@@ -21,16 +21,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from curve_storage.fs.client.write_behind.lease import Numbers
+from curve_storage.fs.client.write_behind.lease import InoPool
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metaserver import state_machine
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.kv_store import shared_cache
-from curve_storage.fs.metaserver.replica_store import Machines
-from curve_storage.fs.metaserver.state_machine import Machine, Surroundings
+from curve_storage.fs.metaserver.replica_store import MetadataReplicaFactory
+from curve_storage.fs.metaserver.state_machine import MetadataStateMachine, ReplicaContext
 from curve_storage.fs.protocol import dump_format
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT, Inode, Objects, Record
+from curve_storage.fs.protocol.model import ROOT_INO, Inode, Slice, SliceObjects
 from curve_storage.units import GiB, KiB, MiB
 
 GOAL = GiB
@@ -50,14 +50,14 @@ def name(number: int) -> bytes:
     return b"file-%016x.dat" % (number * 0x9E3779B97F4A7C15 % (1 << 64))
 
 
-async def fill(replica: Machine, files: int) -> list[int]:
+async def fill(replica: MetadataStateMachine, files: int) -> list[int]:
     """Create the files, and return the inode numbers of their directories."""
     rng, numbers, directories, logged = random.Random(1), itertools.count(1), [], 0
 
     def do(command: r.BaseCommand[r.ReplyT], session: int = 1) -> r.ReplyT:
         nonlocal logged
         number, payload = next(numbers), r.encode(command)
-        header = state_machine.header(r.Head(1, 1, 0, session, 1, number, number).pack(), time.time())
+        header = state_machine.encode_header(r.RequestHeader(1, 1, 0, session, 1, number, number).pack(), time.time())
         result = replica.apply(replica.applied + 1, 1, header, memoryview(payload))
         assert isinstance(result, bytes), result
         reply = r.decode_reply(command, result)
@@ -65,27 +65,27 @@ async def fill(replica: Machine, files: int) -> list[int]:
         logged += len(header) + len(payload)
         return reply
 
-    do(r.Format(time.time_ns(), 600), 0)
-    grant, nodes, sent = do(r.Acquire(ROOT, numbers=True)).grant, Numbers(), 0
+    do(r.FormatPartition(time.time_ns(), 600), 0)
+    grant, nodes, sent = do(r.AcquireLease(ROOT_INO, need_inos=True)).grant, InoPool(), 0
 
     def make(parent: int, called: bytes, mode: int) -> int:
         node = nodes.next
-        nodes.used()
-        changes.append(r.Make(parent, called, mode, 0, 0, 0, now, node=node))
+        nodes.consume()
+        changes.append(r.CreateInode(parent, called, mode, 0, 0, 0, now, ino=node))
         return node
 
     for first in range(0, files, _IN_A_BATCH):
         assert grant is not None
         nodes.add(grant)
-        now, changes = time.time_ns(), list[r.Journaled]()
+        now, changes = time.time_ns(), list[r.JournaledCommand]()
         for number in range(first, min(first + _IN_A_BATCH, files)):
             if number % _IN_A_DIRECTORY == 0:
-                directories.append(make(ROOT, b"%d" % number, stat.S_IFDIR | 0o755))
+                directories.append(make(ROOT_INO, b"%d" % number, stat.S_IFDIR | 0o755))
             node = make(directories[-1], name(number), stat.S_IFREG | 0o644)
-            changes.append(r.Write(node, [Record(0, 100_000, Objects(1 << 62, number, rng.randbytes(8)))], now))
-        grant = do(r.Replay(grant.lease, sent, changes, first + _IN_A_BATCH >= files, nodes.scarce)).grant
+            changes.append(r.Write(node, [Slice(0, 100_000, SliceObjects(1 << 62, number, rng.randbytes(8)))], now))
+        grant = do(r.ReplayJournal(grant.lease, sent, changes, first + _IN_A_BATCH >= files, nodes.is_low)).grant
         sent += len(changes)
-        if logged >= replica.pace().after_bytes:
+        if logged >= replica.checkpoint_policy().after_bytes:
             logged = 0
             await replica.checkpoint()
         if first and first % 1_000_000 == 0:
@@ -94,27 +94,27 @@ async def fill(replica: Machine, files: int) -> list[int]:
     return directories
 
 
-def look_up(replica: Machine, directories: list[int], files: int) -> None:
+def look_up(replica: MetadataStateMachine, directories: list[int], files: int) -> None:
     """Look up random files in order to fill the cache."""
     rng = random.Random(2)
     for _ in range(min(_LOOKUPS, files)):
         number = rng.randrange(files)
-        reply = replica.answer(r.Head(1, 1, 0), r.Lookup(directories[number // _IN_A_DIRECTORY], name(number)))
+        reply = replica.query(r.RequestHeader(1, 1, 0), r.Lookup(directories[number // _IN_A_DIRECTORY], name(number)))
         assert isinstance(reply, r.InodeReply) and reply.inode
 
 
-async def copy(replica: Machine) -> tuple[int, float]:
+async def copy(replica: MetadataStateMachine) -> tuple[int, float]:
     """Take a Raft snapshot, and return its size and the longest time (CPU seconds) that it blocked the event loop."""
     longest = 0.0
 
-    async def beside() -> None:
+    async def measure_loop_delay() -> None:
         nonlocal longest
         while True:
             began = time.thread_time()
             await asyncio.sleep(0)
             longest = max(longest, time.thread_time() - began)
 
-    watching, size = asyncio.create_task(beside()), 0
+    watching, size = asyncio.create_task(measure_loop_delay()), 0
     await asyncio.sleep(0)
     source = await replica.snapshot()
     async for piece in source.pieces():
@@ -133,31 +133,33 @@ def encode_inodes() -> tuple[int, float]:
         for _ in range(_RANDOM_INODES)
     ]
     began, prefix = time.thread_time(), keys.prefix(1, 0)
-    data = dump_format.Writer().pairs((prefix + keys.key(keys.INODE, each.node), r.encode(each)) for each in inodes)
+    data = dump_format.DumpWriter().pairs((prefix + keys.key(keys.INODE, each.ino), r.encode(each)) for each in inodes)
     return len(data), time.thread_time() - began
 
 
-async def measure(folder: Path, files: int) -> bool:
+async def measure(directory: Path, files: int) -> bool:
     importlib.import_module("curve_storage.fs.metaserver.main")
     print(f"without files: {peak() / MiB:.0f} MiB resident")
     with ThreadPoolExecutor(1) as io:
-        machines = Machines(Surroundings(shared_cache(MetaServerConfig.model_fields["cache_size"].default), io))
-        machines.create(folder / "replica", 1)
+        machines = MetadataReplicaFactory(
+            ReplicaContext(shared_cache(MetaServerConfig.model_fields["cache_size"].default), io)
+        )
+        machines.create(directory / "replica", 1)
         try:
-            replica, began = machines.load(folder / "replica", 1), time.monotonic()
+            replica, began = machines.load(directory / "replica", 1), time.monotonic()
             directories = await fill(replica, files)
             print(f"{files:,} files made in {time.monotonic() - began:.0f} s: {peak() / MiB:.0f} MiB resident at most")
             look_up(replica, directories, files)
             size, wait = await copy(replica)
-            print(f"on the disk {replica.engine.size() / files:.0f} bytes a file, in a dump {size / files:.0f}")
+            print(f"on the disk {replica.kv_store.size() / files:.0f} bytes a file, in a dump {size / files:.0f}")
             print(f"while the dump is made, requests wait for up to {wait * 1000:.1f} ms of CPU")
         finally:
             machines.close()
-    most = peak()
-    print(f"after lookups and the dump: {most / MiB:.0f} MiB resident at most; the goal is {GOAL // MiB}")
+    limit = peak()
+    print(f"after lookups and the dump: {limit / MiB:.0f} MiB resident at most; the goal is {GOAL // MiB}")
     size, seconds = encode_inodes()
     print(f"{_RANDOM_INODES:,} random inodes: {size / KiB:.0f} KiB, {seconds * 1000:.0f} ms (founding: 4996 KB, 81 ms)")
-    return most < GOAL
+    return limit < GOAL
 
 
 def main() -> None:
@@ -169,8 +171,8 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.files < 1:
         parser.error("--files: at least 1")
-    with tempfile.TemporaryDirectory(prefix="curve-memory-", dir=arguments.directory) as folder:
-        raise SystemExit(0 if asyncio.run(measure(Path(folder), arguments.files)) else 1)
+    with tempfile.TemporaryDirectory(prefix="curve-memory-", dir=arguments.directory) as directory:
+        raise SystemExit(0 if asyncio.run(measure(Path(directory), arguments.files)) else 1)
 
 
 if __name__ == "__main__":

@@ -20,23 +20,23 @@ from pathlib import Path
 
 from curve_storage.consensus.config import LogConfig
 from curve_storage.playground import Playground, PlaygroundOptions
-from curve_storage.playground.processes import Identity, end, marked
+from curve_storage.playground.processes import ProcessIdentity, find_marked, terminate
 
 PREFIX = "curve-bench-"
 _LOCK = "owner"
 UP_TIMEOUT = 180.0
 
-Say = Callable[[str], None]
+LogFunction = Callable[[str], None]
 
 
-def progress(prefix: str = "") -> Say:
+def progress(prefix: str = "") -> LogFunction:
     """Return a function that prints messages to stderr with the seconds elapsed since this call."""
     started = time.monotonic()
 
-    def say(text: str) -> None:
+    def report(text: str) -> None:
         print(f"{time.monotonic() - started:6.1f} s  {prefix}{text}", file=sys.stderr, flush=True)
 
-    return say
+    return report
 
 
 def require(*programs: str) -> None:
@@ -48,10 +48,10 @@ def require(*programs: str) -> None:
 
 
 @contextmanager
-def workspace(parent: Path | None, say: Say) -> Iterator[Path]:
+def workspace(parent: Path | None, report: LogFunction) -> Iterator[Path]:
     """Yield a locked directory for one run below `parent` (default: the temporary directory), then delete it."""
     root = parent if parent is not None else Path(tempfile.gettempdir())
-    sweep(root, say)
+    remove_stale_runs(root, report)
     directory = Path(tempfile.mkdtemp(prefix=PREFIX, dir=root))
     with (directory / _LOCK).open("w") as owner:
         fcntl.flock(owner, fcntl.LOCK_EX)
@@ -66,7 +66,7 @@ def mark_of(directory: Path) -> str:
     return directory.name
 
 
-def sweep(root: Path, say: Say) -> list[Path]:
+def remove_stale_runs(root: Path, report: LogFunction) -> list[Path]:
     """Remove the processes and directories that killed benchmarks left in `root`, and return those directories."""
     gone = []
     for directory in sorted(root.glob(f"{PREFIX}*")):
@@ -81,11 +81,11 @@ def sweep(root: Path, say: Say) -> list[Path]:
             except BlockingIOError:
                 # This benchmark is still running.
                 continue
-            say(f"removing what a killed benchmark has left in {directory}")
-            end(marked(mark_of(directory)))
+            report(f"removing what a killed benchmark has left in {directory}")
+            terminate(find_marked(mark_of(directory)))
             for made in sorted(directory.glob("playground*")):
                 for problem in asyncio.run(Playground(made).down(delete=True)):
-                    say(f"warning: {problem}")
+                    report(f"warning: {problem}")
             shutil.rmtree(directory, ignore_errors=True)
             gone.append(directory)
     return gone
@@ -99,7 +99,7 @@ def passes(size: int) -> int:
     return -(-LogConfig().max_size // size)
 
 
-class Rig:
+class BenchmarkCluster:
     """A running playground cluster, as yielded by `benchmark_cluster`."""
 
     def __init__(self, playground: Playground) -> None:
@@ -135,7 +135,7 @@ class Rig:
         self.curve("volume", "detach", path)
         self.curve("volume", "delete", path, "--force")
 
-    def processes(self) -> dict[Identity, str]:
+    def processes(self) -> dict[ProcessIdentity, str]:
         """Return the name of each process. Data processes and their warm spares are all named "volume"."""
         state = self.playground.layout().state
         noted = {state.identity(name): name for name in state.processes}
@@ -143,14 +143,16 @@ class Rig:
 
 
 @contextmanager
-def rig(directory: Path, say: Say, *, pool_size: int, volumehost: bool = True) -> Iterator[Rig]:
+def benchmark_cluster(
+    directory: Path, report: LogFunction, *, pool_size: int, volumehost: bool = True
+) -> Iterator[BenchmarkCluster]:
     """Run a healthy three-chunkserver cluster in `directory`/playground for the duration of the block."""
-    playground = Playground(directory / "playground", say)
+    playground = Playground(directory / "playground", report)
     # Use the production WAL size instead of the playground's smaller default.
     options = PlaygroundOptions(pool_size=pool_size, log_size=LogConfig().max_size, volumehost=volumehost)
     try:
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
-        yield Rig(playground)
+        yield BenchmarkCluster(playground)
     finally:
         for problem in asyncio.run(playground.down(delete=True)):
-            say(f"warning: {problem}")
+            report(f"warning: {problem}")

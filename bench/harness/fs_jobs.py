@@ -19,7 +19,7 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 
-from curve_storage.fs.protocol.model import BLOCK
+from curve_storage.fs.protocol.model import OBJECT_SIZE
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.units import KiB, MiB
 
@@ -34,14 +34,16 @@ def rate(count: float, work: Callable[[], object]) -> float:
     return count / (time.monotonic() - began)
 
 
-def make(folder: Path, count: int, *, sync: str = "never", content: bytes = b"") -> tuple[float, float]:
+def create_files(
+    parent_directory: Path, count: int, *, sync: str = "never", content: bytes = b""
+) -> tuple[float, float]:
     """Create a directory with `count` files, and return the start and end times.
 
     `sync` says when to fsync the directory: "never", at the "end", or after "each" file.
     """
     began = time.monotonic()
-    folder.mkdir(parents=True)
-    directory = os.open(folder, os.O_DIRECTORY)
+    parent_directory.mkdir(parents=True)
+    directory = os.open(parent_directory, os.O_DIRECTORY)
     try:
         for number in range(count):
             file = os.open(str(number), os.O_CREAT | os.O_WRONLY, 0o644, dir_fd=directory)
@@ -57,35 +59,39 @@ def make(folder: Path, count: int, *, sync: str = "never", content: bytes = b"")
     return began, time.monotonic()
 
 
-def creates(folder: Path, count: int, at_once: int, sync: str) -> float:
+def creates(parent_directory: Path, count: int, processes: int, sync: str) -> float:
     """Return the rate of file creation in parallel processes.
 
     Each process has its own directory, because the kernel serializes creation within a directory.
     """
-    each = max(1, count // at_once)
-    folder.mkdir()
+    each = max(1, count // processes)
+    parent_directory.mkdir()
     # Collect before forking. A child that collects leftover gRPC objects would wait forever for gRPC's thread.
     gc.collect()
-    with ProcessPoolExecutor(at_once, multiprocessing.get_context("fork")) as pool:
-        jobs = [pool.submit(make, folder / str(number), each, sync=sync) for number in range(at_once)]
+    with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as pool:
+        jobs = [
+            pool.submit(create_files, parent_directory / str(number), each, sync=sync) for number in range(processes)
+        ]
         starts, ends = zip(*(job.result() for job in jobs), strict=True)
-    return float(each * at_once / (max(ends) - min(starts)))
+    return float(each * processes / (max(ends) - min(starts)))
 
 
-def tree(folder: Path, count: int) -> None:
+def tree(parent_directory: Path, count: int) -> None:
     """Create a directory tree with `count` small files."""
-    folder.mkdir()
+    parent_directory.mkdir()
 
     def part(first: int) -> None:
-        make(folder / str(first), min(_PER_DIRECTORY, count - first), sync="end", content=b"x" * 100)
+        create_files(parent_directory / str(first), min(_PER_DIRECTORY, count - first), sync="end", content=b"x" * 100)
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(part, range(0, count, _PER_DIRECTORY)))
 
 
-def read_tree(folder: Path) -> int:
+def read_tree(parent_directory: Path) -> int:
     """Read every file in a directory tree, and return the number of non-empty files."""
-    return sum(bool(Path(parent, name).read_bytes()) for parent, _, names in os.walk(folder) for name in names)
+    return sum(
+        bool(Path(parent, name).read_bytes()) for parent, _, names in os.walk(parent_directory) for name in names
+    )
 
 
 def synced_writes(device: str, count: int) -> float:
@@ -101,11 +107,11 @@ def synced_writes(device: str, count: int) -> float:
         os.close(file)
 
 
-def listing(folder: Path, count: int) -> float:
+def listing(parent_directory: Path, count: int) -> float:
     """Return the files per second that `ls -l` lists after the kernel's dentry and inode caches are dropped."""
     os.sync()
     Path("/proc/sys/vm/drop_caches").write_text("2")
-    return rate(count, lambda: run("ls", "-l", folder))
+    return rate(count, lambda: run("ls", "-l", parent_directory))
 
 
 def writes(path: Path, mebibytes: int) -> float:
@@ -132,10 +138,10 @@ def small_writes(path: Path, mebibytes: int) -> float:
         return rate(mebibytes, write)
 
 
-def puts(folder: Path, mebibytes: int) -> float:
+def puts(parent_directory: Path, mebibytes: int) -> float:
     """Return the MiB/s of uploading to a directory object store, with the object size that a mount uses."""
-    store, block = DirectoryStore(folder), os.urandom(BLOCK)
-    numbers = iter(range(mebibytes * MiB // BLOCK))
+    store, block = DirectoryStore(parent_directory), os.urandom(OBJECT_SIZE)
+    numbers = iter(range(mebibytes * MiB // OBJECT_SIZE))
 
     async def put() -> None:
         for number in numbers:
@@ -202,10 +208,10 @@ def source_archive(path: Path, share: float) -> Path:
     return path
 
 
-def wheel(folder: Path, package: str) -> Path:
+def wheel(parent_directory: Path, package: str) -> Path:
     """Build a wheel from an installed package, so that the pip benchmark needs no network."""
     found = importlib.metadata.distribution(package)
-    path = folder / f"{found.name.replace('-', '_')}-{found.version}-py3-none-any.whl"
+    path = parent_directory / f"{found.name.replace('-', '_')}-{found.version}-py3-none-any.whl"
     with zipfile.ZipFile(path, "w") as archive:
         for file in found.files or ():
             if file.suffix != ".pyc" and ".." not in file.parts:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 class Goal:
     """The acceptable and the target value of a measurement, in that measurement's unit."""
 
-    least: float
+    acceptable: float
     aim: float
 
 
@@ -26,22 +26,22 @@ GOALS = {
 FUSE_OF_NBD = Goal(0.7, 0.9)
 
 
-def word(goal: Goal | None, value: float | None) -> str:
+def verdict(goal: Goal | None, value: float | None) -> str:
     """Rate a value where higher is better as "aim", "met" or "missed", or "" if there is nothing to compare."""
     if goal is None or value is None:
         return ""
     if value >= goal.aim:
         return "aim"
-    return "met" if value >= goal.least else "missed"
+    return "met" if value >= goal.acceptable else "missed"
 
 
-def word_at_most(goal: Goal, value: float) -> str:
+def verdict_for_upper_limit(goal: Goal, value: float) -> str:
     """Rate a value where lower is better as "aim", "met" or "missed"."""
     if value <= goal.aim:
         return "aim"
-    return "met" if value <= goal.least else "missed"
+    return "met" if value <= goal.acceptable else "missed"
 
 
-def short(value: float) -> str:
+def format_compact(value: float) -> str:
     """Format a number compactly, such as 2000 as "2k"."""
     return f"{value / 1000:g}k" if value >= 1000 else f"{value:g}"

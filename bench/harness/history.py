@@ -18,7 +18,7 @@ VERSION = 1
 _PRODUCT = ("storage_daemon", "operator", "csi", "pyproject.toml", "requirements.lock")
 
 
-def facts() -> dict[str, Any]:
+def describe_machine() -> dict[str, Any]:
     """Describe this machine's hardware, kernel, Python version and current load."""
     cpu = cpu_model(Path("/proc/cpuinfo").read_text())
     pages = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

@@ -119,5 +119,5 @@ class Probe:
                 os.close(descriptor)
 
 
-def middle_and_worst(values: Sequence[float]) -> tuple[float, float]:
+def median_and_max(values: Sequence[float]) -> tuple[float, float]:
     return statistics.median(values), max(values)

@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 
-def some_of(known: Collection[str]) -> Callable[[str], list[str]]:
+def subset_of(known: Collection[str]) -> Callable[[str], list[str]]:
     """Return an argparse type that parses a comma-separated, possibly empty, subset of `known`."""
 
     def parse(text: str) -> list[str]:

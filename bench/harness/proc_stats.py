@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from curve_storage.playground.processes import Identity, alive
+from curve_storage.playground.processes import ProcessIdentity, is_alive
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
-class Tally:
+class CpuUsage:
     """CPU seconds and context switch counts of a process. Subtracting two readings gives an interval's usage."""
 
     user: float = 0.0
@@ -25,16 +25,16 @@ class Tally:
     def cpu(self) -> float:
         return self.user + self.system
 
-    def __add__(self, other: Tally) -> Tally:
-        return Tally(
+    def __add__(self, other: CpuUsage) -> CpuUsage:
+        return CpuUsage(
             self.user + other.user,
             self.system + other.system,
             self.voluntary + other.voluntary,
             self.involuntary + other.involuntary,
         )
 
-    def __sub__(self, other: Tally) -> Tally:
-        return Tally(
+    def __sub__(self, other: CpuUsage) -> CpuUsage:
+        return CpuUsage(
             self.user - other.user,
             self.system - other.system,
             self.voluntary - other.voluntary,
@@ -54,7 +54,7 @@ def parse_switches(text: str) -> tuple[int, int]:
     return int(values["voluntary_ctxt_switches"]), int(values["nonvoluntary_ctxt_switches"])
 
 
-def of(pid: int) -> Tally:
+def read_process(pid: int) -> CpuUsage:
     """Return a process's usage, or raise OSError if it has exited. Switches of exited threads are not counted."""
     root = Path(f"/proc/{pid}")
     user, system = parse_stat((root / "stat").read_text())
@@ -66,30 +66,32 @@ def of(pid: int) -> Tally:
             continue
         voluntary += more[0]
         involuntary += more[1]
-    return Tally(user, system, voluntary, involuntary)
+    return CpuUsage(user, system, voluntary, involuntary)
 
 
-def read(processes: Mapping[Identity, str]) -> dict[Identity, Tally]:
+def read(processes: Mapping[ProcessIdentity, str]) -> dict[ProcessIdentity, CpuUsage]:
     """Return the usage of each process that is still running."""
     found = {}
     for known in processes:
-        if alive(known):
+        if is_alive(known):
             try:
-                found[known] = of(known.pid)
+                found[known] = read_process(known.pid)
             except OSError:
                 continue
     return found
 
 
 def spent(
-    before: Mapping[Identity, Tally], after: Mapping[Identity, Tally], names: Mapping[Identity, str]
-) -> dict[str, Tally]:
+    before: Mapping[ProcessIdentity, CpuUsage],
+    after: Mapping[ProcessIdentity, CpuUsage],
+    names: Mapping[ProcessIdentity, str],
+) -> dict[str, CpuUsage]:
     """Return the usage between two readings, summed by name. Processes missing from either reading are ignored."""
-    found: dict[str, Tally] = {}
+    found: dict[str, CpuUsage] = {}
     for known, last in after.items():
         if known in before:
             name = names[known]
-            found[name] = found.get(name, Tally()) + (last - before[known])
+            found[name] = found.get(name, CpuUsage()) + (last - before[known])
     return found
 
 

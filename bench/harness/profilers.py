@@ -174,10 +174,10 @@ def parse_stacks(text: str) -> Counter[str]:
     return found
 
 
-def shares(samples: Counter[str], most: int) -> list[tuple[str, float]]:
+def shares(samples: Counter[str], limit: int) -> list[tuple[str, float]]:
     """Return the most frequent entries, each with its fraction of all samples."""
     total = sum(samples.values())
-    return [(name, count / total) for name, count in samples.most_common(most)] if total else []
+    return [(name, count / total) for name, count in samples.most_common(limit)] if total else []
 
 
 def _start(argv: Iterable[str], log: Path) -> subprocess.Popen[bytes]:

@@ -11,9 +11,9 @@ import time
 
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import Entry
+from curve_storage.consensus.entry import LogEntry
 from curve_storage.consensus.raft.core import Raft
-from curve_storage.consensus.raft.messages import Restored
+from curve_storage.consensus.raft.messages import RestoredState
 
 TARGETS = {"batch 1": 30.0, "batch 64": 3.0, "tick": 0.5}
 
@@ -21,14 +21,14 @@ TARGETS = {"batch 1": 30.0, "batch 64": 3.0, "tick": 0.5}
 class NoStorage:
     """Log storage that must never be read, because all entries stay in the members' in-memory windows."""
 
-    def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+    def read(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
         raise AssertionError(f"entries {low}…{high} left the window")
 
 
 def group(config: RaftConfig, number: int = 1) -> list[Raft]:
     membership = Membership(voters=(1, 2, 3))
     return [
-        Raft(node, number, config, random.Random(node), NoStorage(), Restored(configs=[(0, membership)]), 0.0)
+        Raft(node, number, config, random.Random(node), NoStorage(), RestoredState(configs=[(0, membership)]), 0.0)
         for node in (1, 2, 3)
     ]
 

@@ -13,19 +13,19 @@ import tempfile
 import time
 from pathlib import Path
 
-from curve_storage.block.chunkserver.disk.chunk_file import PIECE
+from curve_storage.block.chunkserver.disk.chunk_file import MAX_WRITE_PIECE
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB, MiB
 
 FILES = 8
 BLOCKS = 4000
 
 
-def measure(folder: Path, piece: int) -> tuple[float, float]:
+def measure(directory: Path, piece: int) -> tuple[float, float]:
     """Return the microseconds per MiB filled in writes of `piece` bytes, and per random 4 KiB write afterwards."""
     data = os.urandom(MiB)
     filled = written = 0.0
     for number in range(FILES):
-        path = folder / f"{piece}-{number}"
+        path = directory / f"{piece}-{number}"
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             os.posix_fallocate(descriptor, 0, CHUNK_SIZE)
@@ -49,11 +49,13 @@ def measure(folder: Path, piece: int) -> tuple[float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="directory on the file system to measure")
-    with tempfile.TemporaryDirectory(prefix="curve-folios-", dir=parser.parse_args().dir) as folder:
+    with tempfile.TemporaryDirectory(prefix="curve-folios-", dir=parser.parse_args().dir) as directory:
         print(f"{'PIECE':>10}  {'µs per MiB filled':>18}  {'µs per random 4 KiB':>20}")
         for piece in (4 * KiB, 16 * KiB, 32 * KiB, 64 * KiB, 128 * KiB, 256 * KiB, MiB):
-            filled, written = measure(Path(folder), piece)
-            print(f"{piece // KiB:>6} KiB  {filled:18.0f}  {written:20.2f}{'   chunk_file.PIECE' * (piece == PIECE)}")
+            filled, written = measure(Path(directory), piece)
+            print(
+                f"{piece // KiB:>6} KiB  {filled:18.0f}  {written:20.2f}{'   chunk_file.PIECE' * (piece == MAX_WRITE_PIECE)}"
+            )
 
 
 if __name__ == "__main__":

@@ -99,7 +99,7 @@ async def serve_wire(pipe: Connection) -> None:
     server.handle(MessageType.CHUNK_INFO, lambda request: request.reply(request.meta), scope="any")
     server.handle(MessageType.CHUNK_READ, read, scope="any")
     pipe.send(await server.start("127.0.0.1", 0))
-    await answer_cpu(pipe)
+    await serve_cpu_queries(pipe)
     await server.stop()
 
 
@@ -107,11 +107,11 @@ async def serve_echo(pipe: Connection, request: int, reply: int) -> None:
     loop = asyncio.get_running_loop()
     server = await loop.create_server(lambda: Echo(request, reply), "127.0.0.1", 0)
     pipe.send(server.sockets[0].getsockname()[1])
-    await answer_cpu(pipe)
+    await serve_cpu_queries(pipe)
     server.close()
 
 
-async def answer_cpu(pipe: Connection) -> None:
+async def serve_cpu_queries(pipe: Connection) -> None:
     """Reply to each message on the pipe with this process's CPU seconds, until "stop" arrives."""
     loop = asyncio.get_running_loop()
     while await loop.run_in_executor(None, pipe.recv) != "stop":
@@ -125,7 +125,7 @@ def in_process(main: Callable[..., Awaitable[None]], *arguments: Any) -> tuple[A
     return process, ours, ours.recv()
 
 
-def asked(pipe: Connection) -> float:
+def query_cpu_seconds(pipe: Connection) -> float:
     pipe.send("cpu")
     seconds: float = pipe.recv()
     return seconds
@@ -147,10 +147,10 @@ async def measure_wire(pipe: Connection, port: int, job: tuple[Any, ...], second
             await channel.call(kind, meta, data, timeout=10)
             count += 1
 
-    server_before, before, started = asked(pipe), cpu(), time.perf_counter()
+    server_before, before, started = query_cpu_seconds(pipe), cpu(), time.perf_counter()
     await asyncio.gather(*[worker() for _ in range(depth)])
     elapsed = time.perf_counter() - started
-    client, server = cpu() - before, asked(pipe) - server_before
+    client, server = cpu() - before, query_cpu_seconds(pipe) - server_before
     await pool.close()
     return figures(count, elapsed, client, server)
 
@@ -158,13 +158,13 @@ async def measure_wire(pipe: Connection, port: int, job: tuple[Any, ...], second
 async def measure_echo(pipe: Connection, port: int, job: tuple[Any, ...], seconds: float) -> dict[str, float]:
     _name, _kind, size, reply, depth = job
     loop = asyncio.get_running_loop()
-    server_before, before, started = asked(pipe), cpu(), time.perf_counter()
+    server_before, before, started = query_cpu_seconds(pipe), cpu(), time.perf_counter()
     protocol = EchoClient(*sizes(size, reply), depth)
     transport, _ = await loop.create_connection(lambda: protocol, "127.0.0.1", port)
     await asyncio.sleep(seconds)
     protocol.running = False
     elapsed = time.perf_counter() - started
-    client, server = cpu() - before, asked(pipe) - server_before
+    client, server = cpu() - before, query_cpu_seconds(pipe) - server_before
     transport.abort()
     return figures(protocol.done, elapsed, client, server)
 

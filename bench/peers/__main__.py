@@ -18,7 +18,7 @@ from typing import Any
 from bench.block import __main__ as block
 from bench.harness import output
 from bench.harness.block_jobs import JOBS, KEYS
-from bench.harness.cluster import Say, mark_of, progress, require, workspace
+from bench.harness.cluster import LogFunction, mark_of, progress, require, workspace
 from bench.harness.history import ROOT
 from bench.peers import ceph, gluster, sandbox
 from bench.peers.installation import install
@@ -45,7 +45,7 @@ def run_peer(system: str, options: argparse.Namespace, directory: Path) -> dict[
     return dict(json.loads(report.read_text()))
 
 
-def run_curve(options: argparse.Namespace, directory: Path, say: Say) -> dict[str, Any]:
+def run_curve(options: argparse.Namespace, directory: Path, say: LogFunction) -> dict[str, Any]:
     """Run the block benchmark on Curve and on the raw disk."""
     given = ["--runtime", str(options.runtime), "--size", str(options.size), "--jobs", ",".join(options.jobs)]
     bench = block.Bench(block.parse_arguments(given), say)
@@ -56,12 +56,12 @@ def run_curve(options: argparse.Namespace, directory: Path, say: Say) -> dict[st
 def parse_arguments(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.peers", description=(__doc__ or "").splitlines()[0])
     parser.add_argument(
-        "--systems", type=output.some_of(SYSTEMS), default=",".join(SYSTEMS), help=f"some of {', '.join(SYSTEMS)}"
+        "--systems", type=output.subset_of(SYSTEMS), default=",".join(SYSTEMS), help=f"some of {', '.join(SYSTEMS)}"
     )
     parser.add_argument("--runtime", type=float, default=5.0, help="seconds per job and system")
     parser.add_argument("--size", type=parse_size, default=512 * MiB, help="size of the test area")
     parser.add_argument(
-        "--jobs", type=output.some_of(KEYS), default="", help="comma-separated jobs to run (default: all)"
+        "--jobs", type=output.subset_of(KEYS), default="", help="comma-separated jobs to run (default: all)"
     )
     parser.add_argument("--dir", type=Path, default=None, help="directory on the disk to measure")
     parser.add_argument("--output", type=Path, default=Path("build/peers.json"))

@@ -19,7 +19,7 @@ from bench.harness.fs_jobs import run
 from bench.peers.installation import install
 from bench.peers.sandbox import die_with_parent
 
-MOST_FILES = 15_000
+MAX_FILES = 15_000
 """The most files to create, because the example keeps a file descriptor open for each."""
 _SOURCE = Path("/usr/share/doc/libfuse3-dev/examples/passthrough_ll.c")
 _START = 10.0
@@ -27,8 +27,8 @@ _START = 10.0
 
 def _start() -> None:
     die_with_parent()
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
 
 
 @contextmanager

@@ -10,14 +10,14 @@ from typing import Any
 
 from bench.harness import block_jobs
 from bench.harness.cluster import progress
-from bench.harness.output import some_of
+from bench.harness.output import subset_of
 from bench.peers import sandbox
 from bench.peers.ceph import Ceph
 from bench.peers.gluster import Gluster
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
-    say = progress(f"{options.system}: ")
+    report = progress(f"{options.system}: ")
     directory: Path = options.directory
     directory.mkdir(parents=True, exist_ok=True)
     peer: Ceph | Gluster
@@ -27,9 +27,9 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         peer, target = Gluster(directory, strict=options.system == "gluster-strict"), "file"
     results: dict[str, Any] = {}
     try:
-        say("starting")
+        report("starting")
         place = peer.up(options.size)
-        say(f"filling {place}")
+        report(f"filling {place}")
         block_jobs.fill(target, place, size=options.size, report=directory / "fill.json")
         for job in block_jobs.JOBS:
             if options.jobs and job.key not in options.jobs:
@@ -38,7 +38,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
                 job, target, place, size=options.size, runtime=options.runtime, report=directory / "fio.json"
             )
             results[job.key] = {"value": round(found.value, 1), "p99_us": round(found.p99_us, 1)}
-            say(f"{job.key}: {found.value:,.0f} {job.unit}")
+            report(f"{job.key}: {found.value:,.0f} {job.unit}")
         return {"version": peer.version(), "jobs": results}
     finally:
         peer.down()
@@ -50,7 +50,7 @@ def main() -> None:
     parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--size", type=int, required=True)
     parser.add_argument("--runtime", type=float, required=True)
-    parser.add_argument("--jobs", type=some_of(block_jobs.KEYS), default="")
+    parser.add_argument("--jobs", type=subset_of(block_jobs.KEYS), default="")
     parser.add_argument("--output", type=Path, required=True)
     options = parser.parse_args()
     sandbox.inside()

@@ -19,7 +19,7 @@ MEANING = {
 }
 
 
-def against(results: Mapping[str, Any], peer: str) -> float | None:
+def ratio_to_peer(results: Mapping[str, Any], peer: str) -> float | None:
     """Return Curve's NBD result as a multiple of a peer's, or None if either is missing."""
     ours, theirs = results.get("nbd"), results.get(peer)
     return round(ours / theirs, 2) if ours and theirs else None
@@ -32,7 +32,7 @@ def table(results: Mapping[str, Mapping[str, Any]], jobs: Sequence[Job], systems
     for job in jobs:
         entry = results[job.key]
         cells = [f"{entry[key]:,.0f}" if key in entry else "-" for key in ("raw", "raw_sync", "nbd", "fuse", *peers)]
-        multiples = [against(entry, peer) for peer in peers]
+        multiples = [ratio_to_peer(entry, peer) for peer in peers]
         out.add_row(
             f"{job.key} ({job.unit})", *cells, *("-" if value is None else f"{value:.1f} ×" for value in multiples)
         )

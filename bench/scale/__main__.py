@@ -19,7 +19,7 @@ from bench.scale.fake_cluster import BigCluster, Cost, Size, cpu, resident
 from bench.scale.record_sizes import client_memory, record_bytes
 from curve_storage.mds import health
 from curve_storage.mds.api import convert
-from curve_storage.mds.state.records import Entry
+from curve_storage.mds.state.records import EntryRecord
 from curve_storage.units import MiB, TiB
 
 SIZES = {
@@ -44,27 +44,27 @@ async def measure(size: Size, show: Callable[[Row], None]) -> BigCluster:
     began = time.process_time()
     cluster = BigCluster(size)
     await cluster.start()
-    core = cluster.term.core
+    core = cluster.term.context
     show(("building the tables", time.process_time() - began, "s, with this program's own"))
     gc.collect()
     gc.freeze()
     stored = resident()
     show(("memory: metadata", (stored - before) / MiB, "MiB"))
-    cost, sent = await cluster.everybody(full=True)
+    cost, sent = await cluster.heartbeat_round(full=True)
     show(("first full reports of all", cost.seconds, f"s CPU, {sent / MiB:.1f} MiB of replies"))
     gc.collect()
     show(("memory: what was reported", (resident() - stored) / MiB, "MiB"))
     await cluster.pass_time(60)
     for changed in (0, 3):
-        cost, sent = await cluster.everybody(full=False, changed=changed)
+        cost, sent = await cluster.heartbeat_round(full=False, changed=changed)
         show((f"round of heartbeats, {changed} changes each", cost.seconds, f"s CPU, {sent / MiB:.2f} MiB of replies"))
     some = max(10, size.chunkservers // 60)
-    cost, sent = await cluster.everybody(full=True, number=some)
+    cost, sent = await cluster.heartbeat_round(full=True, number=some)
     show((f"full reports of {some} chunkservers", cost.seconds, f"s CPU, {sent / MiB:.1f} MiB of replies"))
     schedule(cluster, show)
-    show(("status: health and counts", timed(lambda: (health.judge(core), health.counts(core)))[0], "s CPU"))
+    show(("status: health and counts", timed(lambda: (health.evaluate(core), health.count_copysets(core)))[0], "s CPU"))
     show(("status: pools", timed(lambda: convert.pools(core))[0], "s CPU"))
-    seconds, _ = timed(lambda: cluster.term.segments.choose(Entry(id=99, parent=1, name="a", poolset="default")))
+    seconds, _ = timed(lambda: cluster.term.segments.choose(EntryRecord(id=99, parent=1, name="a", poolset="default")))
     show(("places of a new segment", seconds * 1000, "ms CPU"))
     await lose_one(cluster, show)
     show(("memory: all", resident() / MiB, "MiB"))
@@ -73,7 +73,7 @@ async def measure(size: Size, show: Callable[[Row], None]) -> BigCluster:
 
 def schedule(cluster: BigCluster, show: Callable[[Row], None]) -> None:
     for what in ("first", "next"):
-        seconds, steps = timed(cluster.term.scheduling.round)
+        seconds, steps = timed(cluster.term.scheduler_loop.run_once)
         show((f"{what} round of the schedulers, in balance", seconds, f"s CPU, {len(steps)} steps"))
 
 
@@ -82,10 +82,10 @@ async def lose_one(cluster: BigCluster, show: Callable[[Row], None]) -> None:
     lost = frozenset({7})
     await cluster.pass_time(700, silent=lost)
     for what in ("first", "next"):
-        seconds, steps = timed(cluster.term.scheduling.round)
+        seconds, steps = timed(cluster.term.scheduler_loop.run_once)
         show((f"{what} round with a chunkserver lost", seconds, f"s CPU, {len(steps)} steps"))
-    cost, _ = await cluster.everybody(full=False, changed=3, silent=lost)
-    running = len(cluster.term.core.operators.running)
+    cost, _ = await cluster.heartbeat_round(full=False, changed=3, silent=lost)
+    running = len(cluster.term.context.operations.running)
     show((f"round of heartbeats, {running} steps under way", cost.seconds, "s CPU"))
 
 

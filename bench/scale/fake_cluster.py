@@ -13,21 +13,21 @@ from pathlib import Path
 from curve_storage.clock import ManualClock
 from curve_storage.config import EtcdConfig
 from curve_storage.errors import Unauthenticated
-from curve_storage.mds.api.cluster_service import take_report
+from curve_storage.mds.api.cluster_service import handle_heartbeat
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import ChunkServerRecord, CopysetRecord, PoolRecord
-from curve_storage.mds.state.store import Copy
+from curve_storage.mds.state.store import MemberCopy
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import TiB
-from curve_storage.wire.token import Identity
+from curve_storage.wire.token import TokenClaims
 
 REPLICAS = 3
 POOLS = 10
 CAPACITY = 16 * TiB
 
 
-class Forgetful:
+class CountingStore:
     """A metadata store that counts commits and their bytes but stores nothing."""
 
     def __init__(self) -> None:
@@ -42,10 +42,10 @@ class Forgetful:
         self.commits += 1
         self.bytes += sum(len(key) + len(value) for key, value in puts.items())
 
-    async def copies(self, key: str) -> list[Copy]:
+    async def copies(self, key: str) -> list[MemberCopy]:
         return []
 
-    def turn_away(self) -> None:
+    def switch_member(self) -> None:
         return None
 
 
@@ -55,11 +55,11 @@ class Signer:
     def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes:
         return b"x" * 120
 
-    def issued(self, token: bytes) -> Identity:
+    def read_claims(self, token: bytes) -> TokenClaims:
         raise Unauthenticated("these tokens prove nothing")
 
 
-class Nobody:
+class NullTransport:
     """A chunkserver transport that returns an empty reply to every call."""
 
     async def call(self, address: str, type: int, meta: bytes, timeout: float) -> bytes:
@@ -110,20 +110,20 @@ class BigCluster:
         self.size = size
         self.rng = random.Random(seed)
         self.clock = ManualClock()
-        self.store = Forgetful()
+        self.store = CountingStore()
         config = MdsConfig(
             name="m1",
             advertise="127.0.0.1:6700",
             etcd=EtcdConfig(endpoints=["127.0.0.1:2379"]),
             keyring=Path("/nonexistent"),
         )
-        self.term = Term(config, self.clock, self.store, Signer(), Nobody(), rng=self.rng)
+        self.term = LeaderTerm(config, self.clock, self.store, Signer(), NullTransport(), rng=self.rng)
         self.leader: dict[tuple[int, int], int] = {}
         self.epoch: dict[tuple[int, int], int] = {}
 
     async def start(self) -> None:
         await self.term.start(background=False)
-        tables = self.term.core.tables
+        tables = self.term.context.tables
         for number in range(self.size.chunkservers):
             zone = number % self.size.zones
             tables.put(
@@ -176,7 +176,7 @@ class BigCluster:
 
     def report(self, chunkserver: int, *, full: bool, changed: int = 0) -> bytes:
         """Return a serialized heartbeat. An incremental heartbeat reports `changed` random copysets."""
-        tables = self.term.core.tables
+        tables = self.term.context.tables
         keys = sorted(tables.copysets_of.get(chunkserver, ()))
         if not full:
             keys = self.rng.sample(keys, min(changed, len(keys)))
@@ -203,9 +203,9 @@ class BigCluster:
             version="0.1.0",
         ).SerializeToString()
 
-    async def beat(self, data: bytes) -> pb.HeartbeatReply:
+    async def process_heartbeat(self, data: bytes) -> pb.HeartbeatReply:
         """Process a heartbeat as the gRPC service would, including parsing and serializing the reply."""
-        reply = await take_report(self.term, pb.HeartbeatRequest.FromString(data))
+        reply = await handle_heartbeat(self.term, pb.HeartbeatRequest.FromString(data))
         reply.SerializeToString()
         return reply
 
@@ -213,11 +213,11 @@ class BigCluster:
         """Advance the clock, while all chunkservers except those in `silent` keep sending heartbeats."""
         for _ in range(int(seconds // 4)):
             self.clock.advance(4)
-            for number, state in self.term.core.monitor.servers.items():
+            for number, state in self.term.context.monitor.servers.items():
                 if number not in silent:
-                    state.last = self.clock.monotonic()
+                    state.last_seen = self.clock.monotonic()
 
-    async def everybody(
+    async def heartbeat_round(
         self, *, full: bool, changed: int = 0, silent: frozenset[int] = frozenset(), number: int = 0
     ) -> tuple[Cost, int]:
         """Process a heartbeat from the first `number` chunkservers (default: all), and return the cost and reply bytes."""
@@ -228,6 +228,6 @@ class BigCluster:
             data = [self.report(n, full=full, changed=changed) for n in block]
             with cpu(cost):
                 for one in data:
-                    reply = await self.beat(one)
+                    reply = await self.process_heartbeat(one)
                     sent += reply.ByteSize()
         return cost, sent

@@ -13,11 +13,11 @@ from curve_storage.clock import ManualClock
 from curve_storage.mds.state.records import (
     ChunkServerRecord,
     CopysetRecord,
-    Entry,
+    EntryRecord,
+    EtcdRecord,
     PoolRecord,
-    Record,
-    Segment,
-    Session,
+    SegmentRecord,
+    SessionRecord,
     encode,
     pack_ids,
 )
@@ -27,7 +27,7 @@ from curve_storage.units import CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, Gi
 COPYSETS = 100_000
 
 
-def stored(record: Record) -> int:
+def stored(record: EtcdRecord) -> int:
     return len(record.key) + len(encode(record))
 
 
@@ -39,16 +39,16 @@ def record_bytes() -> dict[str, int]:
     rng = random.Random(1)
     number = 1_000_000
     copysets = [rng.randrange(1, COPYSETS) for _ in range(CHUNKS_PER_SEGMENT)]
-    volume = Entry(
+    volume = EntryRecord(
         id=number, parent=40_000, name=f"pvc-{uuid.UUID(int=rng.getrandbits(128))}", owner="csi", size=100 * GiB,
         created_ms=1_800_000_000_000, poolset="default", epoch=3, fenced_epoch=3, generation=2,
         attached_node="worker-0123", labels={"namespace": "production", "claim": "data-postgres-0"},
     )  # fmt: skip
-    session = Session(
+    session = SessionRecord(
         id=f"{rng.getrandbits(128):032x}", volume=number, write=True, epoch=3, generation=2,
         client="worker-0123", opened_ms=1_800_000_000_000,
     )  # fmt: skip
-    segment = Segment(
+    segment = SegmentRecord(
         volume=number, index=99_999, pool=3, first_chunk=number * CHUNKS_PER_SEGMENT, copysets=pack_ids(copysets)
     )
     copyset = CopysetRecord(pool=3, id=99_999, members=(9_001, 9_500, 10_000), epoch=12, established=True)

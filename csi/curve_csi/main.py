@@ -12,28 +12,28 @@ from grpc import aio
 
 from curve_csi.block import driver as block
 from curve_csi.fs import driver as fs
-from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube import client, credentials
 from curve_csi.kube.node_certificate import NodeCertificate
-from curve_csi.kube.nodes import directory
+from curve_csi.kube.nodes import create_node_directory
 from curve_csi.options import Options, parse
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.recovery import controller as rounds
 from curve_csi.server.identity import IdentityService
-from curve_csi.server.interceptor import RequestLog
-from curve_csi.server.registration import Registration, complain_until_noticed
+from curve_csi.server.interceptor import CsiInterceptor
+from curve_csi.server.registration import Registration, log_until_registered
 from curve_csi.spec import topology
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.config import load
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 
 DRIVERS = {"block": block.SERVICES, "fs": fs.SERVICES}
-PROBE_DEADLINE = 5.0
+PROBE_TIMEOUT = 5.0
 log = logs.get("curve_csi.main")
 
 
@@ -48,64 +48,64 @@ class Driver:
 
     def __init__(self, options: Options) -> None:
         self._options = options
-        self._nodes = directory(options.nodes)
+        self._nodes = create_node_directory(options.nodes)
         self._servers: list[aio.Server] = []
         self._services = DRIVERS[options.kind]
         self._cluster: Cluster | None = None
-        self._host: VolumeHost | None = None
+        self._host: VolumeHostClient | None = None
         self._http: HttpEndpoint | None = None
         self._registrations: list[Registration] = []
         self._certificate: NodeCertificate | None = None
-        self._chores: list[asyncio.Task[None]] = []
+        self._background_tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         options = self._options
         nodes = self._nodes
-        server = make_server(interceptors=[RequestLog()])
+        server = create_server(interceptors=[CsiInterceptor()])
         if options.role in ("controller", "all"):
             assert options.client is not None
             self._cluster = Cluster(load(ClientConfig, options.client))
-            controller, chores = self._services.controller(options, self._cluster, nodes)
-            self._chores += [asyncio.create_task(chore()) for chore in chores]
+            controller, background_tasks = self._services.controller(options, self._cluster, nodes)
+            self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
             if options.recover:
-                self._chores.append(asyncio.create_task(rounds.assemble(options, self._cluster).run()))
+                self._background_tasks.append(asyncio.create_task(rounds.create_recovery(options, self._cluster).run()))
             csi_pb2_grpc.add_ControllerServicer_to_server(controller, server)
         if options.role in ("node", "all"):
-            self._host = VolumeHost(options.volumehost)
-            node, chores = self._services.node(options, self._host, nodes)
-            self._chores += [asyncio.create_task(chore()) for chore in chores]
+            self._host = VolumeHostClient(options.volumehost)
+            node, background_tasks = self._services.node(options, self._host, nodes)
+            self._background_tasks += [asyncio.create_task(background_task()) for background_task in background_tasks]
             csi_pb2_grpc.add_NodeServicer_to_server(node, server)
         if options.signer:
             assert options.client is not None
             self._certificate = NodeCertificate(
-                client.Api(credentials.in_pod(), seldom=True),
+                client.KubeApi(credentials.in_cluster(), short_lived=True),
                 options.node,
                 options.signer,
                 options.client,
                 options.certificate,
             )
-            self._chores.append(asyncio.create_task(self._certificate.keep()))
+            self._background_tasks.append(asyncio.create_task(self._certificate.run()))
         identity = IdentityService(options.driver, self._ready, topology=self._services.topology)
         csi_pb2_grpc.add_IdentityServicer_to_server(identity, server)
         listen(server, f"unix:{socket_of(options.endpoint)}")
         await server.start()
         self._servers.append(server)
-        for folder in options.registration:
+        for directory in options.registration:
             seen = options.kubelet_endpoint or str(options.kubelet / "plugins" / options.driver / "csi.sock")
-            registration = Registration(folder, options.driver, seen)
+            registration = Registration(directory, options.driver, seen)
             self._registrations.append(registration)
             await registration.open()
             if self._services.topology:
-                self._chores.append(asyncio.create_task(registration.follow(self._segments)))
+                self._background_tasks.append(asyncio.create_task(registration.follow_topology(self._segments)))
         if self._registrations:
-            self._chores.append(asyncio.create_task(complain_until_noticed(self._registrations)))
+            self._background_tasks.append(asyncio.create_task(log_until_registered(self._registrations)))
         if options.http:
             host, _, port = options.http.rpartition(":")
-            self._http = HttpEndpoint(host, int(port), metrics.registry(), lambda: None, self._lacking)
+            self._http = HttpEndpoint(host, int(port), metrics.registry(), lambda: None, self._readiness_problem)
             await self._http.start()
         log.info("serving", role=options.role, endpoint=options.endpoint, driver=options.driver)
 
-    def _lacking(self) -> str | None:
+    def _readiness_problem(self) -> str | None:
         """Return why the pod is not ready, or None. Only a missing node certificate makes it unready."""
         return self._certificate.problem if self._certificate is not None else None
 
@@ -115,18 +115,18 @@ class Driver:
     async def _ready(self) -> bool:
         try:
             if self._cluster is not None:
-                await self._cluster.mds.admin.GetStatus(mds_pb2.Empty(), timeout=PROBE_DEADLINE)
+                await self._cluster.mds.admin.GetStatus(mds_pb2.Empty(), timeout=PROBE_TIMEOUT)
             if self._host is not None:
-                await self._host.info(PROBE_DEADLINE)
+                await self._host.info(PROBE_TIMEOUT)
         except CurveError as error:
             log.warning("driver is not ready: the MDS or the volume host is unreachable", error=str(error))
             return False
         return True
 
     async def stop(self) -> None:
-        for chore in self._chores:
-            chore.cancel()
-            await asyncio.wait([chore])
+        for background_task in self._background_tasks:
+            background_task.cancel()
+            await asyncio.wait([background_task])
         for registration in self._registrations:
             await registration.close()
         for server in self._servers:

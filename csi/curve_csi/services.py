@@ -6,13 +6,13 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
 from curve_csi.proto import csi_pb2_grpc
 from curve_storage.client.cluster import Cluster
 
-Chore = Callable[[], Coroutine[Any, Any, None]]
+BackgroundTask = Callable[[], Coroutine[Any, Any, None]]
 """A coroutine function that runs alongside the gRPC server until it is cancelled."""
 
 
@@ -23,6 +23,8 @@ class Services:
     `topology` says whether the driver's nodes report topology segments.
     """
 
-    controller: Callable[[Options, Cluster, NodeDirectory], tuple[csi_pb2_grpc.ControllerServicer, list[Chore]]]
-    node: Callable[[Options, VolumeHost, NodeDirectory], tuple[csi_pb2_grpc.NodeServicer, list[Chore]]]
+    controller: Callable[
+        [Options, Cluster, NodeDirectory], tuple[csi_pb2_grpc.ControllerServicer, list[BackgroundTask]]
+    ]
+    node: Callable[[Options, VolumeHostClient, NodeDirectory], tuple[csi_pb2_grpc.NodeServicer, list[BackgroundTask]]]
     topology: bool

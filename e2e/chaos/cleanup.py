@@ -15,19 +15,19 @@ from pathlib import Path
 from curve_storage.block.attach import loop
 from curve_storage.errors import CurveError
 from curve_storage.playground import processes
-from curve_storage.playground.processes import Identity, end
+from curve_storage.playground.processes import ProcessIdentity, terminate
 
-_PATIENCE = 90.0
+_CLEANUP_TIMEOUT = 90.0
 # The name must not start with CURVE_: such variables configure the daemons and are not inherited by them.
-MARK = "CHAOS_RUN"
+RUN_MARKER_VARIABLE = "CHAOS_RUN"
 
 
-def marked(directory: Path) -> list[Identity]:
+def find_processes(directory: Path) -> list[ProcessIdentity]:
     """Return the running processes of the chaos run in `directory`, excluding this process."""
-    return processes.marked(str(directory), variable=MARK)
+    return processes.find_marked(str(directory), variable=RUN_MARKER_VARIABLE)
 
 
-def devices(directory: Path) -> list[loop.LoopDevice]:
+def find_loop_devices(directory: Path) -> list[loop.LoopDevice]:
     """Return the loop devices that the run recorded and that are still attached.
 
     They cannot be recognized by their backing files, whose paths are meaningless outside the run's mount namespace.
@@ -36,11 +36,11 @@ def devices(directory: Path) -> list[loop.LoopDevice]:
     for note in directory.glob("disks/*/device"):
         with contextlib.suppress(ValueError, OSError):
             number, sequence = map(int, note.read_text().split())
-            found.append(loop.known(number, sequence))
+            found.append(loop.find_binding(number, sequence))
     for note in directory.glob("pg/volumehost/volumes/*/state.json"):
         with contextlib.suppress(ValueError, OSError, KeyError):
             state = json.loads(note.read_bytes())
-            found.append(loop.known(int(state["loop_number"]), int(state["loop_sequence"])))
+            found.append(loop.find_binding(int(state["loop_number"]), int(state["loop_sequence"])))
     return [device for device in found if device is not None]
 
 
@@ -50,14 +50,14 @@ def clean(directory: Path, *, delete: bool) -> list[str]:
     Returns:
         A message for each process or device that could not be removed.
     """
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _CLEANUP_TIMEOUT
     while True:
         # Repeat, because a process that is blocked in I/O can exit only after the process that serves the I/O has.
-        left = end(marked(directory), patience=3.0)
-        for device in devices(directory):
+        left = terminate(find_processes(directory), timeout=3.0)
+        for device in find_loop_devices(directory):
             with contextlib.suppress(CurveError, OSError):
-                loop.detach(device, force=True, patience=0.2)
-        still = devices(directory)
+                loop.detach(device, force=True, timeout=0.2)
+        still = find_loop_devices(directory)
         if not (left or still) or time.monotonic() > deadline:
             break
         time.sleep(0.2)

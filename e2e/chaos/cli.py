@@ -54,7 +54,7 @@ def _isolate() -> None:
         )
 
 
-def _check() -> None:
+def _check_prerequisites() -> None:
     if os.geteuid() != 0:
         raise FailedPrecondition("chaos needs root: namespaces, mounts, loop devices", todo="Run it as root")
     missing = [program for program in _PROGRAMS if shutil.which(program) is None]
@@ -62,7 +62,7 @@ def _check() -> None:
         raise FailedPrecondition(f"not installed: {', '.join(missing)}", todo="Run `make packages`")
 
 
-def _exclusive(directory: Path) -> TextIO:
+def _lock_directory(directory: Path) -> TextIO:
     directory.mkdir(parents=True, exist_ok=True)
     lock = (directory / "lock").open("a")
     try:
@@ -93,9 +93,9 @@ async def _run(options: Options, report: Report) -> int:
         loop.add_signal_handler(number, interrupt)
     run = Run(options, report)
     try:
-        result = await run.whole()
+        result = await run.execute()
     except asyncio.CancelledError:
-        report.say("interrupted; everything was taken down")
+        report.log("interrupted; everything was taken down")
         return 130
     for line in summary(result, options):
         print(line, flush=True)
@@ -105,15 +105,15 @@ async def _run(options: Options, report: Report) -> int:
 def _main() -> int:
     arguments = parser().parse_args()
     directory = arguments.dir.absolute()
-    _check()
-    lock = _exclusive(directory)
+    _check_prerequisites()
+    lock = _lock_directory(directory)
     problems = cleanup.clean(directory, delete=True)
     if problems or arguments.clean:
         for problem in problems:
             print(problem, file=sys.stderr)
         return 1 if problems else 0
     # Children inherit this variable, which lets `cleanup` find them later.
-    os.environ[cleanup.MARK] = str(directory)
+    os.environ[cleanup.RUN_MARKER_VARIABLE] = str(directory)
     _isolate()
     seed = random.SystemRandom().randrange(2**32) if arguments.seed is None else arguments.seed
     print(f"seed {seed}: python -m e2e.chaos --minutes {arguments.minutes:g} --seed {seed}", flush=True)

@@ -19,7 +19,7 @@ from curve_storage.block.attach.volume_file import VolumeFile
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError
 from curve_storage.fuse import mount
-from curve_storage.fuse.session import Session
+from curve_storage.fuse.session import FuseSession
 from e2e.chaos.faulty_device import FaultyDevice, Mode
 from e2e.chaos.file_device import FileDevice
 
@@ -30,10 +30,10 @@ async def serve(backing: Path, target: Path, control: Path, seed: int) -> None:
     ended = asyncio.Event()
     descriptor = mount.open_device()
     mount.mount(descriptor, target, "chaos-disk")
-    session = Session(descriptor, VolumeFile(device), clock=SystemClock(), on_end=ended.set)
+    session = FuseSession(descriptor, VolumeFile(device), clock=SystemClock(), on_end=ended.set)
     session.start()
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         words = (await reader.readline()).decode(errors="replace").split()
         reply: dict[str, object] = {"failed": device.failed}
         if words != ["failed"]:
@@ -46,7 +46,7 @@ async def serve(backing: Path, target: Path, control: Path, seed: int) -> None:
         writer.close()
 
     control.unlink(missing_ok=True)
-    async with await asyncio.start_unix_server(answer, control):
+    async with await asyncio.start_unix_server(handle_connection, control):
         await ended.wait()
     os.close(descriptor)
 

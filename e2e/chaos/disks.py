@@ -25,7 +25,7 @@ from e2e.testcluster.command import run
 
 # The disk is sparse, and larger than a chunkserver's chunk file pool and WAL together.
 SIZE = 20 * GiB
-_START = 60.0
+_START_TIMEOUT = 60.0
 # Exit codes of e2fsck: no errors found, and errors corrected.
 _REPAIRED = (0, 1)
 
@@ -77,7 +77,7 @@ class Disk:
                 ],
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
-        deadline = time.monotonic() + _START
+        deadline = time.monotonic() + _START_TIMEOUT
         while not self._control.exists():
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise Unavailable("the disk's FUSE process did not start", where=str(self.directory / "log"))
@@ -99,7 +99,7 @@ class Disk:
         assert self.device is not None
         run(["mount", "-t", "ext4", "-o", "noatime,nodiscard", self.device.path, self.filesystem], timeout=120)
 
-    def tell(self, mode: str) -> dict[str, int]:
+    def send_command(self, mode: str) -> dict[str, int]:
         """Send a control command, and return the number of injected failures so far for each operation.
 
         Raises:
@@ -117,7 +117,7 @@ class Disk:
             raise Unavailable(reply["error"], where=str(self._control))
         return {str(kind): int(count) for kind, count in reply["failed"].items()}
 
-    def forget_cache(self) -> None:
+    def drop_page_cache(self) -> None:
         """Evict the disk's files from the page cache, so that the next reads reach the device."""
         for path in self.data.rglob("*"):
             with contextlib.suppress(OSError):
@@ -156,7 +156,7 @@ class Disk:
             Unavailable: The disk cannot be unmounted, or e2fsck cannot repair it.
         """
         assert self.device is not None
-        self.tell("ok")
+        self.send_command("ok")
         deadline = time.monotonic() + 30
         while True:
             done = subprocess.run(["umount", self.filesystem], capture_output=True, text=True, timeout=120)
@@ -180,14 +180,14 @@ class Disk:
         """
         problems = []
         with contextlib.suppress(CurveError):
-            self.tell("ok")
+            self.send_command("ok")
         if os.path.ismount(self.filesystem):
             done = subprocess.run(["umount", self.filesystem], capture_output=True, text=True, timeout=120)
             if done.returncode:
                 problems.append(done.stderr.strip())
         if self.device is not None:
             try:
-                loop.detach(self.device, patience=5)
+                loop.detach(self.device, timeout=5)
             except CurveError as error:
                 problems.append(str(error))
         with contextlib.suppress(CurveError):

@@ -20,8 +20,8 @@ from grpc.aio import AioRpcError
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.playground import Place, Playground, PlaygroundOptions
 from curve_storage.playground.cluster import last_lines
-from curve_storage.playground.layout import Layout
-from curve_storage.playground.processes import Identity, alive, identity, send
+from curve_storage.playground.layout import PlaygroundLayout
+from curve_storage.playground.processes import ProcessIdentity, identity, is_alive, send
 from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error
@@ -36,14 +36,14 @@ METADATA = ("etcd", "mds1", "mds2", "mds3")
 NODE_PROCESSES = ("keeper", "volumehost")
 POOL_SIZE = 16 * GiB
 # Seconds between the supervisor's checks for exited processes.
-_RESTART = 0.5
-_UP = 240.0
-_READY = 2.0
+_SUPERVISOR_INTERVAL = 0.5
+_STARTUP_TIMEOUT = 240.0
+_PROBE_TIMEOUT = 2.0
 
-Say = Callable[[str], None]
+LogFunction = Callable[[str], None]
 
 
-class World:
+class ChaosEnvironment:
     """The cluster of a chaos run, with a supervisor that restarts processes that exit.
 
     Attributes:
@@ -51,18 +51,18 @@ class World:
         unexpected: A message for each process that exited without being killed by a fault.
     """
 
-    def __init__(self, directory: Path, seed: int, say: Say) -> None:
+    def __init__(self, directory: Path, seed: int, report: LogFunction) -> None:
         self.directory = directory
-        self.say = say
-        self.playground = Playground(directory / "pg", lambda text: say(f"  {text}"))
+        self.log = report
+        self.playground = Playground(directory / "pg", lambda text: report(f"  {text}"))
         self.disks = {
             name: Disk(name, directory / "disks" / name, SIZE, seed + n) for n, name in enumerate(CHUNKSERVERS)
         }
         self.held: set[str] = set()
         self.unexpected: list[str] = []
         self._expected: set[str] = set()
-        self.seats: dict[str, network.Seat] = {}
-        self.layout: Layout
+        self.endpoints: dict[str, network.Endpoint] = {}
+        self.layout: PlaygroundLayout
         self.mds: MdsClient
         self._supervisor: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
@@ -71,26 +71,26 @@ class World:
 
     async def up(self) -> None:
         """Start the cluster and wait until it is healthy. The caller must have private network and mount namespaces."""
-        network.create_hub()
+        network.create_bridge()
         names = [*METADATA, *CHUNKSERVERS, "node"]
-        self.seats = network.create_seats(names, self.directory / "net")
+        self.endpoints = network.create_endpoints(names, self.directory / "net")
         for disk in self.disks.values():
             await asyncio.to_thread(disk.create)
         places = {name: self._place(name) for name in (*METADATA, *CHUNKSERVERS, *NODE_PROCESSES)}
         options = PlaygroundOptions(chunkservers=len(CHUNKSERVERS), pool_size=POOL_SIZE, volumehost=True, places=places)
-        self.layout = await self.playground.up(options, timeout=_UP)
+        self.layout = await self.playground.up(options, timeout=_STARTUP_TIMEOUT)
         self.mds = MdsClient(self.layout.mds_addresses, deadline=5.0)
         self._supervisor = asyncio.create_task(self._supervise())
 
     def _place(self, name: str) -> Place:
-        seat = self.seats["node" if name in NODE_PROCESSES else name]
+        seat = self.endpoints["node" if name in NODE_PROCESSES else name]
         data = str(self.disks[name].data) if name in self.disks else ""
         return Place(address=seat.address, namespace=str(seat.file), data=data)
 
     async def down(self) -> list[str]:
         problems = []
         await self.stop_supervisor()
-        for seat in self.seats.values():
+        for seat in self.endpoints.values():
             with contextlib.suppress(CurveError):
                 network.heal(seat)
         if hasattr(self, "mds"):
@@ -101,7 +101,7 @@ class World:
             problems += await self.playground.down()
         for disk in self.disks.values():
             problems += await asyncio.to_thread(disk.remove)
-        for seat in self.seats.values():
+        for seat in self.endpoints.values():
             try:
                 network.remove(seat)
             except CurveError as error:
@@ -119,11 +119,11 @@ class World:
     async def _supervise(self) -> None:
         """Restart exited processes, as systemd or a kubelet would, unless a fault holds them down."""
         while True:
-            await asyncio.sleep(_RESTART)
+            await asyncio.sleep(_SUPERVISOR_INTERVAL)
             try:
                 await self._start_missing()
             except CurveError as error:
-                self.say(f"  not started: {error}")
+                self.log(f"  not started: {error}")
 
     async def _start_missing(self) -> None:
         async with self._starting:
@@ -134,7 +134,7 @@ class World:
             else:
                 lines = last_lines(self.layout.logs / f"{name}.log", 5)
                 self.unexpected.append(f"{name} exited unexpectedly; last lines of its log:\n{lines}")
-                self.say(self.unexpected[-1])
+                self.log(self.unexpected[-1])
 
     @contextlib.asynccontextmanager
     async def hold(self, *names: str) -> AsyncIterator[None]:
@@ -147,10 +147,10 @@ class World:
         finally:
             self.held.difference_update(names)
 
-    def process(self, name: str) -> Identity:
+    def process(self, name: str) -> ProcessIdentity:
         """Return the identity of the named process, or raise Unavailable if it is not running."""
         known = self.layout.state.identity(name)
-        if known is None or not alive(known):
+        if known is None or not is_alive(known):
             raise Unavailable("the process is not running", where=name)
         return known
 
@@ -160,10 +160,10 @@ class World:
             if known is not None:
                 send(known, number)
 
-    async def gone(self, name: str, seconds: float) -> bool:
+    async def wait_for_exit(self, name: str, seconds: float) -> bool:
         """Return whether the named process exits within `seconds`."""
         deadline = time.monotonic() + seconds
-        while alive(self.layout.state.identity(name)):
+        while is_alive(self.layout.state.identity(name)):
             if time.monotonic() > deadline:
                 return False
             await asyncio.sleep(0.05)
@@ -171,7 +171,7 @@ class World:
 
     # Health checks
 
-    async def until(self, what: str, seconds: float, check: Callable[[], Awaitable[str | None]]) -> None:
+    async def wait_until(self, what: str, seconds: float, check: Callable[[], Awaitable[str | None]]) -> None:
         """Poll `check` until it returns None, or raise Unavailable with its last result after `seconds`."""
         deadline = time.monotonic() + seconds
         while True:
@@ -198,7 +198,7 @@ class World:
         return None
 
     async def metadata_ready(self) -> str | None:
-        status = await self.mds.admin.GetStatus(mds_pb2.Empty(), timeout=_READY)
+        status = await self.mds.admin.GetStatus(mds_pb2.Empty(), timeout=_PROBE_TIMEOUT)
         return None if status.health != "unavailable" else "; ".join(reason.message for reason in status.reasons)
 
     async def node_ready(self) -> str | None:
@@ -207,7 +207,7 @@ class World:
         The node is ready when the volume host responds, every volume has a data process, and the keeper holds the file
         descriptor of every loop-backed volume.
         """
-        kept = await asyncio.to_thread(_kept, self.layout.host_root / "keeper.sock")
+        kept = await asyncio.to_thread(_list_keeper_descriptors, self.layout.host_root / "keeper.sock")
         if kept is None:
             return "the keeper does not answer"
         for one in await self.attachments():
@@ -218,7 +218,7 @@ class World:
         return None
 
     async def healthy(self) -> str | None:
-        status = await self.mds.admin.GetStatus(mds_pb2.Empty(), timeout=_READY)
+        status = await self.mds.admin.GetStatus(mds_pb2.Empty(), timeout=_PROBE_TIMEOUT)
         if status.health != "healthy":
             return "; ".join(reason.message for reason in status.reasons) or str(status.health)
         return await self.replicas_ready() or await self.node_ready()
@@ -227,11 +227,11 @@ class World:
         async with unix_channel(self.layout.host_socket) as channel:
             stub = volumehost_pb2_grpc.VolumeHostStub(channel)
             try:
-                return list((await stub.List(volumehost_pb2.ListRequest(), timeout=_READY)).attachments)
+                return list((await stub.List(volumehost_pb2.ListRequest(), timeout=_PROBE_TIMEOUT)).attachments)
             except AioRpcError as error:
                 raise from_rpc_error(error, where="volume host") from None
 
-    async def data_process(self, volume: str) -> Identity:
+    async def data_process(self, volume: str) -> ProcessIdentity:
         for one in await self.attachments():
             if one.path == volume and one.pid:
                 known = identity(one.pid)
@@ -263,16 +263,16 @@ class World:
 
 def _status(url: str) -> int:
     try:
-        with urllib.request.urlopen(url, timeout=_READY) as answer:
+        with urllib.request.urlopen(url, timeout=_PROBE_TIMEOUT) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
         return error.code
 
 
-def _kept(path: Path) -> list[str] | None:
+def _list_keeper_descriptors(path: Path) -> list[str] | None:
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
-            connection.settimeout(_READY)
+            connection.settimeout(_PROBE_TIMEOUT)
             connection.connect(str(path))
             packet.send(connection, {"version": packet.VERSION, "op": "list"})
             received = packet.receive(connection)

@@ -8,19 +8,19 @@ import time
 from dataclasses import dataclass, field
 
 from curve_storage.errors import CurveError, Unavailable
-from curve_storage.playground.processes import Identity, alive, send
+from curve_storage.playground.processes import ProcessIdentity, is_alive, send
 from curve_storage.units import parse_size
 from e2e.chaos import network
-from e2e.chaos.environment import CHUNKSERVERS, METADATA, World
+from e2e.chaos.environment import CHUNKSERVERS, METADATA, ChaosEnvironment
 from e2e.chaos.plan import Action, Domain, Fault
 
 # Timeouts in seconds. They are far above what an idle machine needs, because the machine may be busy with other work.
 # Time allowed for recovery from an earlier fault before the next one is skipped.
-_GATE = 300.0
-_RESTORE = 300.0
+_PRECONDITION_TIMEOUT = 300.0
+_RECOVERY_TIMEOUT = 300.0
 # Time allowed for a chunkserver to notice that its disk has failed.
-_EXIT = 120.0
-_COMMAND = 300.0
+_EXIT_TIMEOUT = 120.0
+_COMMAND_TIMEOUT = 300.0
 
 
 @dataclass
@@ -41,10 +41,10 @@ class Outcome:
     waits: dict[str, float] = field(default_factory=dict)
 
 
-class Faults:
+class FaultInjector:
     """Injects faults, one at a time within a domain and concurrently across domains."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ChaosEnvironment) -> None:
         self._world = world
         self._locks = {domain: asyncio.Lock() for domain in Domain}
         self._ready = {
@@ -53,7 +53,7 @@ class Faults:
             Domain.NODE: world.node_ready,
         }
 
-    async def do(self, fault: Fault, deadline: float) -> Outcome:
+    async def inject(self, fault: Fault, deadline: float) -> Outcome:
         """Inject one fault, wait for recovery, and record any CurveError in the returned outcome.
 
         The fault is skipped if earlier faults delay it beyond `deadline` (monotonic time).
@@ -67,18 +67,18 @@ class Faults:
                 outcome.skipped = "the run ended before the fault could start"
                 return outcome
             try:
-                await self._whole(fault, _GATE)
+                await self._await_recovery(fault, _PRECONDITION_TIMEOUT)
             except CurveError as error:
                 outcome.skipped = str(error)
                 return outcome
             outcome.started = time.monotonic()
             try:
-                await self._act(fault, outcome)
+                await self._apply(fault, outcome)
             except CurveError as error:
                 outcome.problem = str(error)
             outcome.cured = outcome.cured or time.monotonic()
             try:
-                await self._whole(fault, _RESTORE)
+                await self._await_recovery(fault, _RECOVERY_TIMEOUT)
             except CurveError as error:
                 outcome.problem = outcome.problem or f"not restored: {error}"
             outcome.restored = time.monotonic()
@@ -87,12 +87,12 @@ class Faults:
                 lock.release()
         return outcome
 
-    async def _whole(self, fault: Fault, seconds: float) -> None:
+    async def _await_recovery(self, fault: Fault, seconds: float) -> None:
         for domain in Domain:
             if domain in fault.kind.domains:
-                await self._world.until(domain.value, seconds, self._ready[domain])
+                await self._world.wait_until(domain.value, seconds, self._ready[domain])
 
-    async def _act(self, fault: Fault, outcome: Outcome) -> None:
+    async def _apply(self, fault: Fault, outcome: Outcome) -> None:
         world, target, action = self._world, fault.target, fault.kind.action
         match action:
             case Action.KILL:
@@ -106,7 +106,7 @@ class Faults:
                 await asyncio.sleep(fault.seconds)
                 send(known, signal.SIGCONT)
             case Action.CUT | Action.CUT_INCOMING | Action.CUT_OUTGOING | Action.LOSE_PACKETS | Action.SLOW_CABLE:
-                await self._cable(fault)
+                await self._disrupt_network(fault)
             case Action.DISK_FULL:
                 disks = list(world.disks.values()) if target == "chunkservers" else [world.disks[target]]
                 taken = [await asyncio.to_thread(disk.fill) for disk in disks]
@@ -117,9 +117,9 @@ class Faults:
             case Action.DISK_SLOW:
                 delay = 5 + round(fault.strength * 195)
                 outcome.notes.append(f"{delay} ms")
-                await asyncio.to_thread(world.disks[target].tell, f"slow {delay}")
+                await asyncio.to_thread(world.disks[target].send_command, f"slow {delay}")
                 await asyncio.sleep(fault.seconds)
-                await asyncio.to_thread(world.disks[target].tell, "ok")
+                await asyncio.to_thread(world.disks[target].send_command, "ok")
             case Action.DISK_EIO_WRITE | Action.DISK_EIO_SYNC | Action.DISK_EIO_READ:
                 await self._eio(fault, outcome)
             case Action.KILL_DATA_PROCESS:
@@ -131,7 +131,7 @@ class Faults:
                 known = await world.data_process(target)
                 send(known, signal.SIGSTOP)
                 await asyncio.sleep(fault.seconds)
-                outcome.notes.append("not replaced meanwhile" if alive(known) else "replaced meanwhile")
+                outcome.notes.append("not replaced meanwhile" if is_alive(known) else "replaced meanwhile")
                 send(known, signal.SIGCONT)
             case Action.KILL_HOST_AND_DATA:
                 known = await world.data_process(target)
@@ -142,7 +142,7 @@ class Faults:
                 outcome.cured = time.monotonic()
                 await self._replaced(target, known)
             case Action.UPGRADE:
-                await self._repeat(outcome, "volume", "upgrade", target)
+                await self._run_with_retries(outcome, "volume", "upgrade", target)
             case Action.EXTEND:
                 await self._extend(target, outcome)
 
@@ -153,22 +153,22 @@ class Faults:
         outcome.cured = time.monotonic()
 
         async def running() -> str | None:
-            missing = [name for name in names if not alive(self._world.layout.state.identity(name))]
+            missing = [name for name in names if not is_alive(self._world.layout.state.identity(name))]
             return f"{', '.join(missing)} not started" if missing else None
 
-        await self._world.until("the restart", _RESTORE, running)
+        await self._world.wait_until("the restart", _RECOVERY_TIMEOUT, running)
 
-    async def _replaced(self, volume: str, old: Identity) -> None:
+    async def _replaced(self, volume: str, old: ProcessIdentity) -> None:
         async def another() -> str | None:
             return None if await self._world.data_process(volume) != old else f"{volume}: still the old data process"
 
-        await self._world.until("the replacement", _RESTORE, another)
+        await self._world.wait_until("the replacement", _RECOVERY_TIMEOUT, another)
 
-    async def _cable(self, fault: Fault) -> None:
-        seat = self._world.seats[fault.target]
+    async def _disrupt_network(self, fault: Fault) -> None:
+        seat = self._world.endpoints[fault.target]
         match fault.kind.action:
             case Action.CUT:
-                network.pull(seat)
+                network.disconnect(seat)
             case Action.CUT_INCOMING:
                 network.drop(seat, incoming=True, outgoing=False)
             case Action.CUT_OUTGOING:
@@ -193,20 +193,20 @@ class Faults:
         operation = {Action.DISK_EIO_WRITE: "write", Action.DISK_EIO_SYNC: "sync"}.get(fault.kind.action, "read")
         fraction = 1.0 if operation == "sync" else 0.1 + 0.9 * fault.strength
         async with world.hold(name):
-            before = await asyncio.to_thread(disk.tell, "failed")
+            before = await asyncio.to_thread(disk.send_command, "failed")
             if operation == "read":
-                await asyncio.to_thread(disk.forget_cache)
-            await asyncio.to_thread(disk.tell, f"eio {fraction:.2f} {operation}")
+                await asyncio.to_thread(disk.drop_page_cache)
+            await asyncio.to_thread(disk.send_command, f"eio {fraction:.2f} {operation}")
             await asyncio.sleep(fault.seconds)
-            after = await asyncio.to_thread(disk.tell, "failed")
+            after = await asyncio.to_thread(disk.send_command, "failed")
             hurt = sum(after.values()) - sum(before.values())
             outcome.notes.append(f"{hurt} operations failed")
-            if operation != "read" and hurt and not await world.gone(name, _EXIT):
+            if operation != "read" and hurt and not await world.wait_for_exit(name, _EXIT_TIMEOUT):
                 outcome.problem = f"{name} kept running after its disk failed to {operation}"
-            elif not alive(world.layout.state.identity(name)):
+            elif not is_alive(world.layout.state.identity(name)):
                 outcome.notes.append("the chunkserver ended")
             world.signal((name,), signal.SIGKILL)
-            if not await world.gone(name, _EXIT):
+            if not await world.wait_for_exit(name, _EXIT_TIMEOUT):
                 raise Unavailable("the chunkserver did not exit after SIGKILL", where=name)
             outcome.notes.append(f"file system {await asyncio.to_thread(disk.repair)}")
 
@@ -214,17 +214,17 @@ class Faults:
         world = self._world
         size = next(one.size for one in await world.attachments() if one.path == target)
         wanted = size + parse_size("1Gi")
-        await self._repeat(outcome, "volume", "extend", target, "--size", str(wanted))
+        await self._run_with_retries(outcome, "volume", "extend", target, "--size", str(wanted))
 
         async def larger() -> str | None:
             sizes = {one.path: one.size for one in await world.attachments()}
             return None if sizes.get(target) == wanted else f"{target} has {sizes.get(target)} bytes, not {wanted}"
 
-        await world.until("the device to grow", _COMMAND, larger)
+        await world.wait_until("the device to grow", _COMMAND_TIMEOUT, larger)
 
-    async def _repeat(self, outcome: Outcome, *arguments: str) -> None:
+    async def _run_with_retries(self, outcome: Outcome, *arguments: str) -> None:
         """Run a CLI command with retries, because a concurrent fault may make it fail temporarily."""
-        deadline = time.monotonic() + _COMMAND
+        deadline = time.monotonic() + _COMMAND_TIMEOUT
         attempts = 0
         while True:
             attempts += 1

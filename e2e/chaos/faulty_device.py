@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from curve_storage.block.attach.device import BlockDevice, Buffer
 from curve_storage.errors import InvalidArgument
-from curve_storage.fuse.ops import Done
+from curve_storage.fuse.ops import CompletionCallback
 
 OPERATIONS = ("read", "write", "sync")
 
@@ -65,7 +65,7 @@ class FaultyDevice:
     def size(self) -> int:
         return self._device.size
 
-    async def _obey(self, operation: str) -> None:
+    async def _inject_fault(self, operation: str) -> None:
         mode = self.mode
         if operation not in mode.on:
             return
@@ -76,28 +76,28 @@ class FaultyDevice:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     async def read(self, offset: int, length: int) -> Buffer:
-        await self._obey("read")
+        await self._inject_fault("read")
         return await self._device.read(offset, length)
 
     async def write(self, offset: int, data: memoryview) -> None:
-        await self._obey("write")
+        await self._inject_fault("write")
         await self._device.write(offset, data)
 
-    def start_read(self, offset: int, length: int, done: Done) -> bool:
+    def start_read(self, offset: int, length: int, done: CompletionCallback) -> bool:
         return False
 
-    def start_write(self, offset: int, data: memoryview, done: Done) -> bool:
+    def start_write(self, offset: int, data: memoryview, done: CompletionCallback) -> bool:
         return False
 
-    def push(self) -> None:
+    def submit(self) -> None:
         """Do nothing, because `start_read` and `start_write` never queue a request."""
 
     async def discard(self, offset: int, length: int) -> None:
-        await self._obey("write")
+        await self._inject_fault("write")
         await self._device.discard(offset, length)
 
     async def flush(self) -> None:
-        await self._obey("sync")
+        await self._inject_fault("sync")
         await self._device.flush()
 
     async def refresh(self) -> int:
@@ -106,7 +106,7 @@ class FaultyDevice:
     async def close(self) -> None:
         await self._device.close()
 
-    def stalled(self) -> str | None:
+    def stall_reason(self) -> str | None:
         return None
 
     def on_fenced(self, callback: Callable[[], None]) -> None:

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from curve_storage.block.attach.device import Buffer
 from curve_storage.errors import CurveError, OutOfRange
-from curve_storage.fuse.ops import Done
+from curve_storage.fuse.ops import CompletionCallback
 
-_PUNCH_AND_KEEP = 0x02 | 0x01
+_PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
 
@@ -46,18 +46,18 @@ class FileDevice:
         if os.pwrite(self._fd, data, offset) != len(data):
             raise CurveError("short write", where=str(self._path))
 
-    def start_read(self, offset: int, length: int, done: Done) -> bool:
+    def start_read(self, offset: int, length: int, done: CompletionCallback) -> bool:
         return False
 
-    def start_write(self, offset: int, data: memoryview, done: Done) -> bool:
+    def start_write(self, offset: int, data: memoryview, done: CompletionCallback) -> bool:
         return False
 
-    def push(self) -> None:
+    def submit(self) -> None:
         """Do nothing, because this device never queues requests."""
 
     async def discard(self, offset: int, length: int) -> None:
         self._check(offset, length)
-        if _libc.fallocate(self._fd, _PUNCH_AND_KEEP, offset, length):
+        if _libc.fallocate(self._fd, _PUNCH_HOLE_KEEP_SIZE, offset, length):
             raise CurveError(
                 f"cannot punch a hole in the file: {os.strerror(ctypes.get_errno())}", where=str(self._path)
             )
@@ -74,7 +74,7 @@ class FileDevice:
             os.close(self._fd)
             self._fd = -1
 
-    def stalled(self) -> str | None:
+    def stall_reason(self) -> str | None:
         return None
 
     def on_fenced(self, callback: Callable[[], None]) -> None:

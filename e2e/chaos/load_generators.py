@@ -17,9 +17,9 @@ from curve_storage.errors import Aborted, CurveError
 from curve_storage.units import BLOCK_SIZE
 from e2e.chaos.nbd_client import NbdClient
 from e2e.chaos.shadow import Shadow, Span
-from e2e.chaos.stalls import Waits
+from e2e.chaos.stalls import StallTracker
 
-_LONGEST = 64 * BLOCK_SIZE
+_MAX_REQUEST_BYTES = 64 * BLOCK_SIZE
 
 
 class Access(Protocol):
@@ -37,7 +37,7 @@ class DirectFile:
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_DIRECT | os.O_DSYNC)
-        self._buffer = memoryview(mmap.mmap(-1, _LONGEST))
+        self._buffer = memoryview(mmap.mmap(-1, _MAX_REQUEST_BYTES))
 
     def read(self, offset: int, length: int) -> bytes:
         if os.preadv(self._descriptor, [self._buffer[:length]], offset) != length:
@@ -68,7 +68,7 @@ class Load:
     def __init__(self, name: str, volume: str) -> None:
         self.name = name
         self.volume = volume
-        self.waits = Waits()
+        self.waits = StallTracker()
         self.problems: list[Problem] = []
         # The number of bytes that have been verified.
         self.verified = 0
@@ -97,7 +97,7 @@ class Load:
         self.stopping.set()
         self.given_up.set()
 
-    def problem(self, what: str, *, lost: bool) -> None:
+    def report_problem(self, what: str, *, lost: bool) -> None:
         self.problems.append(Problem(f"{self.name}: {what}", time.monotonic(), lost))
 
     def verify(self) -> None:
@@ -128,11 +128,11 @@ class ShadowLoad(Load):
                     self._request(number, access)
                     self.stopping.wait(self._pace)
         except Aborted as error:
-            self.problem(f"no answer: {error}", lost=False)
+            self.report_problem(f"no answer: {error}", lost=False)
         except CurveError as error:
-            self.problem(str(error), lost=True)
+            self.report_problem(str(error), lost=True)
         except OSError as error:
-            self.problem(f"I/O error: {error}", lost=False)
+            self.report_problem(f"I/O error: {error}", lost=False)
 
     def _request(self, number: int, access: Access) -> None:
         span = self.shadow.take()
@@ -158,7 +158,7 @@ class ShadowLoad(Load):
                         found = access.read(span.first * BLOCK_SIZE, span.count * BLOCK_SIZE)
                         self._compare(span, found)
         except OSError as error:
-            self.problem(f"cannot be compared: {error}", lost=True)
+            self.report_problem(f"cannot be compared: {error}", lost=True)
 
     def _compare(self, span: Span, found: bytes) -> None:
         """Check the blocks one by one, so that each corrupt block is reported separately."""
@@ -168,7 +168,7 @@ class ShadowLoad(Load):
                 self.shadow.check(Span(block, 1, None), piece)
                 self.verified += BLOCK_SIZE
             except CurveError as error:
-                self.problem(str(error), lost=True)
+                self.report_problem(str(error), lost=True)
 
 
 @dataclass
@@ -184,7 +184,7 @@ class FioJob:
     """
 
     target: list[str]
-    folder: Path
+    directory: Path
     size: int
     rate: int
     rounds: int = 0
@@ -201,7 +201,7 @@ class FioLoad(Load):
         self._offset = time.time() - time.monotonic()
         self._process: subprocess.Popen[str] | None = None
         self.threads = [threading.Thread(target=self._work, name=name, daemon=True)]
-        job.folder.mkdir(parents=True, exist_ok=True)
+        job.directory.mkdir(parents=True, exist_ok=True)
 
     def _command(self, *more: str) -> list[str]:
         job = self.job
@@ -214,16 +214,16 @@ class FioLoad(Load):
     def _work(self) -> None:
         while not self.stopping.is_set() and not self.problems:
             self.job.seed += 1
-            log = self.job.folder / f"round{self.job.seed}"
+            log = self.job.directory / f"round{self.job.seed}"
             if not self._run("--do_verify=1", f"--write_lat_log={log}", "--log_unix_epoch=1"):
                 return
             self.job.rounds += 1
             self.verified += self.job.size
-            self._note_waits(log)
+            self._record_latencies(log)
 
     def _run(self, *more: str) -> bool:
         process = subprocess.Popen(
-            self._command(*more), cwd=self.job.folder, env=self._environment, stdin=subprocess.DEVNULL,
+            self._command(*more), cwd=self.job.directory, env=self._environment, stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
         )  # fmt: skip
         self._process = process
@@ -234,13 +234,13 @@ class FioLoad(Load):
         if self.abandoned:
             return False
         with contextlib.suppress(OSError):
-            output += (self.job.folder / "fio.out").read_text(errors="replace")
+            output += (self.job.directory / "fio.out").read_text(errors="replace")
         first = next((line for line in output.splitlines() if "verify" in line or "error" in line), output[-300:])
         bad = "verify:" in output or "bad header" in output
-        self.problem(f"fio ended with {process.returncode}: {first.strip()[:300]}", lost=bad)
+        self.report_problem(f"fio ended with {process.returncode}: {first.strip()[:300]}", lost=bad)
         return False
 
-    def _note_waits(self, log: Path) -> None:
+    def _record_latencies(self, log: Path) -> None:
         """Record latencies from fio's logs, whose lines start with the completion time (epoch ms) and latency (ns)."""
         for path in log.parent.glob(f"{log.name}_lat*.log"):
             with path.open() as lines:

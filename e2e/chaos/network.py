@@ -19,7 +19,7 @@ _NFT = "nftables is not installed: run `python -m e2e.testcluster packages`"
 
 
 @dataclass(frozen=True)
-class Seat:
+class Endpoint:
     """The network namespace and address of one daemon or node. `file` is the bind mount that pins the namespace."""
 
     name: str
@@ -31,15 +31,15 @@ class Seat:
         return f"{NETWORK}.{10 + self.number}"
 
     @property
-    def cable(self) -> str:
+    def veth_name(self) -> str:
         """The name of the bridge side of this endpoint's veth pair."""
         return f"cable{self.number}"
 
-    def inside(self, *command: str, stdin: str | None = None) -> str:
+    def run_inside(self, *command: str, stdin: str | None = None) -> str:
         return run(["nsenter", f"--net={self.file}", "--", *command], stdin=stdin, timeout=60, todo=_NFT)
 
 
-def create_hub() -> None:
+def create_bridge() -> None:
     """Create the bridge in this process's network namespace, which must be new."""
     _ip(
         "link set lo up",
@@ -49,42 +49,42 @@ def create_hub() -> None:
     )
 
 
-def create_seats(names: list[str], directory: Path) -> dict[str, Seat]:
+def create_endpoints(names: list[str], directory: Path) -> dict[str, Endpoint]:
     """Create a network namespace for each name, pin it in `directory`, and connect it to the bridge."""
     directory.mkdir(parents=True, exist_ok=True)
     seats = {}
     for number, name in enumerate(names, 1):
-        seat = Seat(name, number, directory / name)
-        seat.file.touch()
-        run(["unshare", f"--net={seat.file}", "true"])
+        endpoint = Endpoint(name, number, directory / name)
+        endpoint.file.touch()
+        run(["unshare", f"--net={endpoint.file}", "true"])
         _ip(
-            f"link add {seat.cable} type veth peer name eth0 netns {seat.file}",
-            f"link set {seat.cable} master {BRIDGE} up",
+            f"link add {endpoint.veth_name} type veth peer name eth0 netns {endpoint.file}",
+            f"link set {endpoint.veth_name} master {BRIDGE} up",
         )
-        lines = ["link set lo up", f"addr add {seat.address}/24 dev eth0", "link set eth0 up"]
-        seat.inside("ip", "-batch", "-", stdin="\n".join(lines) + "\n")
-        seats[name] = seat
+        lines = ["link set lo up", f"addr add {endpoint.address}/24 dev eth0", "link set eth0 up"]
+        endpoint.run_inside("ip", "-batch", "-", stdin="\n".join(lines) + "\n")
+        seats[name] = endpoint
     return seats
 
 
-def remove(seat: Seat) -> None:
+def remove(endpoint: Endpoint) -> None:
     """Unpin the endpoint's namespace, so that it disappears when its last process exits."""
-    run(["umount", seat.file])
+    run(["umount", endpoint.file])
 
 
 def _ip(*lines: str) -> None:
     run(["ip", "-batch", "-"], stdin="\n".join(lines) + "\n")
 
 
-def pull(seat: Seat) -> None:
-    _ip(f"link set {seat.cable} down")
+def disconnect(endpoint: Endpoint) -> None:
+    _ip(f"link set {endpoint.veth_name} down")
 
 
-def plug(seat: Seat) -> None:
-    _ip(f"link set {seat.cable} up")
+def reconnect(endpoint: Endpoint) -> None:
+    _ip(f"link set {endpoint.veth_name} up")
 
 
-def drop(seat: Seat, *, incoming: bool, outgoing: bool, percent: int = 100) -> None:
+def drop(endpoint: Endpoint, *, incoming: bool, outgoing: bool, percent: int = 100) -> None:
     """Silently drop `percent` of the endpoint's packets in the given directions."""
     chance = "" if percent >= 100 else f"numgen random mod 100 < {percent} "
     rules = ["add table inet chaos", "flush table inet chaos"]
@@ -92,17 +92,17 @@ def drop(seat: Seat, *, incoming: bool, outgoing: bool, percent: int = 100) -> N
         if wanted:
             rules.append(f"add chain inet chaos {hook} {{ type filter hook {hook} priority 0; policy accept; }}")
             rules.append(f"add rule inet chaos {hook} {direction} eth0 {chance}drop")
-    seat.inside("nft", "-f", "-", stdin="\n".join(rules) + "\n")
+    endpoint.run_inside("nft", "-f", "-", stdin="\n".join(rules) + "\n")
 
 
-def slow(seat: Seat, kilobits: int) -> None:
+def slow(endpoint: Endpoint, kilobits: int) -> None:
     """Limit the endpoint's outgoing rate in kbit/s. Packets that queue for more than 400 ms are dropped."""
-    seat.inside(*f"tc qdisc replace dev eth0 root tbf rate {kilobits}kbit burst 16kb latency 400ms".split())
+    endpoint.run_inside(*f"tc qdisc replace dev eth0 root tbf rate {kilobits}kbit burst 16kb latency 400ms".split())
 
 
-def heal(seat: Seat) -> None:
+def heal(endpoint: Endpoint) -> None:
     """Remove all network faults from the endpoint, if it has any."""
-    plug(seat)
-    seat.inside("nft", "-f", "-", stdin="add table inet chaos\ndelete table inet chaos\n")
-    if " tbf " in seat.inside("tc", "qdisc", "show", "dev", "eth0"):
-        seat.inside("tc", "qdisc", "del", "dev", "eth0", "root")
+    reconnect(endpoint)
+    endpoint.run_inside("nft", "-f", "-", stdin="add table inet chaos\ndelete table inet chaos\n")
+    if " tbf " in endpoint.run_inside("tc", "qdisc", "show", "dev", "eth0"):
+        endpoint.run_inside("tc", "qdisc", "del", "dev", "eth0", "root")

@@ -49,7 +49,7 @@ _R, _M, _N = frozenset({Domain.REPLICAS}), frozenset({Domain.METADATA}), frozens
 
 
 @dataclass(frozen=True)
-class Kind:
+class FaultKind:
     """A type of fault that the schedule can draw.
 
     Attributes:
@@ -74,40 +74,40 @@ class Kind:
 
 
 KINDS = (
-    Kind(Action.KILL, _R, "chunkserver", 0.2, 5, share=4),
-    Kind(Action.STOP, _R, "chunkserver", 1, 30, share=2),
-    Kind(Action.CUT, _R, "chunkserver", 1, 20, share=2),
-    Kind(Action.CUT_INCOMING, _R, "chunkserver", 1, 15),
-    Kind(Action.CUT_OUTGOING, _R, "chunkserver", 1, 15),
-    Kind(Action.LOSE_PACKETS, _R, "chunkserver", 2, 15),
-    Kind(Action.SLOW_CABLE, _R, "chunkserver", 2, 15),
-    Kind(Action.DISK_FULL, _R, "chunkserver", 2, 15, share=2),
-    Kind(Action.DISK_FULL, _R, "chunkservers", 2, 10),
-    Kind(Action.DISK_SLOW, _R, "chunkserver", 2, 15, share=2),
-    Kind(Action.DISK_EIO_WRITE, _R, "chunkserver", 1, 5, settle=10, share=2),
-    Kind(Action.DISK_EIO_SYNC, _R, "chunkserver", 1, 5, settle=10, share=2),
-    Kind(Action.DISK_EIO_READ, _R, "chunkserver", 1, 5, settle=10),
-    Kind(Action.KILL_ALL, _R, "chunkservers", 0.2, 3, settle=6),
-    Kind(Action.KILL, _M, "mds", 0.2, 5, share=3),
-    Kind(Action.STOP, _M, "mds", 1, 30, share=2),
-    Kind(Action.CUT, _M, "mds", 1, 20),
-    Kind(Action.CUT_INCOMING, _M, "mds", 1, 15),
-    Kind(Action.CUT_OUTGOING, _M, "mds", 1, 15),
-    Kind(Action.KILL, _M, "etcd", 0.2, 5, share=2),
-    Kind(Action.STOP, _M, "etcd", 1, 15),
-    Kind(Action.CUT, _M, "etcd", 1, 15),
-    Kind(Action.KILL_ALL, _M, "metadata", 0.2, 5),
-    Kind(Action.KILL_ALL, _R | _M, "cluster", 0.2, 3, settle=10),
-    Kind(Action.KILL_DATA_PROCESS, _N, "volume", 0, 0, share=3),
-    Kind(Action.STOP_DATA_PROCESS, _N, "volume", 1, 30, share=2),
-    Kind(Action.KILL, _N, "volumehost", 0.2, 5, share=2),
-    Kind(Action.STOP, _N, "volumehost", 1, 30),
-    Kind(Action.KILL_HOST_AND_DATA, _N, "volume", 0.2, 3),
-    Kind(Action.KILL, _N, "keeper", 0.2, 3, share=2),
-    Kind(Action.CUT, _N, "node", 1, 15),
-    Kind(Action.LOSE_PACKETS, _N, "node", 2, 15),
-    Kind(Action.UPGRADE, _N, "volume", 0, 0, share=3),
-    Kind(Action.EXTEND, _N, "any volume", 0, 0),
+    FaultKind(Action.KILL, _R, "chunkserver", 0.2, 5, share=4),
+    FaultKind(Action.STOP, _R, "chunkserver", 1, 30, share=2),
+    FaultKind(Action.CUT, _R, "chunkserver", 1, 20, share=2),
+    FaultKind(Action.CUT_INCOMING, _R, "chunkserver", 1, 15),
+    FaultKind(Action.CUT_OUTGOING, _R, "chunkserver", 1, 15),
+    FaultKind(Action.LOSE_PACKETS, _R, "chunkserver", 2, 15),
+    FaultKind(Action.SLOW_CABLE, _R, "chunkserver", 2, 15),
+    FaultKind(Action.DISK_FULL, _R, "chunkserver", 2, 15, share=2),
+    FaultKind(Action.DISK_FULL, _R, "chunkservers", 2, 10),
+    FaultKind(Action.DISK_SLOW, _R, "chunkserver", 2, 15, share=2),
+    FaultKind(Action.DISK_EIO_WRITE, _R, "chunkserver", 1, 5, settle=10, share=2),
+    FaultKind(Action.DISK_EIO_SYNC, _R, "chunkserver", 1, 5, settle=10, share=2),
+    FaultKind(Action.DISK_EIO_READ, _R, "chunkserver", 1, 5, settle=10),
+    FaultKind(Action.KILL_ALL, _R, "chunkservers", 0.2, 3, settle=6),
+    FaultKind(Action.KILL, _M, "mds", 0.2, 5, share=3),
+    FaultKind(Action.STOP, _M, "mds", 1, 30, share=2),
+    FaultKind(Action.CUT, _M, "mds", 1, 20),
+    FaultKind(Action.CUT_INCOMING, _M, "mds", 1, 15),
+    FaultKind(Action.CUT_OUTGOING, _M, "mds", 1, 15),
+    FaultKind(Action.KILL, _M, "etcd", 0.2, 5, share=2),
+    FaultKind(Action.STOP, _M, "etcd", 1, 15),
+    FaultKind(Action.CUT, _M, "etcd", 1, 15),
+    FaultKind(Action.KILL_ALL, _M, "metadata", 0.2, 5),
+    FaultKind(Action.KILL_ALL, _R | _M, "cluster", 0.2, 3, settle=10),
+    FaultKind(Action.KILL_DATA_PROCESS, _N, "volume", 0, 0, share=3),
+    FaultKind(Action.STOP_DATA_PROCESS, _N, "volume", 1, 30, share=2),
+    FaultKind(Action.KILL, _N, "volumehost", 0.2, 5, share=2),
+    FaultKind(Action.STOP, _N, "volumehost", 1, 30),
+    FaultKind(Action.KILL_HOST_AND_DATA, _N, "volume", 0.2, 3),
+    FaultKind(Action.KILL, _N, "keeper", 0.2, 3, share=2),
+    FaultKind(Action.CUT, _N, "node", 1, 15),
+    FaultKind(Action.LOSE_PACKETS, _N, "node", 2, 15),
+    FaultKind(Action.UPGRADE, _N, "volume", 0, 0, share=3),
+    FaultKind(Action.EXTEND, _N, "any volume", 0, 0),
 )
 
 
@@ -124,7 +124,7 @@ class Fault:
 
     number: int
     at: float
-    kind: Kind
+    kind: FaultKind
     target: str
     seconds: float
     strength: float
@@ -134,7 +134,7 @@ class Fault:
         return f"{self.kind.action.value} {self.target}{lasting}"
 
 
-def make(
+def create_schedule(
     seed: int, seconds: float, interval: float, targets: Mapping[str, Sequence[str]], *, extends: int = 10
 ) -> list[Fault]:
     """Return a schedule that lasts `seconds`, with one fault every `interval` seconds on average.
@@ -144,7 +144,7 @@ def make(
     """
     rng = random.Random(seed)
     free_at = dict.fromkeys(Domain, 0.0)
-    bag: list[Kind] = []
+    bag: list[FaultKind] = []
     faults: list[Fault] = []
     at = rng.uniform(0.3, 1.0) * interval
     while at < seconds:

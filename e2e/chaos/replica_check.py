@@ -18,7 +18,7 @@ from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType, group_id
 from curve_storage.wire.token import Keyring
 
-_CALL = 10.0
+_RPC_TIMEOUT = 10.0
 
 
 @dataclass
@@ -29,7 +29,7 @@ class Comparison:
     different: list[str]
 
 
-async def compare(mds: MdsClient, keyring: Path, volumes: list[str], *, patience: float) -> Comparison:
+async def compare(mds: MdsClient, keyring: Path, volumes: list[str], *, timeout: float) -> Comparison:
     """Compare the replicas of all chunks of the given volumes. No load may be running.
 
     Followers apply writes slightly later than the leader, so a differing chunk is rechecked until the timeout
@@ -37,10 +37,10 @@ async def compare(mds: MdsClient, keyring: Path, volumes: list[str], *, patience
     """
     pool = ChannelPool(token=ClusterToken(Keyring.load(keyring), SystemClock()), client="chaos")
     try:
-        reply = await mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=_CALL)
+        reply = await mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=_RPC_TIMEOUT)
         addresses = {one.server: one.address for one in reply.chunkservers}
         chunks = [chunk for path in volumes for chunk in await chunks_of(mds, path)]
-        deadline = asyncio.get_running_loop().time() + patience
+        deadline = asyncio.get_running_loop().time() + timeout
         open_ones, reasons = chunks, dict[tuple[int, int], str]()
         while True:
             reasons = {}
@@ -62,11 +62,11 @@ async def compare(mds: MdsClient, keyring: Path, volumes: list[str], *, patience
 async def chunks_of(mds: MdsClient, path: str) -> list[tuple[int, int]]:
     """Return the (Raft group ID, chunk ID) of each allocated chunk of a volume, in offset order."""
     reference = mds_pb2.VolumeRef(path=path)
-    volume = (await mds.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=reference), timeout=_CALL)).volume
+    volume = (await mds.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=reference), timeout=_RPC_TIMEOUT)).volume
     found = []
     for offset in range(0, volume.size, SEGMENT_SIZE):
         reply = await mds.namespace.GetSegment(
-            mds_pb2.GetSegmentRequest(volume_id=volume.id, offset=offset), timeout=_CALL
+            mds_pb2.GetSegmentRequest(volume_id=volume.id, offset=offset), timeout=_RPC_TIMEOUT
         )
         if reply.allocated:
             pool = reply.segment.pool_id
@@ -80,7 +80,7 @@ async def _difference(pool: ChannelPool, addresses: dict[str, str], group: int, 
     meta = msgspec.msgpack.encode({"group": group, "chunk": chunk})
     for server, address in addresses.items():
         try:
-            reply = await pool.channel(address).call(MessageType.CHUNK_CHECKSUMS, meta, timeout=_CALL)
+            reply = await pool.channel(address).call(MessageType.CHUNK_CHECKSUMS, meta, timeout=_RPC_TIMEOUT)
             tables[server] = bytes(reply.payload)
         except ChunkNotExist:
             tables[server] = b""

@@ -19,7 +19,7 @@ class Report:
         self._out = out
         self._started = time.monotonic()
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         print(f"{time.monotonic() - self._started:7.1f} s  {text}", file=self._out, flush=True)
 
     def event(self, name: str, /, **fields: Any) -> None:
@@ -39,16 +39,16 @@ class Report:
             notes=outcome.notes, skipped=outcome.skipped, problem=outcome.problem,
         )  # fmt: skip
         if outcome.skipped:
-            self.say(f"#{fault.number} {fault}: skipped: {outcome.skipped}")
+            self.log(f"#{fault.number} {fault}: skipped: {outcome.skipped}")
             return
         waits = " ".join(f"{volume} {seconds:.1f}" for volume, seconds in outcome.waits.items())
         notes = f" ({'; '.join(outcome.notes)})" if outcome.notes else ""
-        self.say(
+        self.log(
             f"#{fault.number} {fault}{notes}: whole again after {_span(outcome.started, outcome.restored)} s, "
             f"longest stall {waits} s"
         )
         if outcome.problem:
-            self.say(f"#{fault.number} PROBLEM: {outcome.problem}")
+            self.log(f"#{fault.number} PROBLEM: {outcome.problem}")
 
     def close(self) -> None:
         self._lines.close()

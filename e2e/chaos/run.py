@@ -9,18 +9,18 @@ from pathlib import Path
 
 from curve_storage.errors import CurveError
 from e2e.chaos import plan, replica_check, workloads
-from e2e.chaos.environment import CHUNKSERVERS, World
-from e2e.chaos.faults import Faults, Outcome
+from e2e.chaos.environment import CHUNKSERVERS, ChaosEnvironment
+from e2e.chaos.faults import FaultInjector, Outcome
 from e2e.chaos.load_generators import Load
 from e2e.chaos.report import Report, table
 from e2e.chaos.workloads import RESILIENT, VOLUMES, Workloads
 
-_HEALTHY = 240.0
+_HEALTHY_TIMEOUT = 240.0
 # Seconds to wait for in-flight I/O after the loads are stopped.
-_QUIET = 400.0
-_WARM = 60.0
+_LOAD_STOP_TIMEOUT = 400.0
+_WARM_UP_TIMEOUT = 60.0
 # Seconds to wait for followers to apply their logs before replicas are reported as different.
-_PATIENCE = 60.0
+_REPLICA_SYNC_TIMEOUT = 60.0
 
 TARGETS = {
     "chunkserver": CHUNKSERVERS,
@@ -66,30 +66,30 @@ class Run:
         self.options = options
         self.report = report
         self.result = Result()
-        self.world = World(options.directory, options.seed, report.say)
+        self.world = ChaosEnvironment(options.directory, options.seed, report.log)
 
-    async def whole(self) -> Result:
+    async def execute(self) -> Result:
         """Perform the run and return its result. The cluster is always torn down."""
         try:
             await self._work()
         except CurveError as error:
             self._problem(str(error))
         finally:
-            self.report.say("taking everything down")
+            self.report.log("taking everything down")
             problems = await self.world.down()
             for problem in problems:
-                self.report.say(f"left behind: {problem}")
+                self.report.log(f"left behind: {problem}")
             self.result.cleaned = not problems
         return self.result
 
     def _problem(self, what: str) -> None:
         self.result.problems.append(what)
         self.report.event("problem", what=what)
-        self.report.say(f"PROBLEM: {what}")
+        self.report.log(f"PROBLEM: {what}")
 
     async def _work(self) -> None:
-        say = self.report.say
-        faults = plan.make(self.options.seed, self.options.minutes * 60, self.options.interval, TARGETS)
+        say = self.report.log
+        faults = plan.create_schedule(self.options.seed, self.options.minutes * 60, self.options.interval, TARGETS)
         self.report.event(
             "plan", seed=self.options.seed, faults=[{"number": f.number, "at": f.at, "what": str(f)} for f in faults]
         )
@@ -99,7 +99,7 @@ class Run:
         try:
             for load in work.loads:
                 load.start()
-            await self._warm(work.loads)
+            await self._warm_up(work.loads)
             say(f"{len(work.loads)} loads on {len(VOLUMES)} volumes; {len(faults)} faults begin")
             await self._faults(faults, work.loads)
             say("healing; waiting for a healthy cluster")
@@ -113,9 +113,9 @@ class Run:
             raise
         await self._compare(work)
 
-    async def _warm(self, loads: list[Load]) -> None:
+    async def _warm_up(self, loads: list[Load]) -> None:
         shadows = [load for load in loads if load.name.startswith("shadow")]
-        deadline = time.monotonic() + _WARM
+        deadline = time.monotonic() + _WARM_UP_TIMEOUT
         while any(load.waits.count < 20 for load in shadows):
             if workloads.first_problem(loads) or time.monotonic() > deadline:
                 raise CurveError(workloads.first_problem(loads) or "the load generators did not start completing I/O")
@@ -123,20 +123,20 @@ class Run:
 
     async def _faults(self, faults: list[plan.Fault], loads: list[Load]) -> None:
         begun = time.monotonic()
-        doing = Faults(self.world)
+        doing = FaultInjector(self.world)
         deadline = begun + self.options.minutes * 60
         tasks = []
         for fault in faults:
             await asyncio.sleep(max(0.0, begun + fault.at - time.monotonic()))
             if any(problem.lost for load in loads for problem in load.problems):
-                self.report.say("data was lost; no further faults will be injected")
+                self.report.log("data was lost; no further faults will be injected")
                 break
-            tasks.append(asyncio.create_task(self._one(doing, fault, loads, deadline)))
+            tasks.append(asyncio.create_task(self._inject_fault(doing, fault, loads, deadline)))
         await asyncio.gather(*tasks)
 
-    async def _one(self, doing: Faults, fault: plan.Fault, loads: list[Load], deadline: float) -> None:
+    async def _inject_fault(self, doing: FaultInjector, fault: plan.Fault, loads: list[Load], deadline: float) -> None:
         self.report.begun(fault.number, str(fault))
-        outcome = await doing.do(fault, deadline)
+        outcome = await doing.inject(fault, deadline)
         outcome.waits = self._waits(outcome, loads)
         self.result.outcomes.append(outcome)
         self.report.fault(outcome)
@@ -154,15 +154,15 @@ class Run:
         return found
 
     async def _heal(self) -> None:
-        await self.world.until("the cluster to be healthy", _HEALTHY, self.world.healthy)
-        self.report.say("healthy")
+        await self.world.wait_until("the cluster to be healthy", _HEALTHY_TIMEOUT, self.world.healthy)
+        self.report.log("healthy")
 
     async def _compare(self, work: Workloads) -> None:
-        say, result = self.report.say, self.result
+        say, result = self.report.log, self.result
         for unexpected in self.world.unexpected:
             self._problem(unexpected)
         say("ending the loads")
-        stopped = await asyncio.gather(*(asyncio.to_thread(load.stop, _QUIET) for load in work.loads))
+        stopped = await asyncio.gather(*(asyncio.to_thread(load.stop, _LOAD_STOP_TIMEOUT) for load in work.loads))
         for load, done in zip(work.loads, stopped, strict=True):
             if not done:
                 self._problem(f"{load.name}: in-flight I/O did not complete")
@@ -183,7 +183,7 @@ class Run:
             self._problem(problem_text)
         say("comparing replicas")
         found = await replica_check.compare(
-            self.world.mds, self.world.layout.keyring, list(VOLUMES), patience=_PATIENCE
+            self.world.mds, self.world.layout.keyring, list(VOLUMES), timeout=_REPLICA_SYNC_TIMEOUT
         )
         result.chunks = found.chunks
         for different in found.different:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass
 
-NOTED_FROM = 0.05
+MIN_RECORDED_SECONDS = 0.05
 
 
 @dataclass(frozen=True)
@@ -18,7 +18,7 @@ class Wait:
         return self.end - self.start
 
 
-class Waits:
+class StallTracker:
     """Tracks a workload's in-flight requests, and the completed ones that took at least `MIN_RECORDED_SECONDS`."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Waits:
             self._note(Wait(start, end))
 
     def _note(self, wait: Wait) -> None:
-        if wait.seconds >= NOTED_FROM:
+        if wait.seconds >= MIN_RECORDED_SECONDS:
             self._done.append(wait)
 
     def longest(self, start: float, end: float, now: float) -> float:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
-from e2e.chaos.environment import World
+from e2e.chaos.environment import ChaosEnvironment
 from e2e.chaos.load_generators import FioJob, FioLoad, Load, ShadowLoad, direct_access, nbd_access
 from e2e.chaos.shadow import Shadow
 from e2e.testcluster.command import run
@@ -23,7 +23,7 @@ RESILIENT = (RAW, FILES, NBD)
 _FIO_SIZE = 2 * MiB
 _FIO_RATE = 60
 _WORKERS = 3
-_PACE = 0.05
+_REQUEST_INTERVAL = 0.05
 _PER_CHUNK = CHUNK_SIZE // BLOCK_SIZE
 # The areas span several chunks and thus several copysets. The last one crosses a chunk boundary.
 _AREAS = [(n * _PER_CHUNK + 100, 256) for n in (8, 15, 30, 63)] + [(40 * _PER_CHUNK - 64, 128)]
@@ -38,13 +38,13 @@ class Workloads:
 
     loads: list[Load]
     device: str
-    folder: Path
+    mount_point: Path
 
     def finish(self) -> list[str]:
         """Unmount the ext4 file system, run fsck on it, and return a message for each problem."""
-        done = subprocess.run(["umount", self.folder], capture_output=True, text=True, timeout=_WRITE_BACK)
+        done = subprocess.run(["umount", self.mount_point], capture_output=True, text=True, timeout=_WRITE_BACK)
         if done.returncode:
-            return [f"{self.folder}: {done.stderr.strip()}"]
+            return [f"{self.mount_point}: {done.stderr.strip()}"]
         checked = subprocess.run(
             ["e2fsck", "-fn", self.device], capture_output=True, text=True, errors="replace", timeout=_WRITE_BACK
         )
@@ -53,12 +53,12 @@ class Workloads:
         return []
 
 
-async def create(world: World, seed: int) -> Workloads:
+async def create(world: ChaosEnvironment, seed: int) -> Workloads:
     """Create and attach the volumes, format one with ext4, and return the loads without starting them."""
     attached = dict(zip(VOLUMES, await asyncio.gather(*(_attach(world, volume) for volume in VOLUMES)), strict=True))
     device = attached[FILES]["device"]
-    folder = world.directory / "files"
-    await asyncio.to_thread(_make_filesystem, device, folder)
+    directory = world.directory / "files"
+    await asyncio.to_thread(_make_filesystem, device, directory)
     fio = {key: value for key, value in os.environ.items() if not key.startswith("CURVE_")}
     work = world.directory / "fio"
 
@@ -71,25 +71,25 @@ async def create(world: World, seed: int) -> Workloads:
     socket = attached[NBD_FIO]["nbd_socket"]
     loads: list[Load] = [
         FioLoad("fio raw", RAW, job("raw", f"--filename={attached[RAW]['device']}", "--ioengine=libaio"), fio),
-        FioLoad("fio files", FILES, job("files", f"--filename={folder / 'fio'}", "--ioengine=libaio"), fio),
+        FioLoad("fio files", FILES, job("files", f"--filename={directory / 'fio'}", "--ioengine=libaio"), fio),
         FioLoad("fio nbd", NBD_FIO, job("nbd", "--ioengine=nbd", f"--uri=nbd+unix:///nbd-fio?socket={socket}"), fio),
         ShadowLoad(
             "shadow raw", RAW, direct_access(Path(attached[RAW]["device"])), shadow("raw", 1, _AREAS),
-            workers=_WORKERS, pace=_PACE,
+            workers=_WORKERS, pace=_REQUEST_INTERVAL,
         ),
         ShadowLoad(
-            "shadow files", FILES, direct_access(folder / "shadow"), shadow("files", 2, [(0, _FILE_BLOCKS)]),
-            workers=_WORKERS, pace=_PACE,
+            "shadow files", FILES, direct_access(directory / "shadow"), shadow("files", 2, [(0, _FILE_BLOCKS)]),
+            workers=_WORKERS, pace=_REQUEST_INTERVAL,
         ),
         ShadowLoad(
             "shadow nbd", NBD, nbd_access(Path(attached[NBD]["nbd_socket"]), "nbd"), shadow("nbd", 3, _AREAS),
-            workers=_WORKERS, pace=_PACE,
+            workers=_WORKERS, pace=_REQUEST_INTERVAL,
         ),
     ]  # fmt: skip
-    return Workloads(loads, device, folder)
+    return Workloads(loads, device, directory)
 
 
-async def _attach(world: World, volume: str) -> dict[str, str]:
+async def _attach(world: ChaosEnvironment, volume: str) -> dict[str, str]:
     answer: dict[str, str] = {}
 
     async def created() -> str | None:
@@ -104,17 +104,17 @@ async def _attach(world: World, volume: str) -> dict[str, str]:
         return None
 
     # Retry the commands, because on a busy machine they may fail during a leader election.
-    await world.until(f"{volume} to be created", _SETUP, created)
-    await world.until(f"{volume} to be attached", _SETUP, attached)
+    await world.wait_until(f"{volume} to be created", _SETUP, created)
+    await world.wait_until(f"{volume} to be attached", _SETUP, attached)
     return answer
 
 
-def _make_filesystem(device: str, folder: Path) -> None:
-    folder.mkdir(exist_ok=True)
+def _make_filesystem(device: str, directory: Path) -> None:
+    directory.mkdir(exist_ok=True)
     options = ["-q", "-m", "0", "-N", "1024", "-J", "size=8", "-E", "lazy_itable_init=0,nodiscard"]
     run(["mkfs.ext4", *options, device], timeout=300)
-    run(["mount", "-t", "ext4", "-o", "noatime", device, folder], timeout=120)
-    with (folder / "shadow").open("wb") as file:
+    run(["mount", "-t", "ext4", "-o", "noatime", device, directory], timeout=120)
+    with (directory / "shadow").open("wb") as file:
         for _ in range(_FILE_BLOCKS // 256):
             file.write(bytes(256 * BLOCK_SIZE))
         file.flush()

@@ -12,16 +12,16 @@ from contextlib import nullcontext
 
 from curve_storage.errors import CurveError, FailedPrecondition
 from e2e.lifecycle import cpu_priority, run
-from e2e.lifecycle.installation import ROOM, Site
-from e2e.lifecycle.scenarios import EVENTS, Event
+from e2e.lifecycle.installation import REQUIRED_DISK_SPACE, LifecycleInstallation
+from e2e.lifecycle.scenarios import SCENARIOS, Scenario
 from e2e.smoke.install import Installation
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.host import cgroups
 from e2e.testcluster.progress import Progress
 
 
-def _event(name: str) -> Event:
-    known = {event.name: event for event in EVENTS}
+def _event(name: str) -> Scenario:
+    known = {event.name: event for event in SCENARIOS}
     if name not in known:
         raise argparse.ArgumentTypeError(f"no event is called {name}: there are {', '.join(known)}")
     return known[name]
@@ -29,7 +29,7 @@ def _event(name: str) -> Event:
 
 def parser() -> argparse.ArgumentParser:
     made = argparse.ArgumentParser(prog="python -m e2e.lifecycle", description=__doc__)
-    names = ", ".join(event.name for event in EVENTS)
+    names = ", ".join(event.name for event in SCENARIOS)
     made.add_argument(
         "events", nargs="*", type=_event, metavar="EVENT", help=f"scenarios to run (default: all): {names}"
     )
@@ -43,12 +43,12 @@ def parser() -> argparse.ArgumentParser:
 
 def main() -> None:
     given = parser().parse_args()
-    chosen = list(given.events or EVENTS)
-    if not given.again and chosen[0] is not EVENTS[0]:
+    chosen = list(given.events or SCENARIOS)
+    if not given.again and chosen[0] is not SCENARIOS[0]:
         # The first scenario grows the cluster to the three nodes that all others need.
-        chosen.insert(0, EVENTS[0])
+        chosen.insert(0, SCENARIOS[0])
     progress = Progress()
-    box = Box(progress=progress)
+    box = KubeCluster(progress=progress)
     rows: list[run.Row] = []
     try:
         if box.running() and not given.again:
@@ -58,15 +58,19 @@ def main() -> None:
                 todo="Run `make down` first: the lifecycle test needs a new cluster.",
             )
         if not box.running():
-            box.up(room=ROOM, off=2)
+            box.up(extra_space=REQUIRED_DISK_SPACE, stopped_nodes=2)
         # Prioritize the cluster over kubectl and helm, which in production do not compete for the nodes' CPUs.
-        cgroups.favour()
-        site = (Site.found if Installation(box, progress).has_operator() else Site.evaluation)(box, progress)
+        cgroups.raise_cpu_weight()
+        site = (
+            LifecycleInstallation.from_existing
+            if Installation(box, progress).has_operator()
+            else LifecycleInstallation.install_single_node
+        )(box, progress)
         site.open()
         try:
-            with nullcontext() if given.crowded else cpu_priority.given():
+            with nullcontext() if given.crowded else cpu_priority.prioritize_io_path():
                 for event in chosen:
-                    rows.append(run.live_through(site, event, progress))
+                    rows.append(run.run_scenario(site, event, progress))
             site.loads.read_all_again()
             site.check_stores()
         finally:

@@ -17,11 +17,11 @@ from e2e.testcluster.host import cgroups
 GROUP = "storage"
 SHARES = 2 * 4 * 1024
 """The cgroup's CPU weight: twice that of the three nodes and the control plane together."""
-_EVERY = 1.0
+_SCAN_INTERVAL = 1.0
 _DAEMONS = {f"curve-{name}" for name in ("chunkserver", "metaserver", "objectserver", "mds", "volumehost", "keeper")}
 
 
-def serves(words: Sequence[str]) -> bool:
+def is_on_io_path(words: Sequence[str]) -> bool:
     """Return whether a command line belongs to a process on the I/O path.
 
     Kubernetes and its own etcd, the operator and the CSI drivers are not on that path.
@@ -42,17 +42,17 @@ def _gather(group: Path) -> None:
         # Pods and processes can exit at any time.
         with suppress(OSError):
             for process in set(listing.read_text().split()) - inside:
-                if serves(Path(f"/proc/{process}/cmdline").read_text(errors="replace").split("\0")):
+                if is_on_io_path(Path(f"/proc/{process}/cmdline").read_text(errors="replace").split("\0")):
                     (group / "cgroup.procs").write_text(process)
 
 
 @contextmanager
-def given() -> Iterator[None]:
+def prioritize_io_path() -> Iterator[None]:
     """Move current and newly started I/O path processes into the priority cgroup, where they remain afterwards."""
-    group, over = cgroups.weighted(GROUP, SHARES), threading.Event()
+    group, over = cgroups.set_cpu_weight(GROUP, SHARES), threading.Event()
 
     def keep() -> None:
-        while not over.wait(_EVERY):
+        while not over.wait(_SCAN_INTERVAL):
             with suppress(OSError):
                 _gather(group)
 

@@ -9,14 +9,14 @@ from typing import Any
 from curve_storage.units import GiB
 from e2e.lifecycle.workloads import Loads
 from e2e.smoke.install import FILES_CLASS, NAMESPACE, Installation, disks
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.command import CommandFailed
 from e2e.testcluster.host import network
 from e2e.testcluster.progress import Progress
 
 SMALL_DISK = 4 * GiB
-ROOM = 7 * SMALL_DISK
-PATIENCE = 900.0
+REQUIRED_DISK_SPACE = 7 * SMALL_DISK
+TIMEOUT = 900.0
 REQUESTS = {"etcd": "20m", "mds": "30m", "storage": "120m", "metaserver": "140m"}
 """CPU requests per component.
 
@@ -40,21 +40,21 @@ def merged(base: Mapping[str, Any], changed: Mapping[str, Any]) -> dict[str, Any
     return both
 
 
-class Site:
+class LifecycleInstallation:
     """A Curve installation under load, with the operations that an administrator performs on it.
 
     The load uses block volumes, a file system backed by an S3 server outside the nodes, and the chart's default file
     system, whose object servers store their data on a block volume.
     """
 
-    def __init__(self, box: Box, installation: Installation, progress: Progress) -> None:
-        self.box = box
+    def __init__(self, box: KubeCluster, installation: Installation, progress: Progress) -> None:
+        self.kube_cluster = box
         self.installation = installation
         self.progress = progress
         self.loads = Loads(box, {"s3": IN_S3, "objects": FILES_CLASS})
 
     @classmethod
-    def evaluation(cls, box: Box, progress: Progress) -> Site:
+    def install_single_node(cls, box: KubeCluster, progress: Progress) -> LifecycleInstallation:
         """Install Curve on the first node only."""
         installation = Installation(box, progress)
         cluster = installation.values["curve-cluster"]
@@ -68,7 +68,7 @@ class Site:
         return cls(box, installation, progress)
 
     @classmethod
-    def found(cls, box: Box, progress: Progress) -> Site:
+    def from_existing(cls, box: KubeCluster, progress: Progress) -> LifecycleInstallation:
         """Return the existing installation, with its current Helm values."""
         installation = Installation(box, progress)
         for chart in installation.values:
@@ -77,10 +77,12 @@ class Site:
 
     def open(self) -> None:
         """Start the S3 server and the workloads. This is idempotent."""
-        box, buckets = self.box, self.box.places.box / "s3"
+        box, buckets = self.kube_cluster, self.kube_cluster.paths.cluster_dir / "s3"
         (buckets / BUCKET).mkdir(parents=True, exist_ok=True)
         keys = ("--access", S3_KEYS["AWS_ACCESS_KEY_ID"], "--secret", S3_KEYS["AWS_SECRET_ACCESS_KEY"])
-        box.run_beside("s3", *box.command("versitygw", "--port", f":{S3_PORT}", "--quiet", *keys, "posix", buckets))
+        box.run_external_server(
+            "s3", *box.command("versitygw", "--port", f":{S3_PORT}", "--quiet", *keys, "posix", buckets)
+        )
         metadata = {"name": IN_S3, "namespace": NAMESPACE}
         s3 = {"bucket": BUCKET, "path": "files", "endpoint": S3_ENDPOINT, "secretRef": {"name": IN_S3}}
         box.apply(
@@ -100,7 +102,7 @@ class Site:
     def close(self) -> None:
         """Remove the workloads and the S3-backed file system."""
         self.loads.remove()
-        self.box.kubectl("delete", "storageclass", IN_S3, "--ignore-not-found")
+        self.kube_cluster.kubectl("delete", "storageclass", IN_S3, "--ignore-not-found")
         self.kubectl("annotate", "curvefilesystem", IN_S3, f"operator.curve.io/confirm-deletion={IN_S3}")
         self.kubectl("delete", "curvefilesystem,secret", IN_S3)
 
@@ -112,7 +114,7 @@ class Site:
         self.installation.release(chart)
 
     def kubectl(self, *arguments: str, timeout: float = 120.0) -> str:
-        return self.box.kubectl("-n", NAMESPACE, *arguments, timeout=timeout)
+        return self.kube_cluster.kubectl("-n", NAMESPACE, *arguments, timeout=timeout)
 
     def curve_command(self, *arguments: str) -> list[str]:
         """Return the kubectl arguments that run the `curve` CLI inside the cluster."""
@@ -120,12 +122,12 @@ class Site:
 
     def curve(self, *arguments: str) -> Any:
         """Run a `curve` command and return its parsed JSON output."""
-        return json.loads(self.box.kubectl(*self.curve_command(*arguments, "-o", "json"), stdin=""))
+        return json.loads(self.kube_cluster.kubectl(*self.curve_command(*arguments, "-o", "json"), stdin=""))
 
-    def says(self, *arguments: str) -> str:
+    def curve_output(self, *arguments: str) -> str:
         """Run a `curve` command and return its output, even if it fails."""
         try:
-            return self.box.kubectl(*self.curve_command(*arguments), stdin="")
+            return self.kube_cluster.kubectl(*self.curve_command(*arguments), stdin="")
         except CommandFailed as error:
             return error.output
 
@@ -137,7 +139,7 @@ class Site:
         Raises:
             CommandFailed: fsck found corruption.
         """
-        for item in self.box.get("curvefilesystem", "-n", NAMESPACE)["items"]:
+        for item in self.kube_cluster.get("curvefilesystem", "-n", NAMESPACE)["items"]:
             name = item["metadata"]["name"]
             assert self.curve("fs", "fsck", name, "--data")["objects"], f"fsck has read no object of {name}"
 
@@ -148,15 +150,15 @@ class Site:
     def condition(self, kind: str) -> dict[str, str]:
         return next((each for each in self.status().get("conditions", []) if each["type"] == kind), {})
 
-    def wait(self, what: str, done: Callable[[], object], patience: float = PATIENCE) -> None:
+    def wait(self, what: str, done: Callable[[], object], timeout: float = TIMEOUT) -> None:
         """Wait until `done` returns a true value. Polling is slow so that it takes little CPU from the measured load."""
-        self.box.wait(what, done, patience, every=2)
+        self.kube_cluster.wait(what, done, timeout, every=2)
 
     def await_healthy(self) -> None:
         """Wait until the operator has reconciled all resources and every Curve component is ready."""
 
         def settled() -> bool:
-            resources = self.box.get("curvecluster,curvefilesystem", "-n", NAMESPACE)["items"]
+            resources = self.kube_cluster.get("curvecluster,curvefilesystem", "-n", NAMESPACE)["items"]
             for resource in resources:
                 status = resource.get("status", {})
                 if (status.get("observedGeneration"), status.get("phase")) != (

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from e2e.lifecycle import write_log
-from e2e.lifecycle.installation import Site
-from e2e.lifecycle.scenarios import Event
+from e2e.lifecycle.installation import LifecycleInstallation
+from e2e.lifecycle.scenarios import Scenario
 from e2e.testcluster.progress import Progress
 
 
@@ -23,7 +23,7 @@ class Row:
         move: The longest downtime of an evicted pod.
     """
 
-    event: Event
+    event: Scenario
     took: float
     stalls: Mapping[str, float]
     rounds: Mapping[str, float]
@@ -46,7 +46,7 @@ def line(row: Row) -> str:
     return f"{row.event.title:<34}{stalls}{row.event.goal:>7.0f}{move:>11}{row.took:>7.0f}{verdict}"
 
 
-def live_through(site: Site, event: Event, progress: Progress) -> Row:
+def run_scenario(site: LifecycleInstallation, event: Scenario, progress: Progress) -> Row:
     """Run one scenario, wait until the cluster is healthy again, and return the measurements.
 
     Raises:
@@ -67,11 +67,11 @@ def live_through(site: Site, event: Event, progress: Progress) -> Row:
     rounds = {kind: write_log.longest(own, began, ended) for kind, own in whole.items()}
     stalls = {kind: write_log.longest(own, began, ended) for kind, own in waits.items()}
     row = Row(event, ended - began, stalls, rounds, write_log.longest(waits["block"], began, ended, moved=True))
-    progress.say(line(row))
+    progress.log(line(row))
     return row
 
 
-def summary(site: Site) -> str:
+def summary(site: LifecycleInstallation) -> str:
     """Return the final success message. Call this after the workloads have re-read all their data."""
     count = sum(note.word == "acknowledged" for notes in site.loads.notes().values() for note in notes)
     return f"nothing lost and no I/O error: {count} writes were acknowledged"

@@ -17,9 +17,9 @@ from typing import Any
 from curve_storage.coordination import snapshot
 from curve_storage.mds.state.records import PREFIX
 from e2e.lifecycle import certificates, settings
-from e2e.lifecycle.installation import BUCKET, IN_S3, S3_ENDPOINT, SMALL_DISK, Site
+from e2e.lifecycle.installation import BUCKET, IN_S3, S3_ENDPOINT, SMALL_DISK, LifecycleInstallation
 from e2e.smoke import faults
-from e2e.smoke.install import CLUSTER, NAMESPACE, disks, split
+from e2e.smoke.install import CLUSTER, NAMESPACE, disks, split_image_reference
 from e2e.smoke.workload import DEFAULT, Workload, claim, pod
 from e2e.testcluster.command import run
 from e2e.testcluster.images import catalog
@@ -29,52 +29,52 @@ _IN_BUCKET = {"s3": {"bucket": BUCKET, "path": "backups", "endpoint": S3_ENDPOIN
 
 
 @dataclass(frozen=True)
-class Event:
+class Scenario:
     """A named scenario. `goal` is the longest acceptable I/O stall in seconds."""
 
     name: str
     title: str
-    do: Callable[[Site], None]
+    do: Callable[[LifecycleInstallation], None]
     goal: float = 2.0
 
 
-def _storage(site: Site) -> list[dict[str, Any]]:
+def _storage(site: LifecycleInstallation) -> list[dict[str, Any]]:
     return list(site.installation.values["curve-cluster"]["spec"]["storage"]["selectedNodes"])
 
 
-def _set_storage(site: Site, nodes: list[dict[str, Any]]) -> None:
+def _set_storage(site: LifecycleInstallation, nodes: list[dict[str, Any]]) -> None:
     site.change("curve-cluster", {"spec": {"storage": {"selectedNodes": nodes}}})
 
 
-def _on_machine(site: Site, node: str, path: str) -> Path:
+def _host_path(site: LifecycleInstallation, node: str, path: str) -> Path:
     """Translate a path below /var/lib/curve on a node into the corresponding path on the host."""
-    return site.box.node(node).data / Path(path).relative_to("/var/lib")
+    return site.kube_cluster.node(node).data / Path(path).relative_to("/var/lib")
 
 
-def _lose_data(site: Site, name: str) -> None:
+def _lose_data(site: LifecycleInstallation, name: str) -> None:
     """Kill a pod's daemon and empty its data directory before it restarts."""
-    spec = site.box.get("pod", name, "-n", NAMESPACE)["spec"]
+    spec = site.kube_cluster.get("pod", name, "-n", NAMESPACE)["spec"]
     (path,) = (volume["hostPath"]["path"] for volume in spec["volumes"] if volume["name"] == "data")
-    folder = _on_machine(site, spec["nodeName"], path)
-    lost = folder.with_name(f"{folder.name}.lost")
+    directory = _host_path(site, spec["nodeName"], path)
+    lost = directory.with_name(f"{directory.name}.lost")
     lost.mkdir()
-    faults.kill_main(site.box, name)
-    for entry in list(folder.iterdir()):
+    faults.kill_main(site.kube_cluster, name)
+    for entry in list(directory.iterdir()):
         entry.rename(lost / entry.name)
     shutil.rmtree(lost)
 
 
-def _voters(site: Site) -> dict[str, str]:
+def _voters(site: LifecycleInstallation) -> dict[str, str]:
     """Return the node of each voting etcd member, by member name."""
     return {each["name"]: each["node"] for each in site.status().get("etcdMembers", []) if each["state"] == "Voter"}
 
 
-def grow(site: Site) -> None:
+def grow(site: LifecycleInstallation) -> None:
     """Grow the cluster to three nodes, and wait until no node holds two replicas of the same data."""
-    new = site.box.nodes()[1:]
+    new = site.kube_cluster.nodes()[1:]
     for node in new:
         node.start()
-    site.wait("the nodes have joined", lambda: len(site.box.get("nodes")["items"]) == NODES)
+    site.wait("the nodes have joined", lambda: len(site.kube_cluster.get("nodes")["items"]) == NODES)
     _set_storage(site, [*_storage(site), *(disks(node.name, 0, size=2 * SMALL_DISK) for node in new)])
     site.wait(
         "replicas spread across nodes", lambda: site.condition("ZonesSpread").get("reason") == "SpreadComplete", 1800
@@ -82,29 +82,30 @@ def grow(site: Site) -> None:
     site.wait("etcd members spread across nodes", lambda: len(set(_voters(site).values())) == NODES)
     site.await_healthy()
     where = {
-        item["status"].get("podIP"): item["spec"]["nodeName"] for item in site.box.get("pods", "-n", NAMESPACE)["items"]
+        item["status"].get("podIP"): item["spec"]["nodeName"]
+        for item in site.kube_cluster.get("pods", "-n", NAMESPACE)["items"]
     }
     for copyset in site.curve("copyset", "list"):
         nodes = {where[member["address"].rpartition(":")[0]] for member in copyset["members"]}
         assert len(nodes) == NODES, f"a copyset is only on {sorted(nodes)}: {copyset}"
     # Delete one workload pod, because Kubernetes does not rebalance running pods onto new nodes.
-    Workload(site.box).delete(f"pod/{max(site.loads.pods())}")
+    Workload(site.kube_cluster).delete(f"pod/{max(site.loads.pods())}")
 
 
-def _next_release(site: Site) -> str:
+def _next_release(site: LifecycleInstallation) -> str:
     """Give the current image a new tag on every node, and return the new reference.
 
     Upgrading to it replaces every pod. Real version skew is tested in tests/integration/versions.
     """
     reference = f"{catalog.PRODUCT.rpartition(':')[0]}:{site.installation.values['curve-csi']['image']['tag']}-next"
-    for node in site.box.nodes():
+    for node in site.kube_cluster.nodes():
         node.run(
             f"{node.programs}/ctr", "--namespace", "k8s.io", "images", "tag", "--force", catalog.PRODUCT, reference
         )
     return reference
 
 
-def _await_image(site: Site, reference: str, *components: str) -> None:
+def _await_image(site: LifecycleInstallation, reference: str, *components: str) -> None:
     def runs() -> bool:
         selector = f"app.kubernetes.io/component in ({','.join(components)})"
         named = site.kubectl("get", "pods", "-l", selector, "-o", "jsonpath={.items[*].spec.containers[0].image}")
@@ -113,32 +114,34 @@ def _await_image(site: Site, reference: str, *components: str) -> None:
     site.wait(f"{', '.join(components)} upgraded", runs)
 
 
-def upgrade_driver(site: Site) -> None:
+def upgrade_driver(site: LifecycleInstallation) -> None:
     reference = _next_release(site)
-    site.change("curve-csi", {"image": split(reference)})
+    site.change("curve-csi", {"image": split_image_reference(reference)})
     _await_image(site, reference, "node", "volumehost")
 
 
-def upgrade(site: Site) -> None:
+def upgrade(site: LifecycleInstallation) -> None:
     reference = _next_release(site)
-    site.change("curve-operator", {"image": split(reference)})
+    site.change("curve-operator", {"image": split_image_reference(reference)})
     _await_image(site, reference, "mds", "chunkserver", "metaserver", "objectserver")
     site.await_healthy()
     upgrade_driver(site)
 
 
-def drain(site: Site, number: int) -> None:
+def drain(site: LifecycleInstallation, number: int) -> None:
     """Drain and uncordon a node, and meanwhile replace its keeper pod, which an upgrade never does."""
-    node = site.box.nodes()[number - 1].name
-    site.box.kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=600s", timeout=630)
+    node = site.kube_cluster.nodes()[number - 1].name
+    site.kube_cluster.kubectl(
+        "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=600s", timeout=630
+    )
     site.loads.await_writing()
-    site.kubectl("delete", "pod", faults.pod_name(faults.pods(site.box, "keeper", node)[0]))
-    site.box.kubectl("uncordon", node)
+    site.kubectl("delete", "pod", faults.pod_name(faults.pods(site.kube_cluster, "keeper", node)[0]))
+    site.kube_cluster.kubectl("uncordon", node)
 
 
-def replace_disk(site: Site) -> None:
+def replace_disk(site: LifecycleInstallation) -> None:
     """Replace the only disk of the last node with an empty one."""
-    node = site.box.nodes()[-1].name
+    node = site.kube_cluster.nodes()[-1].name
 
     def disk() -> dict[str, Any]:
         return next(each for each in site.status()["disks"] if each["node"] == node)
@@ -149,14 +152,14 @@ def replace_disk(site: Site) -> None:
     site.wait("old disk retired", lambda: not disk()["replaces"])
 
 
-def remove_disk(site: Site) -> None:
+def remove_disk(site: LifecycleInstallation) -> None:
     first, *others = _storage(site)
     count = len(site.status()["disks"])
     _set_storage(site, [{**first, "directories": first["directories"][:-1]}, *others])
     site.wait("the disk is drained and released", lambda: len(site.status()["disks"]) == count - 1)
 
 
-def lose_member(site: Site) -> None:
+def lose_member(site: LifecycleInstallation) -> None:
     before = _voters(site)
     lost = min(before)
     _lose_data(site, f"{lost}-0")
@@ -165,26 +168,26 @@ def lose_member(site: Site) -> None:
     )
 
 
-def lose_node(site: Site) -> None:
+def lose_node(site: LifecycleInstallation) -> None:
     """Power off the node of the first workload pod, and restart it once the pod writes again elsewhere."""
-    node = site.box.node(min(site.loads.pods().items())[1])
+    node = site.kube_cluster.node(min(site.loads.pods().items())[1])
     node.stop()
     site.loads.await_writing()
     node.start()
 
     def clean() -> bool:
-        conditions = site.box.get("node", node.name)
+        conditions = site.kube_cluster.get("node", node.name)
         left = list((node.data / "curve/volumehost/volumes").iterdir())
         return not conditions["spec"].get("taints") and not left
 
     site.wait("node rejoined, with no taints or stale volumes", clean)
 
 
-def back_up(site: Site) -> None:
+def back_up(site: LifecycleInstallation) -> None:
     """Take a scheduled backup to S3, then one to a PVC on a local disk, and then disable backups."""
-    box, node, path = site.box, site.box.nodes()[0].name, "/var/lib/curve/backups"
-    folder = _on_machine(site, node, path)
-    folder.mkdir(exist_ok=True)
+    box, node, path = site.kube_cluster, site.kube_cluster.nodes()[0].name, "/var/lib/curve/backups"
+    directory = _host_path(site, node, path)
+    directory.mkdir(exist_ok=True)
     kind = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
     here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]}
     volume = {
@@ -208,16 +211,16 @@ def back_up(site: Site) -> None:
         newest = max(set(where.glob("*.db")) - earlier)
         assert snapshot.read(newest.read_bytes(), PREFIX.encode(), where=str(newest)), f"{newest} has no metadata"
 
-    until_one_is_in(box.places.box / "s3" / BUCKET / "backups", _IN_BUCKET)
-    until_one_is_in(folder, {"volumeClaim": "backups"})
+    until_one_is_in(box.paths.cluster_dir / "s3" / BUCKET / "backups", _IN_BUCKET)
+    until_one_is_in(directory, {"volumeClaim": "backups"})
     del etcd["backup"]
     site.installation.release("curve-cluster")
     site.kubectl("delete", "pvc/backups", "pv/backups")
 
 
-def restore(site: Site) -> None:
+def restore(site: LifecycleInstallation) -> None:
     """Back up the metadata to stdout, destroy etcd, and restore the metadata from stdin."""
-    box, file = site.box, site.box.places.box / "metadata.backup"
+    box, file = site.kube_cluster, site.kube_cluster.paths.cluster_dir / "metadata.backup"
 
     def through(redirection: str, *arguments: str) -> None:
         command = box.command("kubectl", *site.curve_command("metadata", *arguments))
@@ -227,7 +230,7 @@ def restore(site: Site) -> None:
     _lose_etcd(site, partial(through, "<", "restore", "-"))
 
 
-def restore_by_job(site: Site) -> None:
+def restore_by_job(site: LifecycleInstallation) -> None:
     """Back up the metadata to S3, destroy etcd, and restore it, using Jobs created from the operator's CronJobs."""
     etcd = site.installation.values["curve-cluster"]["spec"].setdefault("etcd", {})
     etcd["backup"] = {"schedule": "0 0 29 2 *", **_IN_BUCKET}
@@ -238,7 +241,7 @@ def restore_by_job(site: Site) -> None:
         site.wait(f"Job {name} made", lambda: site.kubectl("create", "job", name, f"--from=cronjob/{CLUSTER}-{kind}"))
 
         def ended() -> list[str]:
-            conditions = site.box.get("job", name, "-n", NAMESPACE)["status"].get("conditions", [])
+            conditions = site.kube_cluster.get("job", name, "-n", NAMESPACE)["status"].get("conditions", [])
             return [each["type"] for each in conditions if each["type"] in ("Complete", "Failed")]
 
         site.wait(f"Job {name} has ended", ended)
@@ -251,9 +254,9 @@ def restore_by_job(site: Site) -> None:
     site.installation.release("curve-cluster")
 
 
-def _lose_etcd(site: Site, bring_back: Callable[[], None]) -> None:
+def _lose_etcd(site: LifecycleInstallation, restore_backup: Callable[[], None]) -> None:
     """Create a volume that is not in the backup, destroy all etcd data, and check that a restore recovers it."""
-    box, work = site.box, Workload(site.box)
+    box, work = site.kube_cluster, Workload(site.kube_cluster)
     script = "date > /data/mark; sync -f /data; while sleep 1; do date >> /data/mark; sync -f /data; done"
     box.apply(claim("late"), pod("late", "late", script))
     site.wait("a volume after the backup", lambda: work.run("late", "cat", "/data/mark"))
@@ -267,8 +270,8 @@ def _lose_etcd(site: Site, bring_back: Callable[[], None]) -> None:
 
     site.wait("recovery instructions in the CurveCluster status", advice)
     site.kubectl("annotate", "--overwrite", "curvecluster", CLUSTER, advice()[0])
-    site.wait("an empty etcd", lambda: "metadata_lost" in site.says("status", "-o", "json"))
-    bring_back()
+    site.wait("an empty etcd", lambda: "metadata_lost" in site.curve_output("status", "-o", "json"))
+    restore_backup()
     found = site.curve("metadata", "status")["findings"]
     assert [each["kind"] for each in found if volume in each["message"]] == ["volume_found"], found
     box.kubectl(*site.curve_command("metadata", "accept"), stdin="")
@@ -278,23 +281,23 @@ def _lose_etcd(site: Site, bring_back: Callable[[], None]) -> None:
     work.delete("pod/late", "pvc/late")
 
 
-def change_settings(site: Site) -> None:
+def change_settings(site: LifecycleInstallation) -> None:
     for chart, changed in settings.CHANGES:
         site.change(chart, changed)
         site.await_healthy()
 
 
-EVENTS = (
-    Event("grow", "grow from one node to three", grow),
-    Event("upgrade", "upgrade", upgrade),
-    Event("certificates", "replace every certificate", certificates.renew),
-    *(Event(f"drain-{n}", f"drain node {n}", partial(drain, number=n)) for n in range(1, NODES + 1)),
-    Event("replace-disk", "replace a disk", replace_disk),
-    Event("lose-member", "lose a member of etcd", lose_member),
-    Event("lose-node", "lose a node", lose_node, 60.0),
-    Event("backup", "back up on a schedule", back_up),
-    Event("restore", "lose all of etcd, and restore it", restore),
-    Event("settings", "change every allowed setting", change_settings),
-    Event("restore-job", "lose it again, and restore by Job", restore_by_job),
-    Event("remove-disk", "take a disk out", remove_disk),
+SCENARIOS = (
+    Scenario("grow", "grow from one node to three", grow),
+    Scenario("upgrade", "upgrade", upgrade),
+    Scenario("certificates", "replace every certificate", certificates.renew),
+    *(Scenario(f"drain-{n}", f"drain node {n}", partial(drain, number=n)) for n in range(1, NODES + 1)),
+    Scenario("replace-disk", "replace a disk", replace_disk),
+    Scenario("lose-member", "lose a member of etcd", lose_member),
+    Scenario("lose-node", "lose a node", lose_node, 60.0),
+    Scenario("backup", "back up on a schedule", back_up),
+    Scenario("restore", "lose all of etcd, and restore it", restore),
+    Scenario("settings", "change every allowed setting", change_settings),
+    Scenario("restore-job", "lose it again, and restore by Job", restore_by_job),
+    Scenario("remove-disk", "take a disk out", remove_disk),
 )

@@ -10,7 +10,7 @@ from typing import Any
 from e2e.lifecycle import write_log
 from e2e.smoke.install import STORAGE_CLASS, XFS_CLASS
 from e2e.smoke.workload import DEFAULT, Workload, claim, pod
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 
 VOLUMES = {"year-a": STORAGE_CLASS, "year-b": XFS_CLASS}
 LABELS = {"app": "year"}
@@ -21,7 +21,7 @@ NOTES = "year"
 class Loads:
     """Manages the writer pods. `shared` maps each kind of shared workload to its StorageClass."""
 
-    def __init__(self, box: Box, shared: Mapping[str, str]) -> None:
+    def __init__(self, box: KubeCluster, shared: Mapping[str, str]) -> None:
         self._box = box
         self._shared = dict(shared)
         self.kinds = ("block", *shared)
@@ -48,18 +48,18 @@ class Loads:
         items = self._box.get("pods", "-n", DEFAULT, "-l", "app=year")["items"]
         return {item["metadata"]["name"]: item["spec"].get("nodeName", "") for item in items}
 
-    def notes(self) -> dict[tuple[str, str], list[write_log.Note]]:
+    def notes(self) -> dict[tuple[str, str], list[write_log.LogEntry]]:
         """Return the log entries from all nodes, by (writer, kind of workload)."""
-        folders = [node.data / "curve" / NOTES for node in self._box.nodes()]
+        directories = [node.data / "curve" / NOTES for node in self._box.nodes()]
         return {
             (name, kind): write_log.parse(
-                file.read_text() for folder in folders for file in folder.glob(f"{name}.{kind}")
+                file.read_text() for directory in directories for file in directory.glob(f"{name}.{kind}")
             )
             for name in VOLUMES
             for kind in self.kinds
         }
 
-    def await_writing(self, patience: float = 300.0) -> None:
+    def await_writing(self, timeout: float = 300.0) -> None:
         """Wait until every writer has completed a write that started after this call.
 
         All earlier stalls are then in the logs.
@@ -77,7 +77,7 @@ class Loads:
             newest = [own[-1] if own else None for own in notes.values()]
             return all(note and note.word == "acknowledged" and note.at - note.seconds > since for note in newest)
 
-        self._box.wait("every load writes", writing, patience, every=1)
+        self._box.wait("every load writes", writing, timeout, every=1)
 
     def read_all_again(self) -> None:
         """Restart the writer pods, so that they verify all their data with empty caches."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, order=True)
-class Note:
+class LogEntry:
     """One entry of a writer's log, recorded at wall-clock time `at`.
 
     `word` is one of:
@@ -37,13 +37,15 @@ class Wait:
     moved: bool = False
 
 
-def parse(texts: Iterable[str]) -> list[Note]:
+def parse(texts: Iterable[str]) -> list[LogEntry]:
     """Merge a writer's logs from all nodes in time order, ignoring an incomplete last line in each."""
     lines = (line.split(" ", 4) for text in texts for line in text.split("\n")[:-1])
-    return sorted(Note(float(at), word, int(number), float(seconds), text) for at, word, number, seconds, text in lines)
+    return sorted(
+        LogEntry(float(at), word, int(number), float(seconds), text) for at, word, number, seconds, text in lines
+    )
 
 
-def losses(notes: Sequence[Note]) -> list[str]:
+def losses(notes: Sequence[LogEntry]) -> list[str]:
     """Return a message for each error that the writer logged and each acknowledged write that was later missing."""
     found, acknowledged = [], 0
     for note in notes:
@@ -56,10 +58,10 @@ def losses(notes: Sequence[Note]) -> list[str]:
     return found
 
 
-def waits(notes: Sequence[Note], *, rounds: bool = False) -> list[Wait]:
+def waits(notes: Sequence[LogEntry], *, rounds: bool = False) -> list[Wait]:
     """Return the waits in a log. With `rounds`, a write and its verifying reads count as a single wait."""
     found: list[Wait] = []
-    before: Note | None = None
+    before: LogEntry | None = None
     started = False
     for note in notes:
         if note.word == "found":

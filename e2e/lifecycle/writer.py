@@ -49,9 +49,9 @@ class Blocks:
 
     pause = 0.2
 
-    def __init__(self, folder: Path, name: str, block: int = 0) -> None:
+    def __init__(self, directory: Path, name: str, block: int = 0) -> None:
         self._name, self._offset = f"{name}{block}", block * BLOCK
-        self._file = os.open(folder / name, os.O_RDWR | os.O_CREAT | os.O_DIRECT)
+        self._file = os.open(directory / name, os.O_RDWR | os.O_CREAT | os.O_DIRECT)
         os.posix_fallocate(self._file, 0, SLOTS * STRIDE)
         os.fsync(self._file)
         self._buffer = mmap.mmap(-1, BLOCK)
@@ -76,9 +76,9 @@ class Files:
 
     pause = 0.5
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, directory: Path, name: str) -> None:
         self._name = name
-        self._folder = folder / name
+        self._folder = directory / name
 
     def _record(self, number: int) -> bytes:
         return record(self._name, number, FILE_SIZES[number % len(FILE_SIZES)])
@@ -92,9 +92,9 @@ class Files:
             os.fsync(file.fileno())
         watch.step()
         (self._folder / "new").rename(self._folder / str(number % SLOTS))
-        folder = os.open(self._folder, os.O_RDONLY)
-        os.fsync(folder)
-        os.close(folder)
+        directory = os.open(self._folder, os.O_RDONLY)
+        os.fsync(directory)
+        os.close(directory)
         watch.step()
 
     def get(self, slot: int) -> int:
@@ -113,7 +113,7 @@ def check(found: int, slot: int, last: int) -> None:
     assert found == wanted, f"slot {slot} has record {found}, not {wanted}"
 
 
-def keep_cold(ring: Blocks | Files, *, new: bool) -> None:
+def verify_cold_ring(ring: Blocks | Files, *, new: bool) -> None:
     """Verify a ring that is written only once, writing it first if `new` is set.
 
     Data that is constantly overwritten would hide that a rebuild or a restore has lost old data.
@@ -124,19 +124,21 @@ def keep_cold(ring: Blocks | Files, *, new: bool) -> None:
         check(ring.get(number % SLOTS), number % SLOTS, SLOTS)
 
 
-def work(name: str, other: str, kind: str, folder: Path, stop: threading.Event) -> None:
+def work(name: str, other: str, kind: str, directory: Path, stop: threading.Event) -> None:
     notes = os.open(NOTES / f"{name}.{kind}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
     def note(word: str, number: int, seconds: float = 0.0, text: str = "") -> None:
         os.write(notes, f"{time.time():.3f} {word} {number} {seconds:.3f} {text}\n".encode())
 
     try:
-        ring = Blocks(folder, name) if kind == "block" else Files(folder, name)
+        ring = Blocks(directory, name) if kind == "block" else Files(directory, name)
         numbers = [ring.get(slot) for slot in range(SLOTS)]
         last = max(numbers)
         for slot, number in enumerate(numbers):
             check(number, slot, last)
-        keep_cold(Blocks(folder, name, 1) if kind == "block" else Files(folder, f"{name}-cold"), new=not last)
+        verify_cold_ring(
+            Blocks(directory, name, 1) if kind == "block" else Files(directory, f"{name}-cold"), new=not last
+        )
         note("found", last)
         while not stop.is_set():
             watch, slot = Stopwatch(), random.randrange(SLOTS)
@@ -145,7 +147,7 @@ def work(name: str, other: str, kind: str, folder: Path, stop: threading.Event) 
             check(ring.get(slot), slot, last)
             watch.step()
             if kind != "block":
-                Files(folder, other).get(slot)
+                Files(directory, other).get(slot)
                 watch.step()
             note("acknowledged", last, time.monotonic() - watch.began, f"{watch.longest:.3f}")
             stop.wait(ring.pause)
@@ -156,12 +158,12 @@ def work(name: str, other: str, kind: str, folder: Path, stop: threading.Event) 
 
 
 def main() -> None:
-    name, other, *folders = sys.argv[1:]
+    name, other, *directories = sys.argv[1:]
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     threads = [
-        threading.Thread(target=work, args=(name, other, kind, Path(folder), stop))
-        for kind, folder in (each.split("=") for each in folders)
+        threading.Thread(target=work, args=(name, other, kind, Path(directory), stop))
+        for kind, directory in (each.split("=") for each in directories)
     ]
     for thread in threads:
         thread.start()

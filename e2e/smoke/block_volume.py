@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 
 from e2e.smoke.workload import Workload, claim, pod
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.progress import Progress
 
 CLAIM = "curve-demo"
@@ -29,7 +29,7 @@ class Result:
     reader_node: str
 
 
-def run(box: Box, progress: Progress) -> Result:
+def run(box: KubeCluster, progress: Progress) -> Result:
     """Run the test, and raise AssertionError if the data read differs from the data written."""
     work = Workload(box)
     work.delete("pod/curve-writer", "pod/curve-reader")
@@ -50,5 +50,5 @@ def run(box: Box, progress: Progress) -> Result:
     work.delete("pod/curve-reader")
     if written != read or len(read) != 64:
         raise AssertionError(f"written {written!r}, read {read!r}")
-    progress.say(f"same data on both nodes: sha256 {read[:16]}…")
+    progress.log(f"same data on both nodes: sha256 {read[:16]}…")
     return Result(bound, ready, written, read, nodes[0], nodes[1])

@@ -7,14 +7,14 @@ import sys
 
 from curve_storage.errors import CurveError
 from e2e.smoke import block_volume, shared_volume
-from e2e.smoke.install import NAMESPACE, ROOM, Installation
-from e2e.testcluster.cluster import Box
+from e2e.smoke.install import NAMESPACE, REQUIRED_DISK_SPACE, Installation
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.progress import Progress
 
 
 def up(progress: Progress) -> None:
-    box = Box(progress=progress)
-    box.up(room=ROOM)
+    box = KubeCluster(progress=progress)
+    box.up(extra_space=REQUIRED_DISK_SPACE)
     installation = Installation(box, progress)
     installation.install()
     result = block_volume.run(box, progress)
@@ -46,7 +46,7 @@ def main() -> None:
     parser.add_argument("action", choices=("up", "down", "job", "install", "uninstall"))
     action = parser.parse_args().action
     progress = Progress()
-    box = Box(progress=progress)
+    box = KubeCluster(progress=progress)
     try:
         if action == "up":
             up(progress)

@@ -12,7 +12,7 @@ from typing import Any
 from curve_storage.units import MiB
 from e2e.smoke.install import NAMESPACE
 from e2e.smoke.workload import Workload, claim, pod
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 
 SIZE = 48 * MiB
 FIO = (
@@ -33,7 +33,7 @@ class Process:
     name: str
 
 
-def container_processes(box: Box, name: str, container: str = "") -> list[Process]:
+def container_processes(box: KubeCluster, name: str, container: str = "") -> list[Process]:
     """Return the processes in a pod's containers, found by cgroup and sorted by PID."""
     status = box.get("pod", name, "-n", NAMESPACE)["status"]
     ids = [
@@ -55,19 +55,19 @@ def container_processes(box: Box, name: str, container: str = "") -> list[Proces
     return sorted(found, key=lambda process: process.pid)
 
 
-def kill_main(box: Box, name: str, container: str = "") -> Process:
+def kill_main(box: KubeCluster, name: str, container: str = "") -> Process:
     """Send SIGKILL to a container's main process, which terminates the whole container."""
     victim = container_processes(box, name, container)[0]
     os.kill(victim.pid, signal.SIGKILL)
     return victim
 
 
-def data_processes(box: Box, host: str) -> list[Process]:
+def data_processes(box: KubeCluster, host: str) -> list[Process]:
     """Return the per-volume data processes in the volume host pod named `host`."""
     return [process for process in container_processes(box, host) if process.name.startswith("curve-vol-")]
 
 
-def pods(box: Box, component: str, node: str = "") -> list[dict[str, Any]]:
+def pods(box: KubeCluster, component: str, node: str = "") -> list[dict[str, Any]]:
     """Return the Curve pods with the given app.kubernetes.io/component label, optionally on one node only."""
     items = box.get("pods", "-n", NAMESPACE, "-l", f"app.kubernetes.io/component={component}")["items"]
     return [item for item in items if node in ("", item["spec"].get("nodeName"))]
@@ -80,7 +80,7 @@ def pod_name(item: dict[str, Any]) -> str:
 class VerifiedLoad:
     """A pod that runs fio with data verification on its own volume."""
 
-    def __init__(self, box: Box, name: str, node: str, seconds: int) -> None:
+    def __init__(self, box: KubeCluster, name: str, node: str, seconds: int) -> None:
         self._work = Workload(box)
         self._box = box
         self.name = name
@@ -95,9 +95,9 @@ class VerifiedLoad:
 
         self._box.wait(f"fio in pod {self.name} writes", writing, 180, every=0.5)
 
-    def result(self, patience: float = 300.0) -> float:
+    def result(self, timeout: float = 300.0) -> float:
         """Wait for fio to succeed, and return its longest write latency in seconds."""
-        text = self._work.finish(self.name, self.seconds + patience)
+        text = self._work.finish(self.name, self.seconds + timeout)
         job = json.loads(text[text.index("{") :])["jobs"][0]
         assert job["error"] == 0 and job["total_err" if "total_err" in job else "error"] == 0, text[-2000:]
         assert job["write"]["total_ios"] > 50, "fio hardly wrote: the fault would have been missed"

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.units import GiB
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.images import catalog
 from e2e.testcluster.kubernetes.node import OTHER_KUBELET_DIR
 from e2e.testcluster.progress import Progress
@@ -21,15 +21,15 @@ XFS_CLASS = "curve-block-xfs"
 FILES_CLASS = "curve-fs"
 FILESYSTEM = "shared"
 CHARTS = Path(__file__).resolve().parents[2] / "charts"
-HEALTHY_PATIENCE = 300.0
+HEALTHY_TIMEOUT = 300.0
 DISK = 6 * GiB
 """Bytes that each chunkserver preallocates. The first node runs two chunkservers."""
-ROOM = 4 * DISK
+REQUIRED_DISK_SPACE = 4 * DISK
 """Bytes of host disk space that a three-node installation needs."""
 OVER_PROVISIONING = "20"
 
 
-def split(reference: str) -> dict[str, str]:
+def split_image_reference(reference: str) -> dict[str, str]:
     """Split an image reference into the charts' `registry`, `repository` and `tag` values."""
     registry, _, rest = reference.partition("/")
     repository, _, tag = rest.rpartition(":")
@@ -58,7 +58,7 @@ def disks(node: str, *numbers: int, size: int = DISK) -> dict[str, Any]:
 
 def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Return the Helm values for each chart. `names` maps short image names to references (`catalog.references`)."""
-    product = split(names["curve"])
+    product = split_image_reference(names["curve"])
     return {
         "curve-operator": {"image": product},
         "curve-cluster": {
@@ -81,9 +81,9 @@ def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, A
             "cluster": {"name": CLUSTER},
             "otherKubeletDirs": [OTHER_KUBELET_DIR],
             "sidecars": {
-                "provisioner": {"image": split(names["csi-provisioner"])},
-                "attacher": {"image": split(names["csi-attacher"])},
-                "resizer": {"image": split(names["csi-resizer"])},
+                "provisioner": {"image": split_image_reference(names["csi-provisioner"])},
+                "attacher": {"image": split_image_reference(names["csi-attacher"])},
+                "resizer": {"image": split_image_reference(names["csi-resizer"])},
             },
         },
     }
@@ -92,7 +92,7 @@ def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, A
 class Installation:
     """Manages the three Helm releases on the test cluster. Every method is idempotent."""
 
-    def __init__(self, box: Box, progress: Progress) -> None:
+    def __init__(self, box: KubeCluster, progress: Progress) -> None:
         self._box = box
         self._progress = progress
         self.values = values(catalog.references(), [node.name for node in box.nodes()])
@@ -103,14 +103,14 @@ class Installation:
         self.install_operator()
         with self._progress.step("helm upgrade --install curve-cluster"):
             self.release("curve-cluster")
-        self._box.wait("CurveCluster healthy", self.healthy, HEALTHY_PATIENCE)
+        self._box.wait("CurveCluster healthy", self.healthy, HEALTHY_TIMEOUT)
         with self._progress.step("helm upgrade --install curve-csi"):
             self.release("curve-csi")
-        self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_PATIENCE)
+        self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_TIMEOUT)
 
     def await_filesystem(self) -> None:
         """Wait for the CurveFilesystem, which becomes ready after the cluster because it stores data on a volume."""
-        self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_PATIENCE)
+        self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_TIMEOUT)
 
     def filesystem_ready(self) -> bool:
         status = self._box.get("curvefilesystem", FILESYSTEM, "-n", NAMESPACE).get("status", {})
@@ -150,8 +150,8 @@ class Installation:
         """Upgrade one release with changed top-level values, and wait for the rollout."""
         self.values[chart].update(changed)
         self.release(chart)
-        self._box.wait(f"{chart} rolled out", self.rolled_out, HEALTHY_PATIENCE)
-        self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_PATIENCE)
+        self._box.wait(f"{chart} rolled out", self.rolled_out, HEALTHY_TIMEOUT)
+        self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_TIMEOUT)
 
     def rolled_out(self) -> bool:
         """Return whether every DaemonSet with a rolling update strategy is up to date and available on all nodes."""
@@ -175,12 +175,12 @@ class Installation:
         """
         self.remove_filesystems()
         self._box.helm("uninstall", "curve-csi", "--namespace", NAMESPACE, "--ignore-not-found")
-        self._box.wait("CurveCluster reports no volumes", self._empty, HEALTHY_PATIENCE)
+        self._box.wait("CurveCluster reports no volumes", self._empty, HEALTHY_TIMEOUT)
         if wipe and not self._gone():
             confirmed = json.dumps({"spec": {"cleanupConfirm": "Confirm"}})
             self._box.kubectl("patch", "curvecluster", CLUSTER, "-n", NAMESPACE, "--type=merge", "-p", confirmed)
         self._box.helm("uninstall", "curve-cluster", "--namespace", NAMESPACE, "--ignore-not-found")
-        self._box.wait("CurveCluster gone", self._gone, HEALTHY_PATIENCE)
+        self._box.wait("CurveCluster gone", self._gone, HEALTHY_TIMEOUT)
         self._box.helm("uninstall", "curve-operator", "--namespace", NAMESPACE, "--ignore-not-found")
 
     def _empty(self) -> bool:

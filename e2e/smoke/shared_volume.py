@@ -8,7 +8,7 @@ from typing import Any
 
 from e2e.smoke.install import FILES_CLASS
 from e2e.smoke.workload import DEFAULT, Workload, claim, pod
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.progress import Progress
 
 NAME = "curve-shared"
@@ -52,11 +52,11 @@ def deployment(replicas: int) -> dict[str, Any]:
     }
 
 
-def remove(box: Box) -> None:
+def remove(box: KubeCluster) -> None:
     Workload(box).delete(f"deployment/{NAME}", f"pvc/{NAME}")
 
 
-def run(box: Box, progress: Progress) -> Result:
+def run(box: KubeCluster, progress: Progress) -> Result:
     """Run the test and leave the pods running. Raise AssertionError if a pod cannot verify every pod's file."""
     work, nodes = Workload(box), sorted(node.name for node in box.nodes())
     remove(box)
@@ -74,5 +74,5 @@ def run(box: Box, progress: Progress) -> Result:
         checked = sorted(work.run(name, "sh", "-c", "cd /data; sha256sum --check sums 2>&1 || true").splitlines())
         if checked != [f"{each}.blob: OK" for each in nodes]:
             raise AssertionError(f"the data read on {node} differ from what was written: {checked}")
-    progress.say(f"each of {len(pods)} pods reads what all have written")
+    progress.log(f"each of {len(pods)} pods reads what all have written")
     return Result(ready, pods)

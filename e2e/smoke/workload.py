@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from e2e.smoke.install import STORAGE_CLASS
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.command import CommandFailed
 from e2e.testcluster.images import catalog
 
@@ -33,7 +33,7 @@ def claim(
     }
 
 
-def late_class(name: str, parameters: dict[str, str] | None = None, **fields: Any) -> dict[str, Any]:
+def late_binding_class(name: str, parameters: dict[str, str] | None = None, **fields: Any) -> dict[str, Any]:
     """Return a StorageClass with WaitForFirstConsumer binding whose deleted volumes skip the recycle bin."""
     return {
         "apiVersion": "storage.k8s.io/v1",
@@ -74,7 +74,7 @@ def pod(
 class Workload:
     """Inspects and deletes test pods and PVCs in the default namespace."""
 
-    def __init__(self, box: Box) -> None:
+    def __init__(self, box: KubeCluster) -> None:
         self._box = box
 
     def phase(self, name: str) -> str:
@@ -87,9 +87,9 @@ class Workload:
         conditions = self._box.get("pod", name, "-n", DEFAULT)["status"].get("conditions", [])
         return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
 
-    def finish(self, name: str, patience: float = 180.0) -> str:
+    def finish(self, name: str, timeout: float = 180.0) -> str:
         """Wait for a pod to finish and return its log, or raise AssertionError with the log if it failed."""
-        self._box.wait(f"pod {name} done", lambda: self.phase(name) in ("Succeeded", "Failed"), patience)
+        self._box.wait(f"pod {name} done", lambda: self.phase(name) in ("Succeeded", "Failed"), timeout)
         text = self.logs(name)
         if self.phase(name) != "Succeeded":
             raise AssertionError(f"pod {name} failed: {text[-2000:]}")

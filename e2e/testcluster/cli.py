@@ -11,11 +11,11 @@ import typer
 
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from e2e.testcluster import packages as debian
-from e2e.testcluster.cluster import Box
-from e2e.testcluster.host.state import sole_operation
+from e2e.testcluster.cluster import KubeCluster
+from e2e.testcluster.host.state import cluster_lock
 from e2e.testcluster.images.catalog import references
 from e2e.testcluster.images.gobuild import PROGRAMS, GoBuilder, find
-from e2e.testcluster.paths import Places
+from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
 app = typer.Typer(
@@ -31,7 +31,7 @@ def tools(
     only: Annotated[list[str] | None, typer.Option(help="Build just this program; may be repeated.")] = None,
 ) -> None:
     """Build and cache the Go programs (etcd, containerd, Kubernetes, CSI sidecars, helm). The first run takes minutes."""
-    places = Places.default()
+    places = ClusterPaths.default()
     GoBuilder(places, Progress()).ensure(find(only) if only else PROGRAMS)
     print(places.bin)
 
@@ -52,7 +52,7 @@ def up(
     bare: Annotated[bool, typer.Option("--bare", help="Do not build the Curve image.")] = False,
 ) -> None:
     """Start the test cluster, or update the packages, programs and images of a running one."""
-    box = Box()
+    box = KubeCluster()
     box.up(nodes, zones=zones, product=not bare)
     print(
         f"The test cluster is up. Try: python -m e2e.testcluster kubectl get nodes; export KUBECONFIG={box.kubeconfig}"
@@ -62,13 +62,13 @@ def up(
 @app.command()
 def down() -> None:
     """Tear the test cluster down, keeping only caches and logs. This also works after a crash."""
-    Box().down()
+    KubeCluster().down()
 
 
 @app.command()
 def status() -> None:
     """Show the nodes, the supervised processes and the path of the kubeconfig."""
-    box = Box()
+    box = KubeCluster()
     if not box.running():
         sys.exit(
             "The test cluster is not running."
@@ -82,13 +82,13 @@ def status() -> None:
         word = "runs" if process["alive"] else "exited, restarting"
         print(f"{process['name']:24} pid {process['pid']:<10} {word}, {process['restarts']} restarts")
     print(f"kubeconfig               {box.kubeconfig}")
-    print(f"logs                     {box.places.logs}")
+    print(f"logs                     {box.paths.logs}")
 
 
 @app.command()
 def kubeconfig() -> None:
     """Print the path of the kubeconfig: export KUBECONFIG=$(python -m e2e.testcluster kubeconfig)."""
-    box = Box()
+    box = KubeCluster()
     box.environment()
     print(box.kubeconfig)
 
@@ -96,8 +96,8 @@ def kubeconfig() -> None:
 PASSED_ON = ("kubectl", "helm")
 
 
-def _become(program: str, arguments: list[str]) -> None:
-    box = Box()
+def _exec_program(program: str, arguments: list[str]) -> None:
+    box = KubeCluster()
     command = box.command(program, *arguments)
     os.execve(command[0], command, {**os.environ, **box.environment()})
 
@@ -105,13 +105,13 @@ def _become(program: str, arguments: list[str]) -> None:
 @app.command(context_settings={"ignore_unknown_options": True})
 def kubectl(arguments: list[str]) -> None:
     """Run kubectl against the test cluster with the given arguments."""
-    _become("kubectl", arguments)
+    _exec_program("kubectl", arguments)
 
 
 @app.command(context_settings={"ignore_unknown_options": True})
 def helm(arguments: list[str]) -> None:
     """Run helm against the test cluster with the given arguments."""
-    _become("helm", arguments)
+    _exec_program("helm", arguments)
 
 
 @app.command()
@@ -122,7 +122,7 @@ def images(
 ) -> None:
     """List the container images that are preloaded on the nodes."""
     if refresh:
-        for name in Box().refresh_images():
+        for name in KubeCluster().refresh_images():
             print(f"loaded {name}")
         return
     for short, name in references().items():
@@ -132,7 +132,7 @@ def images(
 @app.command("load-image")
 def load_image(archive: Annotated[Path, typer.Argument(help="An OCI archive.", exists=True)]) -> None:
     """Load a container image into every running node."""
-    Box().load_image(archive)
+    KubeCluster().load_image(archive)
 
 
 @app.command()
@@ -142,7 +142,7 @@ def node(
     command: Annotated[list[str] | None, typer.Argument(help="For exec: what to run inside the node.")] = None,
 ) -> None:
     """Stop, start, reboot, partition or heal a node, or run a command in it (exec NAME -- COMMAND ...)."""
-    one = Box().node(name)
+    one = KubeCluster().node(name)
     if action == "exec":
         enter = ["nsenter", "--target", str(one.init()), "--all", "--wdns=/", "--", *(command or ["bash"])]
         os.execvp(enter[0], enter)
@@ -155,7 +155,7 @@ def node(
     }
     if action not in actions:
         raise InvalidArgument("no such action", where=action, todo=f"Known are: {', '.join(actions)}, exec.")
-    with Progress().step(f"{one.name}: {action}"), sole_operation():
+    with Progress().step(f"{one.name}: {action}"), cluster_lock():
         actions[action]()
 
 
@@ -166,12 +166,12 @@ def logs(
     lines: Annotated[int, typer.Option("--lines", "-n")] = 50,
 ) -> None:
     """Show the log of one process, or list all logs. Logs are kept until the next cluster starts."""
-    folder = Box().places.logs
+    directory = KubeCluster().paths.logs
     if name is None:
-        for file in sorted(folder.glob("*.log")):
+        for file in sorted(directory.glob("*.log")):
             print(file.stem)
         return
-    file = folder / f"{name}.log"
+    file = directory / f"{name}.log"
     if not file.exists():
         raise NotFound("no such log", where=name, todo="`python -m e2e.testcluster logs` lists them.")
     os.execvp("tail", ["tail", f"--lines={lines}", *(["--follow=name"] if follow else []), str(file)])
@@ -181,7 +181,7 @@ def main() -> None:
     try:
         # Bypass the option parser, which would consume "--" and "--help" instead of passing them on.
         if sys.argv[1:2] and sys.argv[1] in PASSED_ON:
-            _become(sys.argv[1], sys.argv[2:])
+            _exec_program(sys.argv[1], sys.argv[2:])
         app()
     except CurveError as error:
         sys.exit(f"error: {error}")

@@ -16,37 +16,39 @@ from e2e.testcluster import packages, preflight
 from e2e.testcluster.command import Argument, CommandFailed, run
 from e2e.testcluster.host import cgroups, network
 from e2e.testcluster.host.network import NodeNetwork
-from e2e.testcluster.host.state import State, StateFile, boot_id, cache_in_use, sole_operation, start_time
+from e2e.testcluster.host.state import State, StateFile, boot_id, cluster_lock, image_cache_lock, start_time
 from e2e.testcluster.host.supervisor import ProcessSpec
-from e2e.testcluster.host.supervisor_client import Control, start_supervisor
-from e2e.testcluster.host.teardown import sweep
+from e2e.testcluster.host.supervisor_client import SupervisorClient, start_supervisor
+from e2e.testcluster.host.teardown import tear_down
 from e2e.testcluster.images import catalog, dockerfile
 from e2e.testcluster.images.catalog import Archive
 from e2e.testcluster.images.gobuild import GoBuilder
-from e2e.testcluster.images.preload import Seed
+from e2e.testcluster.images.preload import SeedImageStore
 from e2e.testcluster.kubernetes import control_plane, pki
 from e2e.testcluster.kubernetes.node import Node
-from e2e.testcluster.node_operations import BoxNode
-from e2e.testcluster.paths import MANIFESTS, Places
+from e2e.testcluster.node_operations import ClusterNode
+from e2e.testcluster.paths import MANIFESTS, ClusterPaths
 from e2e.testcluster.progress import Progress
 
 API_PORT = 16443
-API_PATIENCE = 120.0
-NODE_PATIENCE = 180.0
+API_TIMEOUT = 120.0
+NODE_TIMEOUT = 180.0
 SUPERVISOR_GROUP = "supervisor"
 
 
-class Box:
+class KubeCluster:
     """A handle to this machine's Kubernetes test cluster. Any process that runs as root can use it."""
 
-    def __init__(self, places: Places | None = None, progress: Progress | None = None) -> None:
-        self._given = places or Places.default()
+    def __init__(self, places: ClusterPaths | None = None, progress: Progress | None = None) -> None:
+        self._configured_paths = places or ClusterPaths.default()
         self._progress = progress or Progress()
-        self._file = StateFile(self._given.state)
+        self._file = StateFile(self._configured_paths.state)
 
     # Startup and teardown
 
-    def up(self, nodes: int = 3, *, zones: int = 0, product: bool = True, room: int = 0, off: int = 0) -> None:
+    def up(
+        self, nodes: int = 3, *, zones: int = 0, product: bool = True, extra_space: int = 0, stopped_nodes: int = 0
+    ) -> None:
         """Start the cluster, or update a running one, and wait until it is ready.
 
         After a failure, whatever has started keeps running so that its logs can be inspected. `down` removes it.
@@ -59,28 +61,28 @@ class Box:
             extra_space: Bytes of host disk space that the workloads of a new cluster will need.
             stopped_nodes: How many of the last nodes stay off until they are started explicitly.
         """
-        with sole_operation():
-            preflight.check(self._given, 0 if self.running() else room)
+        with cluster_lock():
+            preflight.check(self._configured_paths, 0 if self.running() else extra_space)
             packages.ensure(self._progress)
-            GoBuilder(self._given, self._progress).ensure()
+            GoBuilder(self._configured_paths, self._progress).ensure()
             archives, seed = self._images(product)
             state = self._file.load()
             if state is None or state.phase != "up" or state.supervisor_pid() is None:
                 self._remove_leftovers(state)
-                self._start(nodes, zones, off, archives, seed)
+                self._start(nodes, zones, stopped_nodes, archives, seed)
             else:
                 self._load_changed(archives)
             self._await_ready()
 
     def down(self) -> None:
         """Tear the cluster down from any state, keeping only caches and logs. Raise Aborted if something remains."""
-        with sole_operation():
+        with cluster_lock():
             state = self._file.load()
             with self._progress.step("tearing down the test cluster"):
-                complaints = sweep(self._given, state)
-        if complaints:
+                errors = tear_down(self._configured_paths, state)
+        if errors:
             raise Aborted(
-                "; ".join(complaints),
+                "; ".join(errors),
                 where="test cluster",
                 todo="Stop the processes that use these resources, then run `down` again.",
             )
@@ -96,15 +98,15 @@ class Box:
     # Access
 
     @property
-    def places(self) -> Places:
+    def paths(self) -> ClusterPaths:
         """The paths of the running cluster, which may have been started from another checkout."""
         state = self._file.load()
-        return state.places if state else self._given
+        return state.places if state else self._configured_paths
 
     @property
     def kubeconfig(self) -> Path:
         """The path of a kubeconfig that reaches the cluster from the host through a loopback port."""
-        return self.places.kubeconfig
+        return self.paths.kubeconfig
 
     def kubectl(self, *arguments: Argument, stdin: str | None = None, timeout: float = 120.0) -> str:
         """Run kubectl and return its standard output, or raise CommandFailed."""
@@ -126,7 +128,7 @@ class Box:
 
     def command(self, program: str, *arguments: Argument) -> list[str]:
         """Return the command line that runs one of the cluster's cached programs, such as kubectl."""
-        return [str(self.places.bin / program), *map(str, arguments)]
+        return [str(self.paths.bin / program), *map(str, arguments)]
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables for kubectl and helm, or raise FailedPrecondition if the cluster is down."""
@@ -144,16 +146,16 @@ class Box:
 
     def refresh_images(self) -> list[str]:
         """Rebuild the images whose sources changed, load them into the nodes, and return their names."""
-        with sole_operation():
+        with cluster_lock():
             archives, _ = self._images(product=True)
             return self._load_changed(archives)
 
-    def nodes(self) -> list[BoxNode]:
+    def nodes(self) -> list[ClusterNode]:
         state = self._running_state()
         nodes = _nodes(state)
-        return [BoxNode(node, nodes, Control(self._given.control)) for node in nodes]
+        return [ClusterNode(node, nodes, SupervisorClient(self._configured_paths.control)) for node in nodes]
 
-    def node(self, name: str) -> BoxNode:
+    def node(self, name: str) -> ClusterNode:
         """Return a node by name (`curve-box-2`) or number (`2`), or raise NotFound."""
         for node in self.nodes():
             if name in (node.name, node.name.rpartition("-")[2]):
@@ -164,21 +166,21 @@ class Box:
     def processes(self) -> list[dict[str, Any]]:
         """Return the status of every process that the supervisor manages."""
         self._running_state()
-        return Control(self._given.control).processes()
+        return SupervisorClient(self._configured_paths.control).processes()
 
-    def run_beside(self, name: str, *command: Argument) -> None:
+    def run_external_server(self, name: str, *command: Argument) -> None:
         """Start a server outside Kubernetes, unless one with this name is already running.
 
         Pods reach it at `network.CONTROL_PLANE`. It is stopped with the cluster.
         """
         if all(process["name"] != name for process in self.processes()):
-            log, inside = self.places.logs / f"{name}.log", network.control_plane_namespace()
+            log, inside = self.paths.logs / f"{name}.log", network.control_plane_namespace()
             spec = ProcessSpec(name, [*map(str, command)], str(log), control_plane.CGROUP, str(inside))
-            Control(self._given.control).start(spec)
+            SupervisorClient(self._configured_paths.control).start(spec)
 
-    def wait(self, what: str, done: Callable[[], object], patience: float = 120.0, every: float = 0.25) -> None:
+    def wait(self, what: str, done: Callable[[], object], timeout: float = 120.0, every: float = 0.25) -> None:
         """Poll until `done` returns a true value, ignoring failed commands. Raise DeadlineExceeded on timeout."""
-        end = time.monotonic() + patience
+        end = time.monotonic() + timeout
         reason = ""
         with self._progress.step(what) as step:
             while True:
@@ -190,7 +192,7 @@ class Box:
                 if time.monotonic() > end:
                     last = f"; last seen: {reason}" if reason else ""
                     raise DeadlineExceeded(
-                        f"not within {patience:.0f} s{last}", where=what, todo="Check `python -m e2e.testcluster logs`."
+                        f"not within {timeout:.0f} s{last}", where=what, todo="Check `python -m e2e.testcluster logs`."
                     )
                 time.sleep(every)
 
@@ -198,25 +200,25 @@ class Box:
 
     def _images(self, product: bool) -> tuple[list[Archive], Path]:
         """Build all images, and return their archives and the containerd image store that contains them."""
-        with cache_in_use(self._given):
-            archives = catalog.go_archives(self._given, self._progress)
+        with image_cache_lock(self._configured_paths):
+            archives = catalog.go_archives(self._configured_paths, self._progress)
             targets = [target for target in dockerfile.TARGETS if product or target.reference != catalog.PRODUCT]
-            archives += dockerfile.archives(self._given, self._progress, targets)
-            return archives, Seed(self._given, self._progress).ensure(archives)
+            archives += dockerfile.archives(self._configured_paths, self._progress, targets)
+            return archives, SeedImageStore(self._configured_paths, self._progress).ensure(archives)
 
     def _remove_leftovers(self, state: State | None) -> None:
         if state is None and not self.exists():
             return
         with self._progress.step("removing the remains of an earlier test cluster"):
-            if complaints := sweep(self._given, state):
+            if errors := tear_down(self._configured_paths, state):
                 raise Aborted(
-                    "; ".join(complaints),
+                    "; ".join(errors),
                     where="test cluster",
                     todo="Stop the processes that use these resources, then run `down`.",
                 )
 
     def _start(self, count: int, zones: int, off: int, archives: Sequence[Archive], seed: Path) -> None:
-        places = self._given
+        places = self._configured_paths
         state = self._file.save(State(cache=str(places.cache), boot=boot_id(), nodes=count))
         with self._progress.step("namespaces, certificates, image stores"):
             run(["rm", "-rf", "--one-file-system", places.logs])
@@ -232,9 +234,9 @@ class Box:
                 places.control, places.logs / "supervisor.log", f"{cgroups.TOP}/{SUPERVISOR_GROUP}"
             )
             self._file.update(supervisor=(supervisor, start_time(supervisor)))
-            credentials = places.box / "credentials"
+            credentials = places.cluster_dir / "credentials"
             authority, admin = control_plane.write_credentials(credentials)
-            control = Control(places.control)
+            control = SupervisorClient(places.control)
             inside = network.control_plane_namespace()
             port = control.forward(inside, network.CONTROL_PLANE, control_plane.API_PORT, API_PORT)
             self._file.update(api_port=port)
@@ -245,17 +247,17 @@ class Box:
             for process in (store, server):
                 control.start(process)
             proxy = (credentials / "kube-proxy.conf").read_text()
-            with cache_in_use(places):
+            with image_cache_lock(places):
                 for node in nodes:
                     node.prepare(authority, proxy)
                     node.take_images(seed)
             self._remember_images(archives)
-        self.wait("API server", lambda: self.kubectl("get", "--raw=/readyz") == "ok", API_PATIENCE)
+        self.wait("API server", lambda: self.kubectl("get", "--raw=/readyz") == "ok", API_TIMEOUT)
         for process in clients:
             control.start(process)
         self._install_dns()
         with self._progress.step("starting the nodes"), ThreadPoolExecutor(count) as pool:
-            list(pool.map(BoxNode.start, [BoxNode(node, nodes, control) for node in nodes[: count - off]]))
+            list(pool.map(ClusterNode.start, [ClusterNode(node, nodes, control) for node in nodes[: count - off]]))
         self._file.update(phase="up")
 
     def _raise_sysctls(self) -> None:
@@ -280,24 +282,24 @@ class Box:
             status = self.get("deployment", "coredns", "-n", "kube-system").get("status", {})
             return bool(status.get("availableReplicas", 0))
 
-        self.wait("nodes ready", ready, NODE_PATIENCE)
-        self.wait("cluster DNS", named, NODE_PATIENCE)
+        self.wait("nodes ready", ready, NODE_TIMEOUT)
+        self.wait("cluster DNS", named, NODE_TIMEOUT)
 
     # Updating the images of a running cluster
 
     def _remember_images(self, archives: Sequence[Archive]) -> None:
         present = {archive.reference: archive.key for archive in archives}
-        (self._given.box / "images.json").write_text(json.dumps(present, indent=1))
+        (self._configured_paths.cluster_dir / "images.json").write_text(json.dumps(present, indent=1))
 
     def _load_changed(self, archives: Sequence[Archive]) -> list[str]:
         loaded: dict[str, str] = {}
         with suppress(FileNotFoundError):
-            loaded = json.loads((self.places.box / "images.json").read_text())
+            loaded = json.loads((self.paths.cluster_dir / "images.json").read_text())
         changed = [archive for archive in archives if loaded.get(archive.reference) != archive.key]
         for archive in changed:
             with self._progress.step(f"loading {archive.reference} into the nodes"):
                 self.load_image(archive.path)
-        (self.places.box / "images.json").write_text(
+        (self.paths.cluster_dir / "images.json").write_text(
             json.dumps({**loaded, **{archive.reference: archive.key for archive in changed}}, indent=1)
         )
         return [archive.reference for archive in changed]

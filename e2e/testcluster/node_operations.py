@@ -9,17 +9,17 @@ from pathlib import Path
 from curve_storage.errors import DeadlineExceeded, FailedPrecondition, Unavailable
 from e2e.testcluster.command import Argument, CommandFailed, run
 from e2e.testcluster.host import cgroups, network, teardown
-from e2e.testcluster.host.supervisor_client import Control
+from e2e.testcluster.host.supervisor_client import SupervisorClient
 from e2e.testcluster.images import preload
 from e2e.testcluster.kubernetes.node import CONTAINERD_SOCKET, PROGRAMS, Node
 
-START_PATIENCE = 60.0
+START_TIMEOUT = 60.0
 
 
-class BoxNode:
+class ClusterNode:
     """A handle to one node. `stop` simulates a power failure: all processes die immediately, and disks are kept."""
 
-    def __init__(self, node: Node, all_nodes: list[Node], control: Control) -> None:
+    def __init__(self, node: Node, all_nodes: list[Node], control: SupervisorClient) -> None:
         self._node = node
         self._all = all_nodes
         self._control = control
@@ -113,7 +113,7 @@ class BoxNode:
         cgroups.remove(self._node.group)
 
     def _await_containerd(self) -> None:
-        end = time.monotonic() + START_PATIENCE
+        end = time.monotonic() + START_TIMEOUT
         while time.monotonic() < end:
             try:
                 run([self._node.places.bin / "ctr", "--address", self.crictl_socket(), "version"], timeout=10)

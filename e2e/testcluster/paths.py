@@ -19,7 +19,7 @@ PROGRAM_SOURCES = Path(__file__).resolve().parent / "programs"
 MANIFESTS = Path(__file__).resolve().parent / "manifests"
 
 
-def box_name(given: str) -> str:
+def validate_cluster_name(given: str) -> str:
     """Validate $CURVE_BOX_NAME, and raise ConfigError if its resources could be confused with another cluster's."""
     if not re.fullmatch(r"curve-box(-[a-z]+)?", given):
         raise ConfigError(
@@ -30,7 +30,7 @@ def box_name(given: str) -> str:
 
 # This name appears in all of the cluster's resources: network namespaces, cgroups, node names and the directory in
 # /run.
-NAME = box_name(os.environ.get("CURVE_BOX_NAME", "curve-box"))
+NAME = validate_cluster_name(os.environ.get("CURVE_BOX_NAME", "curve-box"))
 RUNTIME = Path("/run") / NAME
 
 
@@ -43,14 +43,14 @@ def cache_from_environment() -> Path:
 
 
 @dataclass(frozen=True)
-class Places:
+class ClusterPaths:
     """The paths below a cache directory and a runtime directory. This class does not create them."""
 
     cache: Path
     runtime: Path = RUNTIME
 
     @classmethod
-    def default(cls) -> Places:
+    def default(cls) -> ClusterPaths:
         return cls(cache_from_environment())
 
     @property
@@ -78,17 +78,17 @@ class Places:
         return self.cache / "seed"
 
     @property
-    def box(self) -> Path:
+    def cluster_dir(self) -> Path:
         """The cluster's data directory, which holds the control plane's data, the nodes and the logs."""
         return self.cache / NAME.removeprefix("curve-")
 
     @property
     def logs(self) -> Path:
-        return self.box / "logs"
+        return self.cluster_dir / "logs"
 
     @property
     def kubeconfig(self) -> Path:
-        return self.box / "kubeconfig"
+        return self.cluster_dir / "kubeconfig"
 
     @property
     def state(self) -> Path:

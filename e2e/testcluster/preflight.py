@@ -9,7 +9,7 @@ from pathlib import Path
 from curve_storage.errors import FailedPrecondition, NoSpace, PermissionDenied
 from curve_storage.units import GiB
 from e2e.testcluster.host import cgroups
-from e2e.testcluster.paths import Places
+from e2e.testcluster.paths import ClusterPaths
 
 FREE_SPACE = 5 * GiB
 """Bytes that the cluster itself needs for caches, images and logs."""
@@ -19,7 +19,7 @@ SYSCTLS = {
 }
 
 
-def check(places: Places, room: int = 0) -> None:
+def check(places: ClusterPaths, extra_space: int = 0) -> None:
     """Raise a CurveError with a remedy if a prerequisite is missing. `extra_space` is the bytes that workloads need."""
     if os.geteuid() != 0:
         raise PermissionDenied(
@@ -37,9 +37,9 @@ def check(places: Places, room: int = 0) -> None:
     cgroups.check()
     places.cache.mkdir(parents=True, exist_ok=True)
     free = shutil.disk_usage(places.cache).free
-    needed = FREE_SPACE + room
+    needed = FREE_SPACE + extra_space
     if free < needed:
-        of_pods = f", {room / GiB:.0f} of them for the workloads" if room else ""
+        of_pods = f", {extra_space / GiB:.0f} of them for the workloads" if extra_space else ""
         raise NoSpace(
             f"{free / GiB:.1f} GiB free, {needed / GiB:.0f} GiB are needed{of_pods}",
             where=str(places.cache),

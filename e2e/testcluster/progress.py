@@ -10,8 +10,8 @@ from typing import TextIO
 
 from curve_storage.clock import Clock, SystemClock
 
-FIRST_SIGN = 2.0
-SIGN_OF_LIFE = 10.0
+FIRST_REPORT_DELAY = 2.0
+REPORT_INTERVAL = 10.0
 
 
 class Step:
@@ -35,7 +35,7 @@ class Progress:
     def elapsed(self) -> float:
         return self._clock.monotonic() - self._start
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         with self._lock:
             print(f"[{self.elapsed:6.1f}s] {text}", file=self._out, flush=True)
 
@@ -45,11 +45,11 @@ class Progress:
         step, begin, done = Step(text), self._clock.monotonic(), threading.Event()
 
         def signs() -> None:
-            wait = FIRST_SIGN
+            wait = FIRST_REPORT_DELAY
             while not done.wait(wait):
                 detail = f": {step.detail}" if step.detail else ""
-                self.say(f"{text} …{detail}")
-                wait = SIGN_OF_LIFE
+                self.log(f"{text} …{detail}")
+                wait = REPORT_INTERVAL
 
         thread = threading.Thread(target=signs, daemon=True)
         thread.start()
@@ -58,4 +58,4 @@ class Progress:
         finally:
             done.set()
             thread.join()
-        self.say(f"{text}: done in {self._clock.monotonic() - begin:.1f} s")
+        self.log(f"{text}: done in {self._clock.monotonic() - begin:.1f} s")

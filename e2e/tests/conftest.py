@@ -6,19 +6,19 @@ from collections.abc import Iterator
 
 import pytest
 
-from e2e.smoke.install import ROOM, Installation
+from e2e.smoke.install import REQUIRED_DISK_SPACE, Installation
 from e2e.smoke.workload import Workload
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.progress import Progress
 
 
 @pytest.fixture(scope="session")
-def box() -> Iterator[Box]:
+def box() -> Iterator[KubeCluster]:
     """Provide the running test cluster, with images built from this checkout."""
-    found = Box()
+    found = KubeCluster()
     was_running, was_there = found.running(), found.exists()
     try:
-        found.up(room=ROOM)
+        found.up(extra_space=REQUIRED_DISK_SPACE)
     except BaseException:
         # Clean up a partial start. Otherwise the next run would assume that someone else owns the cluster and keep it.
         if not was_there:
@@ -30,7 +30,7 @@ def box() -> Iterator[Box]:
 
 
 @pytest.fixture(scope="session")
-def installation(box: Box) -> Iterator[Installation]:
+def installation(box: KubeCluster) -> Iterator[Installation]:
     """Provide the same Curve installation as `make up`. An existing installation is kept afterwards."""
     made = Installation(box, Progress())
     was_there = made.has_operator()

@@ -24,7 +24,7 @@ SYSCTLS = (
     "net/ipv4/ip_forward",
     "net/netfilter/nf_conntrack_max",
 )
-FOLDERS = ("/", "/etc", "/etc/cni/net.d", "/opt", "/run", "/var/lib", "/var/log")
+DIRECTORIES = ("/", "/etc", "/etc/cni/net.d", "/opt", "/run", "/var/lib", "/var/log")
 FIRST_USE = {"/run/netns", "/etc/cni", "/etc/cni/net.d/cni.lock", "/var/lib/containers"}
 """Paths that `ip netns` and buildah create on first use. They do not count as leaks."""
 
@@ -51,7 +51,7 @@ class Traces:
         }
 
 
-def look(name: str, data: Path) -> Traces:
+def snapshot_host(name: str, data: Path) -> Traces:
     """Take a snapshot of the host's resources, given the test cluster's name and data directory.
 
     Resources of unrelated programs are ignored: mounts and loop devices below the temporary directory, and loop devices
@@ -78,7 +78,7 @@ def look(name: str, data: Path) -> Traces:
             for setting in SYSCTLS
             if Path("/proc/sys", setting).exists()
         ),
-        folders=frozenset(str(each) for folder in FOLDERS for each in Path(folder).glob("*")) - FIRST_USE,
+        folders=frozenset(str(each) for directory in DIRECTORIES for each in Path(directory).glob("*")) - FIRST_USE,
         processes=frozenset(_processes(name, data)),
     )
 
@@ -93,14 +93,14 @@ def _backing(number: int) -> str:
 def _processes(name: str, data: Path) -> list[str]:
     """Return the processes that are in the cluster's cgroups or have its data directory on their command line."""
     found = []
-    for folder in Path("/proc").iterdir():
-        if not folder.name.isdecimal():
+    for directory in Path("/proc").iterdir():
+        if not directory.name.isdecimal():
             continue
         try:
-            words = (folder / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-            groups = (folder / "cgroup").read_text()
+            words = (directory / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
+            groups = (directory / "cgroup").read_text()
         except OSError:
             continue
         if f":/{name}/" in groups or (str(data) in words and "pytest" not in words):
-            found.append(f"{folder.name} {words[:100]}")
+            found.append(f"{directory.name} {words[:100]}")
     return found

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from e2e.smoke.install import NAMESPACE as OPERATOR_NAMESPACE
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.command import CommandFailed
 from e2e.testcluster.images import catalog
 
 NAMESPACE = "curve-check"
 """The namespace must exist, and the operator must watch it: `Installation.install_operator(NAMESPACE)`."""
-HEALTHY_PATIENCE = 180.0
+HEALTHY_TIMEOUT = 180.0
 CLIENT = """mds: [{name}-mds-0.{name}-mds.{namespace}.svc:6700]
 tls: {{ca: /etc/curve/tls/ca.crt, cert: /etc/curve/tls/tls.crt, key: /etc/curve/tls/tls.key}}
 """
@@ -47,20 +47,20 @@ asyncio.run(main(*sys.argv[1:]))
 class SmallCluster:
     """A minimal CurveCluster on the first node. `spec` overrides top-level fields of its spec."""
 
-    def __init__(self, box: Box, name: str, **spec: Any) -> None:
+    def __init__(self, box: KubeCluster, name: str, **spec: Any) -> None:
         self._box = box
         self.name = name
         self.node = box.nodes()[0].name
         self._spec = spec
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The host path of the cluster's data directory."""
-        return self._box.places.box / self.node / "curve" / self.name
+        return self._box.paths.cluster_dir / self.node / "curve" / self.name
 
     @property
     def disk(self) -> Path:
-        return self.folder / "disk"
+        return self.directory / "disk"
 
     def create(self) -> None:
         """Apply the CurveCluster without waiting for it to become ready."""
@@ -108,7 +108,7 @@ class SmallCluster:
 
     def await_healthy(self) -> None:
         self._box.wait(
-            f"cluster {self.name} healthy", lambda: self.status().get("health") == "Healthy", HEALTHY_PATIENCE
+            f"cluster {self.name} healthy", lambda: self.status().get("health") == "Healthy", HEALTHY_TIMEOUT
         )
 
     def delete(self) -> None:
@@ -155,7 +155,7 @@ class SmallCluster:
         return self.run("python", "-c", TRANSFER, action, path).strip()
 
 
-def active_operator(box: Box) -> str:
+def active_operator(box: KubeCluster) -> str:
     """Return the name of the operator pod that holds the leader Lease, or "" if there is none."""
     try:
         lease = box.get("lease", "curve-operator", "-n", OPERATOR_NAMESPACE)

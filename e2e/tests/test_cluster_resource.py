@@ -16,7 +16,7 @@ import pytest
 from e2e.smoke.faults import container_processes, kill_main
 from e2e.smoke.install import NAMESPACE as OPERATOR_NAMESPACE
 from e2e.smoke.install import Installation
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.command import CommandFailed
 from e2e.testcluster.progress import Progress
 from e2e.tests.small_cluster import NAMESPACE, SmallCluster, active_operator
@@ -29,7 +29,7 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def operator(box: Box) -> Iterator[None]:
+def operator(box: KubeCluster) -> Iterator[None]:
     """Install the operator so that it also watches the test namespace, and restore the previous state afterwards."""
     made = Installation(box, Progress())
     was_there = made.has_operator()
@@ -45,7 +45,7 @@ def operator(box: Box) -> Iterator[None]:
     box.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found", "--timeout=120s", timeout=150)
 
 
-def rolled_out(box: Box) -> bool:
+def rolled_out(box: KubeCluster) -> bool:
     """Return whether all operator pods run the current template, including terminating ones that may hold the Lease."""
     pods = box.get("pods", "-n", OPERATOR_NAMESPACE, "-l", "app.kubernetes.io/name=curve-operator")["items"]
     wanted = box.get("deployment", "curve-operator", "-n", OPERATOR_NAMESPACE)["spec"]
@@ -55,14 +55,14 @@ def rolled_out(box: Box) -> bool:
 
 
 @pytest.fixture(scope="module")
-def small(box: Box, operator: None) -> Iterator[SmallCluster]:
+def small(box: KubeCluster, operator: None) -> Iterator[SmallCluster]:
     cluster = SmallCluster(box, "small")
     cluster.remove()
     yield cluster
     cluster.remove()
 
 
-def keep_a_volume(small: SmallCluster) -> None:
+def create_cluster_with_volume(small: SmallCluster) -> None:
     """Create the cluster, wait until it is healthy, and write data to a new volume."""
     small.create()
     small.await_healthy()
@@ -71,7 +71,7 @@ def keep_a_volume(small: SmallCluster) -> None:
 
 
 @contextmanager
-def without_policy(box: Box) -> Iterator[None]:
+def without_policy(box: KubeCluster) -> Iterator[None]:
     """Temporarily remove the admission policy, so that only the operator protects clusters from deletion."""
     kind = "validatingadmissionpolicybinding"
     name = f"{OPERATOR_NAMESPACE}-curve-deletion"
@@ -93,15 +93,15 @@ def deleted(small: SmallCluster) -> bool:
     return True
 
 
-def refuses(small: SmallCluster) -> bool:
+def is_deletion_blocked(small: SmallCluster) -> bool:
     return small.condition("DeletionBlocked").get("status") == "True"
 
 
-def restarts(box: Box, pod: str) -> int:
+def restarts(box: KubeCluster, pod: str) -> int:
     return int(box.get("pod", pod, "-n", OPERATOR_NAMESPACE)["status"]["containerStatuses"][0]["restartCount"])
 
 
-def test_standby_operator_takes_over_when_leader_is_frozen(box: Box, small: SmallCluster) -> None:
+def test_standby_operator_takes_over_when_leader_is_frozen(box: KubeCluster, small: SmallCluster) -> None:
     """The leader is frozen while it creates a cluster. When it resumes, it must notice the lost Lease and exit."""
     box.wait("an active operator", lambda: active_operator(box), 120)
     first = active_operator(box)
@@ -122,11 +122,13 @@ def test_standby_operator_takes_over_when_leader_is_frozen(box: Box, small: Smal
     assert active_operator(box) == second
 
 
-def test_deleting_cluster_with_volumes_is_blocked_with_remedy_and_io_continues(box: Box, small: SmallCluster) -> None:
-    keep_a_volume(small)
+def test_deleting_cluster_with_volumes_is_blocked_with_remedy_and_io_continues(
+    box: KubeCluster, small: SmallCluster
+) -> None:
+    create_cluster_with_volume(small)
     with without_policy(box):
         box.wait("deletion is asked for", lambda: deleted(small), 30)
-    box.wait("deletion is refused", lambda: refuses(small), 60)
+    box.wait("deletion is refused", lambda: is_deletion_blocked(small), 60)
     text = small.condition("DeletionBlocked")["message"]
     assert "1 volume(s) exist: /kept" in text and "kubectl annotate curvecluster small" in text, text
     box.wait("an event says so", lambda: any("Warning DeletionBlocked:" in each for each in small.events()), 30)
@@ -135,11 +137,11 @@ def test_deleting_cluster_with_volumes_is_blocked_with_remedy_and_io_continues(b
     assert all(replicas == 1 for replicas in small.workloads().values())
 
 
-def test_recreated_cluster_adopts_data_of_deleted_cluster_with_same_name(box: Box, small: SmallCluster) -> None:
+def test_recreated_cluster_adopts_data_of_deleted_cluster_with_same_name(box: KubeCluster, small: SmallCluster) -> None:
     """This continues the previous test: the operator that blocked the deletion was killed, and its successor acts."""
     # The previous test has not run, so create its state.
-    if not refuses(small):
-        keep_a_volume(small)
+    if not is_deletion_blocked(small):
+        create_cluster_with_volume(small)
     identity = small.status()["clusterId"]
     small.patch({"metadata": {"annotations": {"operator.curve.io/confirm-deletion": small.name}}})
     small.delete()
@@ -151,7 +153,7 @@ def test_recreated_cluster_adopts_data_of_deleted_cluster_with_same_name(box: Bo
     assert small.transfer("compare", "/kept") == "same"
 
 
-def test_confirmed_cleanup_completes_after_operator_is_killed(box: Box, small: SmallCluster) -> None:
+def test_confirmed_cleanup_completes_after_operator_is_killed(box: KubeCluster, small: SmallCluster) -> None:
     # The cluster already exists unless this test runs alone.
     small.create()
     small.await_healthy()
@@ -163,10 +165,12 @@ def test_confirmed_cleanup_completes_after_operator_is_killed(box: Box, small: S
     assert small.resource()["metadata"]["finalizers"], "killed too late: the deletion was over"
     small.await_gone()
     assert list(small.disk.iterdir()) == []
-    assert [each for each in (small.folder / "daemons").rglob("*") if each.is_file()] == []
+    assert [each for each in (small.directory / "daemons").rglob("*") if each.is_file()] == []
 
 
-def test_nonempty_disk_directory_and_unreachable_etcd_are_reported_with_remedies(box: Box, operator: None) -> None:
+def test_nonempty_disk_directory_and_unreachable_etcd_are_reported_with_remedies(
+    box: KubeCluster, operator: None
+) -> None:
     """The foreign files in the directory must survive, even when the cluster is wiped."""
     cluster = SmallCluster(box, "bad", etcd={"endpoints": ["10.255.255.1:2379"]})
     cluster.disk.mkdir(parents=True)

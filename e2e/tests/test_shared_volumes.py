@@ -11,7 +11,7 @@ from e2e.smoke import shared_volume
 from e2e.smoke.faults import pod_name, pods
 from e2e.smoke.install import FILES_CLASS, FILESYSTEM, NAMESPACE, Installation
 from e2e.smoke.workload import DEFAULT, Workload, claim, pod
-from e2e.testcluster.cluster import Box
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.command import CommandFailed
 from e2e.testcluster.progress import Progress
 
@@ -46,21 +46,21 @@ while True:
 """
 
 
-def many(name: str, size: str = "1Gi", storage_class: str = FILES_CLASS) -> dict[str, Any]:
+def shared_claim(name: str, size: str = "1Gi", storage_class: str = FILES_CLASS) -> dict[str, Any]:
     return claim(name, size, mode="ReadWriteMany", storage_class=storage_class)
 
 
-def curve(box: Box, *arguments: str) -> Any:
+def curve(box: KubeCluster, *arguments: str) -> Any:
     command = ["exec", "deploy/curve-csi-fs-controller", "-c", "driver", "-n", NAMESPACE, "--", "curve"]
     return json.loads(box.kubectl(*command, *arguments, "-o", "json"))
 
 
 @pytest.fixture
-def work(box: Box, installation: Installation) -> Workload:
+def work(box: KubeCluster, installation: Installation) -> Workload:
     return Workload(box)
 
 
-def test_pods_on_three_nodes_read_each_others_files_on_shared_pvc(box: Box, work: Workload) -> None:
+def test_pods_on_three_nodes_read_each_others_files_on_shared_pvc(box: KubeCluster, work: Workload) -> None:
     result = shared_volume.run(box, Progress())
     assert len(set(result.pods.values())) == 3
     assert work.run(next(iter(result.pods)), "stat", "-c", "%u %g", "/data/sums").split() == ["1000", "2000"]
@@ -68,10 +68,10 @@ def test_pods_on_three_nodes_read_each_others_files_on_shared_pvc(box: Box, work
 
 
 def test_shared_volume_io_continues_while_curve_pods_are_deleted(
-    box: Box, installation: Installation, work: Workload
+    box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
     names, nodes = ("left", "right"), [node.name for node in box.nodes()]
-    box.apply(many("load"))
+    box.apply(shared_claim("load"))
     for name, other, node in zip(names, reversed(names), nodes, strict=False):
         made = pod(name, "load", "", node=node)
         made["spec"]["containers"][0]["command"] = ["python3", "-c", LOAD, name, other]
@@ -97,13 +97,13 @@ def test_shared_volume_io_continues_while_curve_pods_are_deleted(
     work.delete("pod/left", "pod/right", "pvc/load")
 
 
-def test_shared_pvc_enforces_quota_expands_and_supports_subpath_mounts(box: Box, work: Workload) -> None:
+def test_shared_pvc_enforces_quota_expands_and_supports_subpath_mounts(box: KubeCluster, work: Workload) -> None:
     made = pod("small", "small", "sleep 600")
     made["spec"]["containers"][0]["volumeMounts"] += [
         {"name": "data", "mountPath": "/part", "subPath": "a/b"},
         {"name": "data", "mountPath": "/look", "readOnly": True},
     ]
-    box.apply(many("small", "8Mi"), made)
+    box.apply(shared_claim("small", "8Mi"), made)
     box.wait("pod ready", lambda: work.ready("small"), 180)
 
     def size() -> int:
@@ -123,7 +123,7 @@ def test_shared_pvc_enforces_quota_expands_and_supports_subpath_mounts(box: Box,
     work.delete("pod/small", "pvc/small")
 
 
-def test_deleting_shared_pvcs_frees_file_systems_mounts_and_space(box: Box, work: Workload) -> None:
+def test_deleting_shared_pvcs_frees_file_systems_mounts_and_space(box: KubeCluster, work: Workload) -> None:
     own = {
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",
@@ -133,7 +133,11 @@ def test_deleting_shared_pvcs_frees_file_systems_mounts_and_space(box: Box, work
     }
     script = "head -c 1M /dev/urandom > /data/file; grep ' /data ' /proc/mounts"
     box.apply(
-        own, many("own", storage_class="own"), many("tree"), pod("own", "own", script), pod("tree", "tree", script)
+        own,
+        shared_claim("own", storage_class="own"),
+        shared_claim("tree"),
+        pod("own", "own", script),
+        pod("tree", "tree", script),
     )
     try:
         assert work.finish("own").startswith("curve:csi.pvc-")

@@ -13,8 +13,8 @@ import pytest
 from e2e.smoke import block_volume
 from e2e.smoke.faults import VerifiedLoad, container_processes, data_processes, kill_main, pod_name, pods
 from e2e.smoke.install import NAMESPACE, XFS_CLASS, Installation
-from e2e.smoke.workload import Workload, claim, late_class, pod
-from e2e.testcluster.cluster import Box
+from e2e.smoke.workload import Workload, claim, late_binding_class, pod
+from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.command import CommandFailed
 from e2e.testcluster.progress import Progress
 
@@ -24,22 +24,22 @@ BURST = 20
 
 
 @pytest.fixture
-def work(box: Box, installation: Installation) -> Workload:
+def work(box: KubeCluster, installation: Installation) -> Workload:
     return Workload(box)
 
 
-def settle(box: Box, installation: Installation) -> None:
+def settle(box: KubeCluster, installation: Installation) -> None:
     box.wait("cluster healthy again", installation.healthy, 180)
     box.wait("driver ready again", installation.driver_ready, 180)
 
 
-def test_block_volume_written_on_one_node_is_readable_on_another(box: Box, installation: Installation) -> None:
+def test_block_volume_written_on_one_node_is_readable_on_another(box: KubeCluster, installation: Installation) -> None:
     result = block_volume.run(box, Progress())
     assert result.written == result.read
     print(f"claim bound after {result.bound:.1f} s, pod with a new volume ready after {result.ready:.1f} s")
 
 
-def test_container_image_contains_compiled_data_path(box: Box, installation: Installation) -> None:
+def test_container_image_contains_compiled_data_path(box: KubeCluster, installation: Installation) -> None:
     where = "import curve_storage.block.chunkserver.copyset.state_machine as module; print(module.__file__)"
     name = pod_name(pods(box, "chunkserver")[0])
     assert box.kubectl("exec", name, "-n", NAMESPACE, "--", "python3", "-c", where).strip().endswith(".so")
@@ -49,7 +49,7 @@ def _claim(volume: dict[str, Any]) -> str:
     return str(volume["spec"].get("claimRef", {}).get("name", ""))
 
 
-def test_burst_of_pvcs_is_bound_to_distinct_volumes(box: Box, work: Workload) -> None:
+def test_burst_of_pvcs_is_bound_to_distinct_volumes(box: KubeCluster, work: Workload) -> None:
     """Binding times are printed but not asserted, because the machine may be busy."""
     names = [f"burst-{number}" for number in range(BURST)]
     started = time.monotonic()
@@ -77,7 +77,7 @@ def test_burst_of_pvcs_is_bound_to_distinct_volumes(box: Box, work: Workload) ->
         work.delete(*(f"pvc/{name}" for name in names))
 
 
-def test_tiny_pvc_is_rounded_up_and_oversized_pvc_fails_with_event(box: Box, work: Workload) -> None:
+def test_tiny_pvc_is_rounded_up_and_oversized_pvc_fails_with_event(box: KubeCluster, work: Workload) -> None:
     box.apply(claim("tiny", "100Mi"), claim("huge", "500Ti"))
     try:
         box.wait("tiny claim bound", lambda: work.bound("tiny"), 60)
@@ -101,7 +101,7 @@ FAULTS = ("chunkserver", "mds", "csi-node", "volumehost", "data-process")
 @pytest.mark.turns(3)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_killing_component_under_load_causes_no_io_error_or_corruption(
-    box: Box, installation: Installation, fault: str
+    box: KubeCluster, installation: Installation, fault: str
 ) -> None:
     settle(box, installation)
     node = box.nodes()[1].name
@@ -130,7 +130,7 @@ def test_killing_component_under_load_causes_no_io_error_or_corruption(
         load.remove()
 
 
-def test_mounted_xfs_volume_expands_online(box: Box, work: Workload) -> None:
+def test_mounted_xfs_volume_expands_online(box: KubeCluster, work: Workload) -> None:
     # Use XFS, because ext4 grows online only on nodes that grant CAP_SYS_RESOURCE. Elsewhere it grows at the next
     # staging.
     box.apply(claim("grow", storage_class=XFS_CLASS), pod("grow", "grow", "sleep 600"))
@@ -146,12 +146,12 @@ def test_mounted_xfs_volume_expands_online(box: Box, work: Workload) -> None:
 
 
 def test_zone_label_added_to_node_becomes_usable_in_volume_topology(
-    box: Box, installation: Installation, work: Workload
+    box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
     """The nodes start without zone labels, which is the case that all other tests cover."""
     node, label = box.nodes()[1].name, "topology.kubernetes.io/zone"
     allowed = [{"matchLabelExpressions": [{"key": label, "values": ["attic"]}]}]
-    zoned = late_class("zoned", {"accessibility": "zone"}, allowedTopologies=allowed)
+    zoned = late_binding_class("zoned", {"accessibility": "zone"}, allowedTopologies=allowed)
 
     def known() -> bool:
         drivers = box.get("csinode", node)["spec"].get("drivers") or []
@@ -180,7 +180,7 @@ def test_zone_label_added_to_node_becomes_usable_in_volume_topology(
         box.wait("the driver knows that the zone is gone", lambda: not known(), 90)
 
 
-def await_word(box: Box, work: Workload, name: str, word: str, patience: float) -> None:
+def await_log_message(box: KubeCluster, work: Workload, name: str, word: str, timeout: float) -> None:
     """Wait until a pod's log contains `word`, and fail if the pod fails its data check first."""
     said = ""
 
@@ -189,18 +189,18 @@ def await_word(box: Box, work: Workload, name: str, word: str, patience: float) 
         said = work.logs(name)
         return word in said or work.phase(name) == "Failed"
 
-    box.wait(f"pod {name} says {word!r}", done, patience)
+    box.wait(f"pod {name} says {word!r}", done, timeout)
     assert word in said, f"the data differ from what was acknowledged: {said[-500:]}"
 
 
-def test_raw_block_pvc_is_writable_and_rejects_writes_when_read_only(box: Box, work: Workload) -> None:
+def test_raw_block_pvc_is_writable_and_rejects_writes_when_read_only(box: KubeCluster, work: Workload) -> None:
     script = (
         "dd if=/dev/urandom of=/tmp/x bs=1M count=4; dd if=/tmp/x of=/dev/data bs=1M oflag=direct; "
         "cmp -n 4194304 /tmp/x /dev/data; echo same; sleep 600"
     )
     box.apply(claim("raw", mode="ReadWriteOncePod", block=True), pod("raw", "raw", script, block=True))
     try:
-        await_word(box, work, "raw", "same", 180)
+        await_log_message(box, work, "raw", "same", 180)
         work.delete("pod/raw")
         # A read-only bind mount does not protect a device node. The container's device cgroup rule does.
         reader = pod("raw", "raw", "od -N1 /dev/data; ! dd if=/dev/zero of=/dev/data count=1", block=True)
@@ -213,7 +213,7 @@ def test_raw_block_pvc_is_writable_and_rejects_writes_when_read_only(box: Box, w
 
 @pytest.mark.turns(3)
 def test_partitioned_node_is_fenced_and_pod_moves_with_its_volume(
-    box: Box, installation: Installation, work: Workload
+    box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
     """Failover must be automatic, late writes from the old node must be rejected, and that node must rejoin clean."""
     settle(box, installation)
@@ -247,7 +247,7 @@ def test_partitioned_node_is_fenced_and_pod_moves_with_its_volume(
     box.apply(claim("moving"), stateful)
     try:
         box.wait("the pod is made", lambda: box.get("pods", "-l", "app=moving")["items"], 60)
-        await_word(box, work, "moving-0", f"written-on-{lost.name}", 180)
+        await_log_message(box, work, "moving-0", f"written-on-{lost.name}", 180)
         lost.partition()
         started = time.monotonic()
         try:
@@ -272,12 +272,12 @@ def test_partitioned_node_is_fenced_and_pod_moves_with_its_volume(
         work.delete("statefulset/moving", "pod/moving-check", "pvc/moving")
 
 
-def _node_ready(box: Box, name: str) -> bool:
+def _node_ready(box: KubeCluster, name: str) -> bool:
     conditions = box.get("node", name)["status"]["conditions"]
     return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
 
 
-def test_curvecluster_with_unknown_fields_is_rejected(box: Box, installation: Installation) -> None:
+def test_curvecluster_with_unknown_fields_is_rejected(box: KubeCluster, installation: Installation) -> None:
     cluster = installation.cluster()
     cluster["metadata"] = {"name": "bad", "namespace": NAMESPACE}
     cluster.pop("status", None)
@@ -291,10 +291,10 @@ def test_curvecluster_with_unknown_fields_is_rejected(box: Box, installation: In
 
 
 def test_pod_is_scheduled_when_storage_capacity_tracking_is_enabled(
-    box: Box, installation: Installation, work: Workload
+    box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
     """With capacity tracking enabled, the scheduler places no pod until the driver has published its capacity."""
-    box.apply(late_class("late"))
+    box.apply(late_binding_class("late"))
     installation.change("curve-csi", csiDriver={"storageCapacity": True})
     try:
 
@@ -312,7 +312,7 @@ def test_pod_is_scheduled_when_storage_capacity_tracking_is_enabled(
 
 
 def test_curvecluster_deletion_is_refused_while_volumes_exist(
-    box: Box, installation: Installation, work: Workload
+    box: KubeCluster, installation: Installation, work: Workload
 ) -> None:
     """The count must exceed one, because the shared file system's object store always uses a volume."""
     box.apply(claim("kept"))

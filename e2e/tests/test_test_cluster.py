@@ -21,13 +21,13 @@ from e2e.testcluster.command import CommandFailed, run
 from e2e.testcluster.host import loop_devices
 from e2e.testcluster.images.catalog import WORKLOAD
 from e2e.testcluster.paths import REPOSITORY, cache_from_environment
-from e2e.tests.machine_traces import Traces, look
+from e2e.tests.machine_traces import Traces, snapshot_host
 
 NAME = "curve-box-check"
 DATA = cache_from_environment() / "box-check"
 RUNTIME = Path("/run") / NAME
 NODES = [f"{NAME}-{number}" for number in (1, 2, 3)]
-PATIENCE = 180.0
+TIMEOUT = 180.0
 
 pytestmark = [pytest.mark.box, pytest.mark.timeout(900), pytest.mark.turns(3, "e2e/testcluster")]
 
@@ -37,11 +37,11 @@ def box(*arguments: str, stdin: str | None = None) -> str:
     return run(command, env={"CURVE_BOX_NAME": NAME}, cwd=REPOSITORY, stdin=stdin, timeout=800)
 
 
-def eventually(done: Callable[[], object], patience: float = PATIENCE, why: Sequence[str] = ()) -> None:
-    end = time.monotonic() + patience
+def eventually(done: Callable[[], object], timeout: float = TIMEOUT, why: Sequence[str] = ()) -> None:
+    end = time.monotonic() + timeout
     while not done():
         if time.monotonic() >= end:
-            raise TimeoutError(f"not within {patience} s; last seen: {why[-1:]}")
+            raise TimeoutError(f"not within {timeout} s; last seen: {why[-1:]}")
         time.sleep(0.3)
 
 
@@ -68,7 +68,7 @@ def apply(*documents: Mapping[str, Any]) -> None:
 @pytest.fixture(scope="module")
 def before() -> Iterator[Traces]:
     box("down")
-    yield look(NAME, DATA)
+    yield snapshot_host(NAME, DATA)
     box("down")
 
 
@@ -78,7 +78,7 @@ def up(before: Traces) -> None:
 
 
 def assert_clean(before: Traces) -> None:
-    assert look(NAME, DATA).added_since(before) == {}
+    assert snapshot_host(NAME, DATA).added_since(before) == {}
     assert not RUNTIME.exists()
     assert {entry.name for entry in DATA.iterdir()} <= {"logs"}
 

@@ -48,8 +48,8 @@ async def _run(arguments: argparse.Namespace) -> int:
     log = logs.get("curve_operator")
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
     host, _, port = arguments.http.rpartition(":")
     try:
         return await OperatorProcess(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from curve_storage.telemetry import metrics
 
-ROUNDS = metrics.counter("curve_operator_rounds_total", "Reconciles run")
+RECONCILES = metrics.counter("curve_operator_rounds_total", "Reconciles run")
 ERRORS = metrics.counter("curve_operator_round_errors_total", "Reconciles that ended with an error")
 DURATION = metrics.histogram("curve_operator_round_seconds", "Duration of a reconcile in seconds")
 API_REQUESTS = metrics.counter(
@@ -12,7 +12,7 @@ API_REQUESTS = metrics.counter(
 )
 CLUSTERS = metrics.gauge("curve_operator_clusters", "Clusters that this operator reconciles")
 FILESYSTEMS = metrics.gauge("curve_operator_filesystems", "CurveFilesystems that this operator reconciles")
-UNSERVED = metrics.gauge(
+UNMANAGED_CLUSTERS = metrics.gauge(
     "curve_operator_unmanaged_clusters", "Clusters in namespaces that this operator no longer watches"
 )
 LEADER = metrics.gauge("curve_operator_leader", "1 when this process is the active operator")

@@ -28,7 +28,7 @@ ETCD_CLIENT = "etcd-client"
 """The component name of the certificate with which the MDS and the operator connect to etcd."""
 META_POOL = "fs_meta"
 """The name of the metaserver pool. The underscore makes it invalid as the name of a block pool."""
-STORE_FOLDER = "/object-stores"
+STORE_DIRECTORY = "/object-stores"
 """The MDS directory of the object store volumes. The CSI driver's volumes are in /csi."""
 
 LABEL_NAME = "app.kubernetes.io/name"
@@ -42,7 +42,7 @@ ANNOTATION_TEMPLATE = f"{GROUP}/template-hash"
 ANNOTATION_TRUST = f"{GROUP}/trust-hash"
 ANNOTATION_ZONE = f"{GROUP}/zone"
 ANNOTATION_SERVER = f"{GROUP}/server"
-ANNOTATION_JOINS = f"{GROUP}/target-zone"
+ANNOTATION_TARGET_ZONE = f"{GROUP}/target-zone"
 ANNOTATION_NODE = f"{GROUP}/node"
 ANNOTATION_PATH = f"{GROUP}/path"
 ANNOTATION_DRAINED = f"{GROUP}/drained"
@@ -51,12 +51,12 @@ ANNOTATION_CLUSTER_ID = f"{GROUP}/cluster-id"
 ANNOTATION_FILESYSTEM_ID = f"{GROUP}/filesystem-id"
 ANNOTATION_STORE_VOLUME = f"{GROUP}/store-volume"
 ANNOTATION_CONFIRM = f"{GROUP}/confirm-deletion"
-ANNOTATION_ETCD_ANEW = f"{GROUP}/recreate-etcd"
+ANNOTATION_RECREATE_ETCD = f"{GROUP}/recreate-etcd"
 ANNOTATION_ETCD_MEMBERS = f"{GROUP}/etcd-members"
 ANNOTATION_PAUSE = f"{GROUP}/pause"
 ANNOTATION_OPERATOR = f"{GROUP}/operator"
 
-KEEP = {
+ARGOCD_ANNOTATIONS = {
     "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
     "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
 }
@@ -80,11 +80,11 @@ def short_hash(text: str, length: int = 6) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:length]
 
 
-def paused(annotations: Mapping[str, str]) -> bool:
+def is_paused(annotations: Mapping[str, str]) -> bool:
     return annotations.get(ANNOTATION_PAUSE, "").lower() in ("true", "yes", "1")
 
 
-def some(items: Sequence[str], shown: int = 5) -> str:
+def abbreviate(items: Sequence[str], shown: int = 5) -> str:
     """Join the first `shown` items for a message, and append the number of omitted ones."""
     return ", ".join(items[:shown]) + (f" and {len(items) - shown} more" if len(items) > shown else "")
 
@@ -108,15 +108,15 @@ def store_claim(filesystem: str) -> str:
 
 
 def store_volume(filesystem: str) -> str:
-    return f"{STORE_FOLDER}/{filesystem}"
+    return f"{STORE_DIRECTORY}/{filesystem}"
 
 
-def _disk_name(cluster: str, role: str, node: str, path: str) -> str:
+def _disk_name(cluster: str, component: str, node: str, path: str) -> str:
     """Return a daemon's name: a readable part as far as it fits, and a hash of node and path that makes it unique."""
     digest = short_hash(f"{node}\0{path}")
-    room = MAX_WORKLOAD_NAME - len(f"{cluster}-{role}--{digest}")
-    readable = slug(f"{node}-{path.removeprefix('/dev/').rsplit('/', 1)[-1]}")[: max(room, 0)].strip("-")
-    return "-".join(part for part in (cluster, role, readable, digest) if part)
+    max_length = MAX_WORKLOAD_NAME - len(f"{cluster}-{component}--{digest}")
+    readable = slug(f"{node}-{path.removeprefix('/dev/').rsplit('/', 1)[-1]}")[: max(max_length, 0)].strip("-")
+    return "-".join(part for part in (cluster, component, readable, digest) if part)
 
 
 def member_suffix(index: int) -> str:

@@ -36,38 +36,38 @@ class ClusterClock:
     renewed.
     """
 
-    def __init__(self, own: Clock, patience: float = 30.0) -> None:
+    def __init__(self, local_clock: Clock, max_extrapolation: float = 30.0) -> None:
         """Use the wall time of `local_clock` until the MDS reports its time for the first time."""
-        self._own = own
-        self._patience = patience
-        self._told: float | None = None
-        self._heard = 0.0
+        self._local_clock = local_clock
+        self._max_extrapolation = max_extrapolation
+        self._mds_time: float | None = None
+        self._updated_at = 0.0
 
-    def hear(self, wall: float) -> None:
+    def update(self, wall: float) -> None:
         """Record the wall time that the MDS reported, in seconds since the Unix epoch."""
-        self._told, self._heard = wall, self._own.monotonic()
+        self._mds_time, self._updated_at = wall, self._local_clock.monotonic()
 
     def monotonic(self) -> float:
-        return self._own.monotonic()
+        return self._local_clock.monotonic()
 
-    def own_wall(self) -> float:
+    def local_wall(self) -> float:
         """Return this machine's own wall time, which may differ from the cluster's."""
-        return self._own.wall()
+        return self._local_clock.wall()
 
     def wall(self) -> float:
-        if self._told is None:
-            return self._own.wall()
-        return self._told + min(self._own.monotonic() - self._heard, self._patience)
+        if self._mds_time is None:
+            return self._local_clock.wall()
+        return self._mds_time + min(self._local_clock.monotonic() - self._updated_at, self._max_extrapolation)
 
 
-def to_next(interval: float, now: float) -> float:
+def seconds_to_next_tick(interval: float, now: float) -> float:
     """Return the seconds from the monotonic time `now` to the next multiple of `interval`.
 
     A multiple that is less than a tenth of the interval away is skipped. Aligning periodic tasks this way lets them
     share one wake-up of the process, which matters because a wake-up costs more than their work.
     """
-    rest = interval - now % interval
-    return rest if rest > interval / 10 else rest + interval
+    remaining = interval - now % interval
+    return remaining if remaining > interval / 10 else remaining + interval
 
 
 class ManualClock:

@@ -209,11 +209,11 @@ class Internal(CurveError):
 
 def all_errors() -> dict[str, type[CurveError]]:
     """Return every error class by its code, for reconstructing errors that were received from another process."""
-    found: dict[str, type[CurveError]] = {}
+    classes: dict[str, type[CurveError]] = {}
     pending: list[type[CurveError]] = [CurveError]
     while pending:
         cls = pending.pop()
         pending.extend(cls.__subclasses__())
         if cls is not CurveError:
-            found[cls.code] = cls
-    return found
+            classes[cls.code] = cls
+    return classes

@@ -44,7 +44,7 @@ class FeatureLevel:
     def __init__(self, number: int = OLDEST) -> None:
         self.number = number
 
-    def hear(self, number: int) -> None:
+    def update(self, number: int) -> None:
         """Record a level reported by the MDS. The level never decreases; an MDS that predates levels reports 0."""
         self.number = max(self.number, number)
 
@@ -61,6 +61,6 @@ class FeatureLevel:
             )
 
 
-def known(sent: int) -> int:
+def supported_level(reported: int) -> int:
     """Return the level that a daemon supports, given the level it reported. Release 0.1 reports 0."""
-    return max(sent, OLDEST)
+    return max(reported, OLDEST)

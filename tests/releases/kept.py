@@ -56,17 +56,17 @@ def source(release: str) -> Path:
     archive = HERE / f"{release}.tar.xz"
     found = archive.stat()
     home = Path(tempfile.gettempdir()) / f"curve-releases-{os.getuid()}"
-    folder = home / f"{release}-{found.st_size}-{found.st_mtime_ns}"
-    if not folder.exists():
+    directory = home / f"{release}-{found.st_size}-{found.st_mtime_ns}"
+    if not directory.exists():
         home.mkdir(mode=0o700, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=home) as unpacked:
             shutil.unpack_archive(archive, unpacked)
             try:
-                os.rename(shutil.copytree(unpacked, f"{unpacked}.whole"), folder)
+                os.rename(shutil.copytree(unpacked, f"{unpacked}.whole"), directory)
             # Another test process unpacked the archive first.
             except OSError:
                 shutil.rmtree(f"{unpacked}.whole", ignore_errors=True)
-    return folder
+    return directory
 
 
 def package(release: str, module: str = "") -> Any:
@@ -97,15 +97,15 @@ class _Finder(importlib.abc.MetaPathFinder):
         if name != self.alias:
             return None
         place = self._root.joinpath(*rest.split(".")) if rest else self._root
-        folder = place.is_dir()
-        file = place / "__init__.py" if folder else place.with_suffix(".py")
+        directory = place.is_dir()
+        file = place / "__init__.py" if directory else place.with_suffix(".py")
         if not file.exists():
             return None
         return importlib.util.spec_from_file_location(
             fullname,
             file,
             loader=_Loader(self.alias, fullname, str(file)),
-            submodule_search_locations=[str(place)] if folder else None,
+            submodule_search_locations=[str(place)] if directory else None,
         )
 
 

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-LEAST = 19
+LOWEST_PRIORITY = 19
 """The nice value for the lowest priority, applied to the process and its autogroup (see sched(7))."""
-CLEANUP = 240.0
+CLEANUP_TIMEOUT = 240.0
 # This is PR_SET_PDEATHSIG in prctl(2).
 _DEATH_SIGNAL = 1
 
@@ -42,7 +42,7 @@ class Background(Generic[T]):
     def __exit__(self, *_: object) -> None:
         if self._process.is_alive():
             self._process.terminate()
-            self._process.join(CLEANUP)
+            self._process.join(CLEANUP_TIMEOUT)
             self._process.kill()
             self._process.join()
 
@@ -60,10 +60,10 @@ class Background(Generic[T]):
 
 def _run(work: Callable[[], Any], output: Path, sender: Any, parent: int) -> None:
     os.setsid()
-    os.nice(LEAST)
+    os.nice(LOWEST_PRIORITY)
     # On kernels without autogroups, the process's own nice value is enough.
     with contextlib.suppress(OSError):
-        Path(f"/proc/{os.getpid()}/autogroup").write_text(str(LEAST))
+        Path(f"/proc/{os.getpid()}/autogroup").write_text(str(LOWEST_PRIORITY))
     ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGTERM)
     if os.getppid() != parent:
         raise SystemExit(1)

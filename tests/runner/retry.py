@@ -17,7 +17,7 @@ import pytest
 from curve_storage.errors import DeadlineExceeded
 from tests.support.waiting import WaitTimeout
 
-MOST = 10
+MAX_RETRIED_TESTS = 10
 """The most failed tests in one stage that are retried. More timeouts than this are unlikely to be accidental."""
 
 TIMEOUTS = (WaitTimeout, DeadlineExceeded, subprocess.TimeoutExpired, TimeoutError)
@@ -85,12 +85,12 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
         item.user_properties.append((_PROPERTY, _TIMEOUT if is_timeout(call.excinfo.value) else "other"))
 
 
-def objection(failures: list[Failure]) -> str:
+def reason_not_to_retry(failures: list[Failure]) -> str:
     """Return the reason why a stage's failures must not be retried, or "" if they may be."""
     if not failures:
         return "the report names no failed test"
-    if len(failures) > MOST:
-        return f"{len(failures)} tests failed, more than {MOST}"
+    if len(failures) > MAX_RETRIED_TESTS:
+        return f"{len(failures)} tests failed, more than {MAX_RETRIED_TESTS}"
     for failure in failures:
         if not failure.timed_out:
             return f"{failure.test} failed with an error that is not a timeout"
@@ -103,9 +103,11 @@ def read_report(report: Path, root: Path) -> tuple[list[Failure], set[str]]:
     others: dict[str, bool] = {}
     kinds: dict[str, set[str | None]] = {}
     for case in ET.parse(report).getroot().iter("testcase"):
-        test = _node(case.get("classname", ""), case.get("name", ""), root)
+        test = _node_id(case.get("classname", ""), case.get("name", ""), root)
         if bad := [result for result in case if result.tag in ("failure", "error")]:
-            failed.setdefault(test, []).extend(_said(result.text or result.get("message", "")) for result in bad)
+            failed.setdefault(test, []).extend(
+                _error_messages(result.text or result.get("message", "")) for result in bad
+            )
             recorded = {entry.get("value") for entry in case.iter("property") if entry.get("name") == _PROPERTY}
             # A crashed worker records no property, which counts as a failure other than a timeout.
             kinds.setdefault(test, set()).update(recorded or {None})
@@ -115,7 +117,7 @@ def read_report(report: Path, root: Path) -> tuple[list[Failure], set[str]]:
     return [Failure(test, "\n".join(said), kinds[test] == {_TIMEOUT}) for test, said in failed.items()], passed
 
 
-def _said(text: str) -> str:
+def _error_messages(text: str) -> str:
     """Extract all error messages from a pytest traceback, including chained errors and exception groups.
 
     The report's `message` attribute has only the last error, and truncates it.
@@ -123,7 +125,7 @@ def _said(text: str) -> str:
     return "\n".join(line[1] for line in _ERROR.finditer(text)) or text
 
 
-def _node(classname: str, name: str, root: Path) -> str:
+def _node_id(classname: str, name: str, root: Path) -> str:
     """Convert a JUnit class and test name into a pytest node ID, such as `tests/test_a.py::TestB::test_c[d]`."""
     words = classname.split(".")
     for length in range(len(words), 0, -1):

@@ -13,18 +13,18 @@ from pathlib import Path
 KINDS = ("consensus", "log", "copyset", "cluster", "files")
 COUNT = 120
 """Seeds per kind of simulation in a full run. They take a few minutes with two workers on two cores."""
-IN_TURN = 40
+SHARDED_COUNT = 40
 """Seeds per kind of simulation in a sharded run. These are the first seeds of the full run."""
 CODE = ("storage_daemon/curve_storage", "tests/simulation")
 
 
-def base(root: Path, folders: Sequence[str] = CODE) -> int:
+def base(root: Path, directories: Sequence[str] = CODE) -> int:
     """Return a base seed by hashing the names and contents of the Python files in the given directories.
 
     The git commit would not do: it ignores uncommitted changes, and a checkout may have no history.
     """
     digest = hashlib.sha256()
-    files = [path for folder in folders for path in (root / folder).rglob("*.py")]
+    files = [path for directory in directories for path in (root / directory).rglob("*.py")]
     for name, path in sorted((path.relative_to(root).as_posix(), path) for path in files):
         digest.update(f"{name} {hashlib.sha256(path.read_bytes()).hexdigest()}\n".encode())
     return int.from_bytes(digest.digest()[:4], "big") >> 1

@@ -31,12 +31,12 @@ CODE = ("storage_daemon", "operator", "csi", "e2e", "tests")
 TESTS = ("tests", "e2e/tests")
 LARGE_CHANGE = 60
 """The most changed files that still force affected tests to run. A larger change affects too many for CI."""
-LANDED = 5
+RECENT_COMMITS = 5
 """The number of recent commits that count as the change when the checkout is on the main branch."""
 
 
 @dataclass(frozen=True)
-class Turn:
+class Shard:
     """The selection of slow tests for one run.
 
     Attributes:
@@ -52,14 +52,14 @@ class Turn:
     def save(self, path: Path) -> None:
         """Write the shard to a file for the pytest plugin, and delete the previous list of deselected tests."""
         path.write_text(json.dumps(asdict(self)))
-        left_by(path).unlink(missing_ok=True)
+        deselected_file(path).unlink(missing_ok=True)
 
     @staticmethod
-    def load(path: Path) -> Turn:
+    def load(path: Path) -> Shard:
         found = json.loads(path.read_text())
-        return Turn(found["number"], tuple(found["changed"]), found["every"])
+        return Shard(found["number"], tuple(found["changed"]), found["every"])
 
-    def touches(self, test: str, named: Sequence[str] = ()) -> bool:
+    def affects(self, test: str, named: Sequence[str] = ()) -> bool:
         """Return whether the change affects a test file, which must then run regardless of its shard.
 
         A test is affected by changes to itself, to helpers in its directory, to the product package with the same name
@@ -68,7 +68,7 @@ class Turn:
         """
         if len(self.changed) > LARGE_CHANGE:
             return False
-        folder = PurePosixPath(test).parent
+        directory = PurePosixPath(test).parent
         for name in self.changed:
             file = PurePosixPath(name)
             if any(file.is_relative_to(path) for path in named):
@@ -76,26 +76,26 @@ class Turn:
             if file.name.startswith("test_"):
                 found = name == test
             elif any(file.is_relative_to(top) for top in TESTS):
-                found = file.is_relative_to(folder)
+                found = file.is_relative_to(directory)
             else:
-                found = folder.name in file.parts[:-1]
+                found = directory.name in file.parts[:-1]
             if found:
                 return True
         return False
 
 
-def left_by(path: Path) -> Path:
+def deselected_file(path: Path) -> Path:
     """Return the path of the file that lists the tests deselected for the shard saved at `path`."""
     return path.with_suffix(".left")
 
 
-def now(root: Path) -> Turn | None:
+def current_shard(root: Path) -> Shard | None:
     """Return the shard for a checkout, or None if its changes are unknown and all tests must run."""
-    files = changed(root)
-    return None if files is None else Turn(seeds.base(root, CODE), tuple(files))
+    files = changed_files(root)
+    return None if files is None else Shard(seeds.base(root, CODE), tuple(files))
 
 
-def changed(root: Path) -> list[str] | None:
+def changed_files(root: Path) -> list[str] | None:
     """Return the files changed since the branch left the remote main branch, or None if git cannot tell.
 
     On the main branch itself, the last `RECENT_COMMITS` commits count as the change.
@@ -106,7 +106,7 @@ def changed(root: Path) -> list[str] | None:
         for main in ("origin/HEAD", "origin/main"):
             begin = begin or _git(root, "merge-base", "HEAD", main, missing="")
         if begin in ("", head):
-            begin = _git(root, "rev-parse", "--verify", "--quiet", f"HEAD~{LANDED}")
+            begin = _git(root, "rev-parse", "--verify", "--quiet", f"HEAD~{RECENT_COMMITS}")
         files = _git(root, "diff", "--name-only", "--no-renames", "-z", begin, "--")
         new = _git(root, "ls-files", "--others", "--exclude-standard", "-z")
     except (OSError, subprocess.CalledProcessError):
@@ -137,7 +137,7 @@ class Case(NamedTuple):
     named: tuple[str, ...] = ()
 
 
-def deal(tests: Sequence[Case], turn: Turn) -> list[bool]:
+def select_tests(tests: Sequence[Case], shard: Shard) -> list[bool]:
     """Return, for each test, whether it runs in this shard.
 
     Units with the same n are assigned round-robin, so that each shard samples neighboring tests evenly and n shards
@@ -146,9 +146,9 @@ def deal(tests: Sequence[Case], turn: Turn) -> list[bool]:
     places: dict[int, dict[str, int]] = defaultdict(dict)
     run = []
     for test in tests:
-        every = test.every or turn.every
+        every = test.every or shard.every
         place = places[every].setdefault(test.unit, len(places[every]))
-        run.append(place % every == turn.number % every or turn.touches(test.file, test.named))
+        run.append(place % every == shard.number % every or shard.affects(test.file, test.named))
     return run
 
 
@@ -171,10 +171,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if VARIABLE not in os.environ:
         return
     path = Path(os.environ[VARIABLE])
-    run = deal(tests, Turn.load(path))
+    run = select_tests(tests, Shard.load(path))
     left = [item for item, mine in zip(items, run, strict=True) if not mine]
     items[:] = [item for item, mine in zip(items, run, strict=True) if mine]
     config.hook.pytest_deselected(items=left)
     # Every xdist worker computes the same list, so only one writes it.
     if os.environ.get("PYTEST_XDIST_WORKER", "gw0") == "gw0":
-        left_by(path).write_text("".join(f"{item.nodeid}\n" for item in left))
+        deselected_file(path).write_text("".join(f"{item.nodeid}\n" for item in left))

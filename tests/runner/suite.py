@@ -23,12 +23,12 @@ from tests.runner import retry
 from tests.runner import seeds as new_seeds
 from tests.runner import sharding as turns
 from tests.runner.background import Background
-from tests.runner.sharding import Turn
+from tests.runner.sharding import Shard
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build"
-CLEANUP = 120.0
-SECOND_TRY = 1800.0
+CLEANUP_TIMEOUT = 120.0
+RETRY_TIMEOUT = 1800.0
 """Seconds allowed for retrying a stage's failed tests, in addition to the stage's own limit."""
 COMPILED = {"PYTHONPATH": str(BUILD / "compiled"), "CURVE_EXPECT_COMPILED": "1"}
 SIM_SECONDS = float(os.environ.get("SIM_SECONDS", "1200"))
@@ -58,9 +58,9 @@ class Stage:
     whole: bool = False
     seeds: bool = False
     compiled: bool = False
-    again: bool = False
+    retry_timeouts: bool = False
     turns: int = 1
-    beside: bool = False
+    in_background: bool = False
 
 
 COMPILED_PATHS = (
@@ -86,15 +86,30 @@ STAGES = (
         4200,
         2,
         seeds=True,
-        beside=True,
+        in_background=True,
     ),
     Stage(
-        "compiled", "the data path, compiled", COMPILED_PATHS, 1500, 2, whole=True, compiled=True, again=True, turns=3
+        "compiled",
+        "the data path, compiled",
+        COMPILED_PATHS,
+        1500,
+        2,
+        whole=True,
+        compiled=True,
+        retry_timeouts=True,
+        turns=3,
     ),
-    Stage("services", "etcd, MDS, chunkservers, FUSE, csi-sanity", SERVICES, 2400, 2, whole=True, again=True),
-    Stage("real", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 3000, again=True),
-    Stage("files", "the shared file system, in two mounts", ("tests/integration/fs",), 2700, compiled=True, again=True),
-    Stage("box", "a real Kubernetes of three nodes", ("e2e/tests",), 2400, again=True),
+    Stage("services", "etcd, MDS, chunkservers, FUSE, csi-sanity", SERVICES, 2400, 2, whole=True, retry_timeouts=True),
+    Stage("real", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 3000, retry_timeouts=True),
+    Stage(
+        "files",
+        "the shared file system, in two mounts",
+        ("tests/integration/fs",),
+        2700,
+        compiled=True,
+        retry_timeouts=True,
+    ),
+    Stage("box", "a real Kubernetes of three nodes", ("e2e/tests",), 2400, retry_timeouts=True),
 )
 
 
@@ -127,9 +142,9 @@ def end(process: subprocess.Popen[bytes]) -> None:
     """Interrupt pytest so that its fixtures can clean up, and kill it after `CLEANUP_TIMEOUT` seconds."""
     process.send_signal(signal.SIGINT)
     try:
-        process.wait(CLEANUP)
+        process.wait(CLEANUP_TIMEOUT)
     except subprocess.TimeoutExpired:
-        print(f"not cleaned up after {CLEANUP:g} s, killed", flush=True)
+        print(f"not cleaned up after {CLEANUP_TIMEOUT:g} s, killed", flush=True)
         process.kill()
         process.wait()
 
@@ -157,7 +172,7 @@ def _terminated(number: int, frame: FrameType | None) -> None:
 
 
 def run_tests(
-    stage: Stage, what: str, tests: Sequence[str], limit: float, turn: Path | None = None
+    stage: Stage, what: str, tests: Sequence[str], limit: float, shard: Path | None = None
 ) -> tuple[int, Path]:
     """Run pytest, and return its exit status and the path of its JUnit report, which may not exist.
 
@@ -170,23 +185,23 @@ def run_tests(
         command += ["-n", str(stage.workers), "--dist", "loadfile" if stage.whole else "load"]
     environment = {**os.environ, **(COMPILED if stage.compiled else {})}
     environment.pop(turns.VARIABLE, None)
-    if turn is not None:
-        environment[turns.VARIABLE] = str(turn)
+    if shard is not None:
+        environment[turns.VARIABLE] = str(shard)
     process = start(command, environment)
     return finish(process, what, limit), report
 
 
-def run(stage: Stage, turn: Turn | None = None) -> Outcome:
+def run(stage: Stage, shard: Shard | None = None) -> Outcome:
     """Run one stage, including its retries and new seeds. With no shard, all tests run."""
     print(f"\n==== {stage.name}: {stage.what}", flush=True)
-    saved = BUILD / f"turn-{stage.name}.json" if turn else None
-    if turn and saved:
-        replace(turn, every=stage.turns).save(saved)
+    saved = BUILD / f"turn-{stage.name}.json" if shard else None
+    if shard and saved:
+        replace(shard, every=stage.turns).save(saved)
     started = time.monotonic()
     code, report = run_tests(stage, stage.name, stage.paths, stage.limit, saved)
     outcome = Outcome(stage, code, time.monotonic() - started)
-    if saved and turns.left_by(saved).exists():
-        outcome.left = len(turns.left_by(saved).read_text().splitlines())
+    if saved and turns.deselected_file(saved).exists():
+        outcome.left = len(turns.deselected_file(saved).read_text().splitlines())
     if report.exists():
         for suite in ET.parse(report).getroot().iter("testsuite"):
             failed = int(suite.get("failures", 0)) + int(suite.get("errors", 0))
@@ -197,17 +212,17 @@ def run(stage: Stage, turn: Turn | None = None) -> Outcome:
     if code != 0 and outcome.failed == 0:
         # Count the stage itself as a failure: it was aborted or found no tests.
         outcome.failed = 1
-    if stage.again and code == 1 and report.exists():
-        try_again(outcome, report)
+    if stage.retry_timeouts and code == 1 and report.exists():
+        retry_failures(outcome, report)
     if stage.seeds and code in (0, 1):
-        run_new_seeds(outcome, new_seeds.COUNT if turn is None else new_seeds.IN_TURN)
+        run_new_seeds(outcome, new_seeds.COUNT if shard is None else new_seeds.SHARDED_COUNT)
     return outcome
 
 
-def try_again(outcome: Outcome, report: Path) -> None:
+def retry_failures(outcome: Outcome, report: Path) -> None:
     """Rerun a stage's failed tests in a new, serial pytest process, if the retry policy allows it."""
     failures, _ = retry.read_report(report, ROOT)
-    if objection := retry.objection(failures):
+    if objection := retry.reason_not_to_retry(failures):
         print(f"\n{outcome.stage.name}: not retrying: {objection}", flush=True)
         return
     print(f"\n==== {outcome.stage.name}: retrying the failed tests")
@@ -215,7 +230,7 @@ def try_again(outcome: Outcome, report: Path) -> None:
         print(f"failed first: {failure.test}: {failure.line}", flush=True)
     started = time.monotonic()
     tests = [failure.test for failure in failures]
-    code, report = run_tests(replace(outcome.stage, workers=0), f"{outcome.stage.name}-again", tests, SECOND_TRY)
+    code, report = run_tests(replace(outcome.stage, workers=0), f"{outcome.stage.name}-again", tests, RETRY_TIMEOUT)
     outcome.seconds += time.monotonic() - started
     passed = retry.read_report(report, ROOT)[1] if report.exists() else set()
     outcome.late = len(passed.intersection(tests))
@@ -243,23 +258,23 @@ def run_new_seeds(outcome: Outcome, count: int = new_seeds.COUNT) -> None:
     outcome.left += (new_seeds.COUNT - count) * len(new_seeds.KINDS)
 
 
-def run_all(stages: Sequence[Stage], turn: Turn | None) -> list[Outcome]:
+def run_all(stages: Sequence[Stage], shard: Shard | None) -> list[Outcome]:
     """Run the stages in sequence, except for background stages, and return the outcomes in stage order."""
     outcomes: dict[str, Outcome] = {}
     with ExitStack() as waiting:
         started = []
         for number, stage in enumerate(stages):
-            if stage.beside and stages[number + 1 :]:
+            if stage.in_background and stages[number + 1 :]:
                 print(f"\n==== {stage.name}: running in the background; its output is printed at the end", flush=True)
-                work = functools.partial(run, stage, turn)
+                work = functools.partial(run, stage, shard)
                 started.append(waiting.enter_context(Background(work, BUILD / f"{stage.name}.log")))
             else:
-                outcomes[stage.name] = run(stage, turn)
+                outcomes[stage.name] = run(stage, shard)
         outcomes.update((outcome.stage.name, outcome) for outcome in [one.result() for one in started])
     return [outcomes[stage.name] for stage in stages]
 
 
-def numbers(outcomes: Sequence[Outcome]) -> str:
+def format_counts(outcomes: Sequence[Outcome]) -> str:
     passed, failed, skipped, late = (
         sum(getattr(outcome, key) for outcome in outcomes) for key in ("passed", "failed", "skipped", "late")
     )
@@ -272,15 +287,15 @@ def left(outcome: Outcome) -> str:
     return f", {outcome.left} in other shards: {command}" if outcome.left else ""
 
 
-def present_turn() -> Turn | None:
+def announce_shard() -> Shard | None:
     """Determine this checkout's shard, print it, and return it."""
-    turn = turns.now(ROOT)
-    if turn is None:
+    shard = turns.current_shard(ROOT)
+    if shard is None:
         print("cannot determine the changed files from git; running all tests without sharding", flush=True)
     else:
-        touched = f"those affected by the {len(turn.changed)} changed files"
-        print(f"shard {turn.number}: a subset of the slow tests, plus {touched}", flush=True)
-    return turn
+        touched = f"those affected by the {len(shard.changed)} changed files"
+        print(f"shard {shard.number}: a subset of the slow tests, plus {touched}", flush=True)
+    return shard
 
 
 def main() -> None:
@@ -294,15 +309,15 @@ def main() -> None:
         parser.error(f"no such stage: {', '.join(unknown)}; there are {', '.join(known)}")
     signal.signal(signal.SIGTERM, _terminated)
     BUILD.mkdir(exist_ok=True)
-    turn = None if arguments.all else present_turn()
+    shard = None if arguments.all else announce_shard()
     began = time.monotonic()
     longer = 2 if arguments.all else 1
-    outcomes = run_all([replace(known[name], limit=known[name].limit * longer) for name in wanted], turn)
+    outcomes = run_all([replace(known[name], limit=known[name].limit * longer) for name in wanted], shard)
     print("\n==== summary")
     for outcome in outcomes:
         verdict = "ok" if outcome.code == 0 else "FAILED"
-        print(f"{outcome.stage.name:8} {verdict:6} {outcome.seconds:6.0f} s  {numbers([outcome])}{left(outcome)}")
-    print(f"{numbers(outcomes)} in {time.monotonic() - began:.0f} s")
+        print(f"{outcome.stage.name:8} {verdict:6} {outcome.seconds:6.0f} s  {format_counts([outcome])}{left(outcome)}")
+    print(f"{format_counts(outcomes)} in {time.monotonic() - began:.0f} s")
     raise SystemExit(0 if all(outcome.code == 0 for outcome in outcomes) else 1)
 
 

@@ -145,25 +145,25 @@ class Runner:
         print(f"{self.finished} {what}, {self.failures} failed, {elapsed:.0f} s, {rate:.1f}/s", flush=True)
 
 
-def fresh(kinds: list[str], base: int, until: float = math.inf, most: int | None = None) -> Iterator[tuple[str, int]]:
+def fresh(kinds: list[str], base: int, until: float = math.inf, limit: int | None = None) -> Iterator[tuple[str, int]]:
     """Yield random seeds for each kind in turn, up to `most` of each or until the monotonic time `until`."""
     rng = random.Random(base)
-    for _ in itertools.count() if most is None else range(most):
+    for _ in itertools.count() if limit is None else range(limit):
         if time.monotonic() >= until:
             return
         for kind in kinds:
             yield kind, rng.randrange(1 << 31)
 
 
-def run_new(runner: Runner, kinds: list[str], base: int, seconds: float | None, most: int | None) -> None:
+def run_new(runner: Runner, kinds: list[str], base: int, seconds: float | None, limit: int | None) -> None:
     """New seeds within the given bounds, None for no bound."""
-    bounds = [f"{most} of each"] * (most is not None) + [f"{seconds or 0:.0f} s"] * (seconds is not None)
+    bounds = [f"{limit} of each"] * (limit is not None) + [f"{seconds or 0:.0f} s"] * (seconds is not None)
     print(f"new seeds of {', '.join(kinds)}, {' or '.join(bounds)}, base {base}", flush=True)
     until = math.inf if seconds is None else time.monotonic() + seconds
-    runner.run(fresh(kinds, base, until, most), {}, "new seeds")
+    runner.run(fresh(kinds, base, until, limit), {}, "new seeds")
     done = runner.finished // len(kinds)
-    if most is not None and done < most:
-        print(f"the time was over after {done} of {most} seeds of each kind", flush=True)
+    if limit is not None and done < limit:
+        print(f"the time was over after {done} of {limit} seeds of each kind", flush=True)
 
 
 def main() -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 import yaml
 
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from tests.support.chart_objects import CHARTS
 from tests.support.cluster_edits import EDITS
 from tests.support.control_plane import program
@@ -33,7 +33,9 @@ def edited() -> list[Any]:
     specs = [edit.applied() for edit in EDITS]
     specs = [{**spec, "storage": {"useAllNodes": False, **spec["storage"]}} for spec in specs]
     metadata = {"name": "curve", "namespace": NAMESPACE, "uid": "u"}
-    sound = [spec for spec in specs if not interpret({"metadata": metadata, "spec": spec}, default_image="i").problems]
+    sound = [
+        spec for spec in specs if not parse_cluster({"metadata": metadata, "spec": spec}, default_image="i").problems
+    ]
     return [{"spec": spec, "storageClasses": [], "filesystem": {"enabled": False}} for spec in sound]
 
 
@@ -44,14 +46,14 @@ def cases(chart: str) -> list[Any]:
 def render_each(chart: str, values: Sequence[Any]) -> list[str]:
     """Render a chart once for each set of values, in a single Helm run that uses aliased subcharts."""
     aliases = [f"case{number:04}" for number in range(len(values))]
-    with tempfile.TemporaryDirectory() as folder:
-        copy = Path(folder, "charts", chart)
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory, "charts", chart)
         shutil.copytree(CHARTS / chart, copy)
         version = yaml.safe_load((copy / "Chart.yaml").read_text())["version"]
         needs = [{"name": chart, "version": version, "alias": alias} for alias in aliases]
         above = {"apiVersion": "v2", "name": "all", "version": "1.0.0", "dependencies": needs}
-        Path(folder, "Chart.yaml").write_text(json.dumps(above))
-        command = [program("helm"), "template", "release", folder, f"--namespace={NAMESPACE}", "--values=-"]
+        Path(directory, "Chart.yaml").write_text(json.dumps(above))
+        command = [program("helm"), "template", "release", directory, f"--namespace={NAMESPACE}", "--values=-"]
         given = json.dumps(dict(zip(aliases, values, strict=True)))
         done = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

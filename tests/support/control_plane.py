@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from curve_operator import names
-from curve_operator.kube.client import Kube
+from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import component_of, ready_since
 from curve_storage.errors import NotFound
 from e2e.testcluster.kubernetes import control_plane, pki
@@ -27,7 +27,7 @@ from tests.support.etcd_cluster import EtcdCluster
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 
-START = 120.0
+START_TIMEOUT = 120.0
 CONTROLLERS = ",".join(
     f"{name}-controller"
     for name in (
@@ -58,13 +58,13 @@ def program(name: str) -> Path:
 class ControlPlane:
     """A context manager that runs the control plane. `kubeconfig` grants administrator access."""
 
-    def __init__(self, folder: Path, *, flags: Sequence[str] = ()) -> None:
+    def __init__(self, directory: Path, *, flags: Sequence[str] = ()) -> None:
         """Prepare a control plane in a directory. `flags` are additional API server options."""
         self._flags = flags
-        self.kubeconfig = folder / "kubeconfig"
-        self._folder = folder
+        self.kubeconfig = directory / "kubeconfig"
+        self._folder = directory
         program("etcd")
-        self._etcd = EtcdCluster(folder / "etcd")
+        self._etcd = EtcdCluster(directory / "etcd")
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> ControlPlane:
@@ -108,7 +108,7 @@ class ControlPlane:
         command = [program("kubectl"), f"--kubeconfig={self.kubeconfig}", *arguments]
         return subprocess.run(command, input=text, capture_output=True, text=True, timeout=90, check=False)
 
-    def make(self, *documents: Mapping[str, Any] | str) -> None:
+    def apply(self, *documents: Mapping[str, Any] | str) -> None:
         """Apply Kubernetes objects, given as dictionaries or YAML strings."""
         text = "\n---\n".join(each if isinstance(each, str) else json.dumps(each) for each in documents)
         done = self.kubectl("apply", "--server-side", "-f", "-", text=text)
@@ -119,7 +119,7 @@ class ControlPlane:
             self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
 
     def _wait(self, done: Any) -> None:
-        deadline = time.monotonic() + START
+        deadline = time.monotonic() + START_TIMEOUT
         while not done():
             for name, process in self._processes.items():
                 log = (self._folder / f"{name}.log").read_text(errors="replace")[-2000:]
@@ -130,13 +130,13 @@ class ControlPlane:
 
 
 @asynccontextmanager
-async def kubelets(kube: Kube) -> AsyncIterator[None]:
+async def kubelets(kube: KubeClient) -> AsyncIterator[None]:
     """Mark the operator's pods as running and ready while the block runs.
 
     MDS pods are skipped because nothing would answer their RPCs, and so are pods whose image name contains "bad".
     """
 
-    async def pretend() -> None:
+    async def mark_pods_ready() -> None:
         while True:
             for pod in await kube.list("v1", "Pod", "", f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"):
                 image = pod["spec"]["containers"][0]["image"]
@@ -152,7 +152,7 @@ async def kubelets(kube: Kube) -> AsyncIterator[None]:
         with suppress(NotFound):
             await kube.patch("v1", "Pod", metadata["name"], metadata["namespace"], status, subresource="status")
 
-    task = asyncio.create_task(pretend())
+    task = asyncio.create_task(mark_pods_ready())
     try:
         yield
     finally:

@@ -20,14 +20,14 @@ from typing import Any
 import yaml
 
 from curve_operator import names
-from curve_operator.kube.client import Kube
+from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import component_of
 from curve_storage.config import TlsFiles
 from curve_storage.errors import Aborted, NotFound
 from curve_storage.feature_level import LEVEL
 from curve_storage.proto import filesystems_pb2, filesystems_pb2_grpc, mds_pb2_grpc
 from curve_storage.proto import mds_pb2 as pb
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from tests.support.control_plane import ControlPlane
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
@@ -45,7 +45,7 @@ main.main()
 """A script that runs the operator of any release, with the fake MDS's address instead of cluster DNS."""
 
 
-class PretendedMds:
+class FakeMds:
     """A fake MDS that retires a drained daemon immediately. Set `whole` to False to report a degraded copyset."""
 
     def __init__(self) -> None:
@@ -112,7 +112,7 @@ class PretendedMds:
         return unknown
 
 
-class PretendedCluster:
+class FakeCluster:
     """The CurveCluster named `curve` in a namespace, with fake kubelets and a fake MDS.
 
     Attributes:
@@ -121,10 +121,10 @@ class PretendedCluster:
         may_start: Decides whether pods of a component are allowed to start.
     """
 
-    def __init__(self, kube: Kube, namespace: str, folder: Path) -> None:
-        self.kube, self.namespace, self.folder = kube, namespace, folder
+    def __init__(self, kube: KubeClient, namespace: str, directory: Path) -> None:
+        self.kube, self.namespace, self.directory = kube, namespace, directory
         self.host = f"127.{random.randrange(100, 250)}.{random.randrange(250)}.1"
-        self.mds = PretendedMds()
+        self.mds = FakeMds()
         self.restarts: list[set[tuple[str, str]]] = []
         self.may_start: Callable[[str], bool] = lambda role: True
         self.away: set[tuple[str, str]] = set()
@@ -225,14 +225,14 @@ class PretendedCluster:
         while not (secret := await self.kube.get("v1", "Secret", "curve-mds-tls", self.namespace)):
             await asyncio.sleep(0.1)
         for name, text in secret["data"].items():
-            (self.folder / name).write_bytes(base64.b64decode(text))
-        server = make_server()
+            (self.directory / name).write_bytes(base64.b64decode(text))
+        server = create_server()
         mds: Any = self.mds
         mds_pb2_grpc.add_AdminServicer_to_server(mds, server)
         mds_pb2_grpc.add_NamespaceServicer_to_server(mds, server)
         mds_pb2_grpc.add_TopologyServicer_to_server(mds, server)
         filesystems_pb2_grpc.add_FilesystemsServicer_to_server(mds, server)
-        files = TlsFiles(ca=self.folder / "ca.crt", cert=self.folder / "tls.crt", key=self.folder / "tls.key")
+        files = TlsFiles(ca=self.directory / "ca.crt", cert=self.directory / "tls.crt", key=self.directory / "tls.key")
         listen(server, f"{self.host}:6700", files)
         await server.start()
         try:
@@ -248,7 +248,7 @@ class PretendedCluster:
         options |= {"namespace": self.namespace, "lease-namespace": self.namespace}
         command = [sys.executable, "-c", PROGRAM, self.host, *(f"--{key}={text}" for key, text in options.items())]
         environment = {**os.environ, **({"PYTHONPATH": str(source)} if source else {})}
-        with (self.folder / f"{identity}.log").open("ab") as log:
+        with (self.directory / f"{identity}.log").open("ab") as log:
             process = await asyncio.create_subprocess_exec(*command, env=environment, stdout=log, stderr=log)
         try:
             yield Operator(process, port)
@@ -265,7 +265,7 @@ class Operator:
     def __init__(self, process: asyncio.subprocess.Process, port: int) -> None:
         self.process, self.port = process, port
 
-    async def goes_on(self) -> None:
+    async def assert_still_running(self) -> None:
         """Assert that the operator is still running two seconds from now."""
         await asyncio.sleep(2)
         assert self.process.returncode is None, "the operator has ended"
@@ -292,10 +292,10 @@ def settled(status: Any) -> bool:
 
 
 @asynccontextmanager
-async def pretended(plane: ControlPlane, kube: Kube, folder: Path) -> AsyncIterator[PretendedCluster]:
+async def fake_cluster(plane: ControlPlane, kube: KubeClient, directory: Path) -> AsyncIterator[FakeCluster]:
     """Run a fake cluster in a new namespace for the duration of the block."""
-    cluster = PretendedCluster(kube, f"pretended-{names.short_hash(str(folder))}", folder)
-    plane.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": cluster.namespace}})
+    cluster = FakeCluster(kube, f"pretended-{names.short_hash(str(directory))}", directory)
+    plane.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": cluster.namespace}})
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(cluster.kubelets()), group.create_task(cluster.serve())]
         yield cluster

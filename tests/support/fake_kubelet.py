@@ -22,18 +22,18 @@ from typing import Any
 import aiohttp
 
 from curve_operator import names
-from curve_operator.kube.client import Kube
+from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import component_of, ready_since
 from curve_storage.errors import NotFound
 from curve_storage.playground.layout import DAEMON_MODULES
 from tests.support.etcd_cluster import find_etcd
 
 
-class RunningPods:
+class FakeKubelet:
     """Runs the pods of one namespace. Call `sync` periodically, and `close` at the end."""
 
-    def __init__(self, kube: Kube, namespace: str, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, kube: KubeClient, namespace: str, directory: Path) -> None:
+        self.directory = directory
         self._kube = kube
         self._namespace = namespace
         self._network = f"127.{random.randrange(100, 250)}.{random.randrange(250)}"
@@ -46,7 +46,7 @@ class RunningPods:
     def address(self, pod: str) -> str:
         return self._addresses.setdefault(pod, f"{self._network}.{len(self._addresses) + 1}")
 
-    def behind(self, service: str) -> str:
+    def service_address(self, service: str) -> str:
         """Return the address of a ready pod of the named Deployment, or else of the named StatefulSet's first pod."""
         return self.address(next((name for name in self._serving if name.startswith(f"{service}-")), f"{service}-0"))
 
@@ -68,17 +68,17 @@ class RunningPods:
                     self._processes[uid] = await self._start(pod)
                 elif component_of(pod) == "mds":
                     await self._project(pod)
-                assert self._processes[uid].poll() is None, (self.folder / f"{name}.log").read_text()[-3000:]
+                assert self._processes[uid].poll() is None, (self.directory / f"{name}.log").read_text()[-3000:]
                 if ready_since(pod) is None and await self._ready(pod):
-                    await self._tell(pod, ready=True)
+                    await self._update_status(pod, ready=True)
                     self._serving.append(name)
 
-    def empty(self, member: str) -> None:
+    def wipe_etcd_member(self, member: str) -> None:
         """Stop an etcd member and delete its data, as if its node had been reinstalled."""
         for uid, process in list(self._processes.items()):
             if f"--name={member}" in str(process.args).replace("'", " ").split():
                 self._end(uid)
-        shutil.rmtree(self.folder / f"{member}-0-data")
+        shutil.rmtree(self.directory / f"{member}-0-data")
 
     async def _member(self, pod: Mapping[str, Any]) -> None:
         """Sync an etcd pod. Unlike other daemons it may exit, and is then restarted by the next sync."""
@@ -86,15 +86,15 @@ class RunningPods:
         process, dead = self._processes.get(uid), name.removesuffix("-0") in self.dead
         if process is None and not dead:
             self._processes[uid] = await self._start_etcd(pod)
-            await self._tell(pod, ready=False, state={"running": {}})
+            await self._update_status(pod, ready=False, state={"running": {}})
         elif process is not None and (dead or process.poll() is not None):
             self._end(uid)
-            log = (self.folder / f"{name}.log").read_text()[-2048:]
-            await self._tell(pod, ready=False, state={"terminated": {"exitCode": 1, "message": log}})
+            log = (self.directory / f"{name}.log").read_text()[-2048:]
+            await self._update_status(pod, ready=False, state={"terminated": {"exitCode": 1, "message": log}})
         elif not dead and (ready := await self._ready(pod)) != bool(ready_since(pod)):
-            await self._tell(pod, ready=ready)
+            await self._update_status(pod, ready=ready)
 
-    async def _tell(self, pod: Mapping[str, Any], *, ready: bool, state: Any = None) -> None:
+    async def _update_status(self, pod: Mapping[str, Any], *, ready: bool, state: Any = None) -> None:
         name, stamp = pod["metadata"]["name"], datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         condition = {"type": "Ready", "status": str(ready), "lastTransitionTime": stamp}
         status = {"phase": "Running", "podIP": self.address(name), "conditions": [condition]}
@@ -114,10 +114,12 @@ class RunningPods:
     def _local(self, pod: Mapping[str, Any], text: str) -> str:
         name = pod["metadata"]["name"]
         volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
-        data = self.folder / volumes.get("data", {}).get("persistentVolumeClaim", {}).get("claimName", f"{name}-data")
+        data = self.directory / volumes.get("data", {}).get("persistentVolumeClaim", {}).get(
+            "claimName", f"{name}-data"
+        )
         data.mkdir(exist_ok=True)
         text = re.sub(r"(?m)^data: /data", f"data: {data}", text).replace("/var/lib/etcd", str(data))
-        return text.replace("/etc/curve", str(self.folder / name)).replace("0.0.0.0", self.address(name))
+        return text.replace("/etc/curve", str(self.directory / name)).replace("0.0.0.0", self.address(name))
 
     async def _data(self, kind: str, name: str) -> dict[str, str]:
         found = await self._kube.get("v1", kind, name, self._namespace)
@@ -171,7 +173,7 @@ class RunningPods:
     ) -> subprocess.Popen[bytes]:
         await self._project(pod)
         command = [*program, *(self._local(pod, each) for each in arguments)]
-        with (self.folder / f"{pod['metadata']['name']}.log").open("ab") as log:
+        with (self.directory / f"{pod['metadata']['name']}.log").open("ab") as log:
             return await asyncio.to_thread(
                 subprocess.Popen, command, env={**os.environ, **environment}, stdout=log, stderr=log
             )

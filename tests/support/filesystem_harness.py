@@ -7,26 +7,26 @@ from datetime import UTC, datetime
 from typing import Any
 
 from curve_operator import names
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.filesystem.actions import FilesystemPlan
-from curve_operator.controllers.filesystem.observed import Answers, Record, Seen
+from curve_operator.controllers.filesystem.observed import FilesystemRecord, ObservedFilesystem, ReportedState
 from curve_operator.controllers.filesystem.plan import make_plan
-from curve_operator.controllers.filesystem.settings import read
-from curve_operator.controllers.filesystem.status import make_status
-from curve_operator.model.actions import Apply, Delete, MarkClaim, SetFinalizers
+from curve_operator.controllers.filesystem.settings import parse_filesystem
+from curve_operator.controllers.filesystem.status import build_status
+from curve_operator.model.actions import AnnotateClaim, Apply, Delete, SetFinalizers
 from curve_operator.model.daemon_config import merge
 from curve_operator.model.placement import Node
-from curve_storage.fs.protocol.model import Usage
+from curve_storage.fs.protocol.model import QuotaUsage
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 CLAIM = ("PersistentVolumeClaim", "curve-objects-shared")
 POD = ("StatefulSet", "shared-objects")
-RECORD = Record("shared", 5, "curve://shared-objects.curve.svc:6900")
-EMPTY = Answers(cluster_id="c-1", record=RECORD, usage=Usage(files=1))
+RECORD = FilesystemRecord("shared", 5, "curve://shared-objects.curve.svc:6900")
+EMPTY = ReportedState(cluster_id="c-1", record=RECORD, usage=QuotaUsage(files=1))
 ON_CLAIM = {"objectServer": {"storageClassName": "curve-block"}}
 
 
-class Place:
+class FilesystemHarness:
     """The simulated state of one CurveFilesystem in a ready cluster."""
 
     def __init__(self, given: dict[str, Any] = ON_CLAIM) -> None:
@@ -39,7 +39,7 @@ class Place:
             "spec": {"metaserver": {}},
             "status": {"phase": "Ready", "observedGeneration": 1, "poolCreated": True},
         }
-        self.answers = Answers(cluster_id="c-1")
+        self.answers = ReportedState(cluster_id="c-1")
         self.objects: dict[tuple[str, str], Any] = {}
         self.volumes: tuple[str, ...] = ()
         self.pods: tuple[Any, ...] = ()
@@ -48,18 +48,20 @@ class Place:
     def step(self) -> FilesystemPlan:
         """Run one reconcile, apply its actions to the simulated objects, and return the plan."""
         self.resource["spec"] = merge(self.given, self.resource["spec"])
-        cluster = self.cluster and interpret(self.cluster, default_image="curve:1")
-        seen = Seen(self.resource, self.cluster, cluster, self.answers, self.objects, persistent_volumes=self.volumes)
-        seen, wanted = replace(seen, pods=self.pods, nodes=self.nodes), read(self.resource)
+        cluster = self.cluster and parse_cluster(self.cluster, default_image="curve:1")
+        seen = ObservedFilesystem(
+            self.resource, self.cluster, cluster, self.answers, self.objects, persistent_volumes=self.volumes
+        )
+        seen, wanted = replace(seen, pods=self.pods, nodes=self.nodes), parse_filesystem(self.resource)
         plan = make_plan(wanted, seen, self.now)
-        self.status = make_status(wanted, seen, plan, self.now)
+        self.status = build_status(wanted, seen, plan, self.now)
         self.resource["status"] = self.status.model_dump(by_alias=True)
         for action in plan.actions:
             match action:
                 case Apply(manifest=manifest):
                     key = manifest["kind"], manifest["metadata"]["name"]
                     self.objects[key] = merge(self.objects.get(key, {}), dict(manifest))
-                case MarkClaim(filesystem=filesystem):
+                case AnnotateClaim(filesystem=filesystem):
                     self.objects[CLAIM]["metadata"]["annotations"][names.ANNOTATION_FILESYSTEM_ID] = filesystem
                 case Delete(kind=kind, name=name):
                     del self.objects[kind, name]

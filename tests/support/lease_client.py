@@ -10,12 +10,12 @@ from types import SimpleNamespace
 from typing import Any
 
 from curve_storage.errors import CurveError
-from curve_storage.fs.client.write_behind.client import WriteBehind
-from curve_storage.fs.client.write_behind.lease_policy import BUSY
+from curve_storage.fs.client.write_behind.client import WriteBehindClient
+from curve_storage.fs.client.write_behind.lease_policy import MIN_CHANGES_PER_SECOND
 from curve_storage.fs.metadata import queries
-from curve_storage.fs.metaserver.lease_recall import Recalls
+from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT, Record
+from curve_storage.fs.protocol.model import ROOT_INO, Slice
 
 FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
 
@@ -23,11 +23,11 @@ FILE, DIRECTORY = stat.S_IFREG | 0o644, stat.S_IFDIR | 0o755
 class Link:
     """A fake copyset client. Calls block while the `up` event is clear, and `commands` lists those delivered."""
 
-    def __init__(self, world: Any, recalls: Recalls, generation: int) -> None:
+    def __init__(self, world: Any, recalls: LeaseRecalls, generation: int) -> None:
         self.dead: CurveError | None = None
         self.up = asyncio.Event()
         self.up.set()
-        self.commands: list[tuple[r.Head, r.Command]] = []
+        self.commands: list[tuple[r.RequestHeader, r.Command]] = []
         self.next_key = itertools.count(1).__next__
         self._world, self._recalls, self._generation = world, recalls, generation
 
@@ -44,7 +44,7 @@ class Link:
     async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
         await asyncio.sleep(0)
         await self.up.wait()
-        head = r.Head._make(r.HEAD.unpack(pack(self._generation, None)))
+        head = r.RequestHeader._make(r.REQUEST_HEADER.unpack(pack(self._generation, None)))
         if kind == r.META_OP:
             self.commands.append((head, r.decode_command(payload)))
             result = self._world.apply(*self.commands[-1])
@@ -53,11 +53,11 @@ class Link:
         await asyncio.sleep(0)
         return SimpleNamespace(payload=result)
 
-    async def _answer(self, head: r.Head, query: r.Query) -> r.Reply:
-        if isinstance(query, r.Recall):
-            self._recalls.want((1, 0, query.lease), query.node)
-        if not isinstance(query, r.Watch):
-            return queries.answer(self._world.engine, head, query)
+    async def _answer(self, head: r.RequestHeader, query: r.Query) -> r.Reply:
+        if isinstance(query, r.RecallLease):
+            self._recalls.recall((1, 0, query.lease), query.ino)
+        if not isinstance(query, r.WatchLease):
+            return queries.execute(self._world.engine, head, query)
         told: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
         self._recalls.watch((1, 0, query.lease), lambda node: told.done() or told.set_result(node))
         node = await told
@@ -68,32 +68,34 @@ class Link:
 class Client:
     """File operations on top of a write-behind client, for use in tests."""
 
-    def __init__(self, behind: WriteBehind, world: Any) -> None:
+    def __init__(self, behind: WriteBehindClient, world: Any) -> None:
         self.behind, self.link, self._numbers = behind, behind.calls, world.numbers
 
     async def do(self, node: int, command: r.Command, unique: int = 0) -> r.Reply:
-        return await asyncio.create_task(self.behind.change(node, command, unique or next(self._numbers)))
+        return await asyncio.create_task(self.behind.execute(node, command, unique or next(self._numbers)))
 
     async def make(self, parent: int, name: bytes, mode: int = FILE) -> int:
-        return (await self.do(parent, r.Make(parent, name, mode, 0, 0, 0, 1))).inode.node
+        return (await self.do(parent, r.CreateInode(parent, name, mode, 0, 0, 0, 1))).inode.ino
 
     async def write(self, node: int, data: bytes) -> r.Reply:
-        return await self.do(node, r.Write(node, [Record(0, len(data), data=data)], 1))
+        return await self.do(node, r.Write(node, [Slice(0, len(data), data=data)], 1))
 
     async def names(self, node: int) -> list[bytes]:
-        return sorted(each.name for each in (await self.behind.ask(node, r.List(node, 0, r.PAGE))).entries)
+        return sorted(
+            each.name for each in (await self.behind.query(node, r.ListDirectory(node, 0, r.MAX_PAGE_ITEMS))).entries
+        )
 
-    async def busy_in(self, name: bytes, parent: int = ROOT) -> int:
+    async def busy_in(self, name: bytes, parent: int = ROOT_INO) -> int:
         """Create enough files to acquire a lease, and return a new, fully synced directory that it covers.
 
         `parent` must not be leased.
         """
-        for number in range(BUSY - 2):
+        for number in range(MIN_CHANGES_PER_SECOND - 2):
             await self.make(parent, b"%s%d" % (name, number))
         outer = await self.make(parent, name, DIRECTORY)
         node = await self.make(outer, b"work", DIRECTORY)
         await self.behind.sync(node)
-        assert (await self.behind.ask(node, r.GetInode(node))).inode.lease
+        assert (await self.behind.query(node, r.GetInode(node))).inode.lease
         return node
 
 

@@ -29,7 +29,7 @@ class MemoryBlocks:
         self.lingering = 0
         """The number of event loop iterations by which the reply to a read is delayed."""
         self.chance = chance
-        self.flying: dict[object, dict[int, bytes]] = {}
+        self.in_flight: dict[object, dict[int, bytes]] = {}
 
     def successor(self) -> MemoryBlocks:
         """Fence this writer, and return a new one on the same data."""
@@ -39,17 +39,17 @@ class MemoryBlocks:
     def after_crash(self, chance: random.Random) -> MemoryBlocks:
         """Return a copy of the volume in which a random subset of the in-flight blocks has been written."""
         content, share = dict(self.content), chance.choice([0.0, 0.5, 0.9, 1.0])
-        for blocks in self.flying.values():
+        for blocks in self.in_flight.values():
             content.update({number: block for number, block in blocks.items() if chance.random() < share})
         return MemoryBlocks(self.size, self.chance, content)
 
     async def read(self, offset: int, length: int) -> bytes:
-        await self._travel("read", offset, length)
+        await self._simulate_request("read", offset, length)
         numbers = range(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE)
         data = b"".join(self.content.get(number, ZEROS) for number in numbers)
         for _ in range(self.lingering):
             await asyncio.sleep(0)
-        await self._dawdle()
+        await self._random_delay()
         return data
 
     async def write(self, offset: int, data: bytes | memoryview) -> None:
@@ -62,20 +62,20 @@ class MemoryBlocks:
         blocks = {
             (offset + at) // BLOCK_SIZE: bytes(data[at : at + BLOCK_SIZE]) for at in range(0, len(data), BLOCK_SIZE)
         }
-        self.flying[key := object()] = blocks
-        await self._travel(kind, offset, len(data))
-        self.content.update(self.flying.pop(key))
+        self.in_flight[key := object()] = blocks
+        await self._simulate_request(kind, offset, len(data))
+        self.content.update(self.in_flight.pop(key))
 
-    async def _travel(self, kind: str, offset: int, length: int) -> None:
+    async def _simulate_request(self, kind: str, offset: int, length: int) -> None:
         assert length > 0 and offset % BLOCK_SIZE == length % BLOCK_SIZE == 0 and 0 <= offset <= self.size - length
         self.log.append((kind, offset, length))
         await asyncio.sleep(0)
-        await self._dawdle()
+        await self._random_delay()
         if self.before is not None:
             await self.before(kind, offset, length)
         if self.fenced:
             raise Fenced("a newer writer has the volume")
 
-    async def _dawdle(self) -> None:
+    async def _random_delay(self) -> None:
         for _ in range(self.chance.choice([0, 0, 1, 3, 20]) if self.chance else 0):
             await asyncio.sleep(0)

@@ -9,16 +9,16 @@ from typing import Any
 import curve_operator
 from curve_operator import names
 from curve_operator.controllers.cluster import deletion
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.filesystem import objectserver_ha, objectserver_on_pvc
 from curve_operator.controllers.filesystem.actions import FilesystemPlan
-from curve_operator.controllers.filesystem.observed import Answers, Seen, Volume
-from curve_operator.controllers.filesystem.settings import read
+from curve_operator.controllers.filesystem.observed import ObservedFilesystem, ReportedState, StoreVolume
+from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.model.actions import Apply
-from curve_operator.model.observed import MdsView, Observed
+from curve_operator.model.observed import MdsView, ObservedCluster
 from curve_operator.model.placement import Node
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 from curve_storage.feature_level import LEVEL
 
 Manifest = dict[str, Any]
@@ -28,10 +28,10 @@ TEMPLATES = {"backup", "etcd", "mds", "objectserver", "replicas"}
 """The templates that contain pods. `workloads` must cover all of them."""
 
 
-def _cluster(spec: Manifest, namespace: str) -> tuple[Manifest, Settings]:
+def _cluster(spec: Manifest, namespace: str) -> tuple[Manifest, ClusterSettings]:
     metadata = {"name": "curve", "namespace": namespace, "uid": "u", "finalizers": [names.FINALIZER]}
     resource = {"metadata": metadata, "spec": spec}
-    settings = interpret(resource, default_image="curve:test")
+    settings = parse_cluster(resource, default_image="curve:test")
     assert not settings.problems
     return resource, settings
 
@@ -45,7 +45,7 @@ def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Man
     resource, settings = _cluster(spec, namespace)
     made: list[Manifest] = []
     for _ in range(rounds):
-        observed = Observed(resource, _by_name(made), nodes=NODES, mds_view=MDS)
+        observed = ObservedCluster(resource, _by_name(made), nodes=NODES, mds_view=MDS)
         plan, _ = make_plan(settings, observed, datetime.now(UTC))
         made += [{**each.manifest, "status": {"readyReplicas": 1}} for each in plan.actions if isinstance(each, Apply)]
     return list(_by_name(made).values())
@@ -53,27 +53,32 @@ def cluster_objects(spec: Manifest, namespace: str, rounds: int = 3) -> list[Man
 
 def workloads(spec: Manifest, namespace: str) -> list[Manifest]:
     """Return the workloads of a cluster, its backups, its deletion, and both kinds of object server."""
-    folder = Path(curve_operator.__file__).with_name("templates")
-    with_pods = {path.name.split(".")[0] for path in folder.iterdir() if "containers:" in path.read_text()}
+    directory = Path(curve_operator.__file__).with_name("templates")
+    with_pods = {path.name.split(".")[0] for path in directory.iterdir() if "containers:" in path.read_text()}
     assert with_pods == TEMPLATES, "a template with pods was added or removed; update TEMPLATES and workloads()"
     spec = {**spec, "etcd": {"backup": {"volumeClaim": "safe"}, **spec.get("etcd", {})}}
     resource, settings = _cluster(spec, namespace)
     made = cluster_objects(spec, namespace)
     filesystem = {"metadata": {**resource["metadata"], "name": "shared"}, "spec": {}}
     plan = FilesystemPlan()
-    answers = Answers(volume=Volume(1, "", 1 << 40, "shared"))
-    seen = Seen(filesystem, resource, settings, answers)
-    objectserver_ha.plan_pair(read(filesystem), settings, seen, datetime.now(UTC), plan)
+    answers = ReportedState(volume=StoreVolume(1, "", 1 << 40, "shared"))
+    seen = ObservedFilesystem(filesystem, resource, settings, answers)
+    objectserver_ha.plan_ha_store(parse_filesystem(filesystem), settings, seen, datetime.now(UTC), plan)
     filesystem = {
         "metadata": {**resource["metadata"], "name": "far"},
         "spec": {"objectServer": {"storageClassName": "c"}},
     }
-    objectserver_on_pvc.plan_store(read(filesystem), settings, Seen(filesystem, resource, settings, Answers()), plan)
+    objectserver_on_pvc.plan_store_on_pvc(
+        parse_filesystem(filesystem),
+        settings,
+        ObservedFilesystem(filesystem, resource, settings, ReportedState()),
+        plan,
+    )
     found = [
         *made,
         *({**item, "spec": item["spec"]["jobTemplate"]["spec"]} for item in made if item["kind"] == "CronJob"),
         *(dict(action.manifest) for action in plan.actions if isinstance(action, Apply)),
-        *deletion.wipe_jobs(settings, Observed(resource, _by_name(made), nodes=NODES)),
+        *deletion.wipe_jobs(settings, ObservedCluster(resource, _by_name(made), nodes=NODES)),
     ]
     return [item for item in found if "template" in item.get("spec", {})]
 

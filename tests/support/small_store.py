@@ -12,7 +12,7 @@ from curve_storage.errors import (
 )
 from curve_storage.fs.objectserver.volume_backend import extents
 from curve_storage.fs.objectserver.volume_backend.layout import Layout
-from curve_storage.fs.objectserver.volume_backend.store import VolumeObjects
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.units import BLOCK_SIZE
 from tests.support.memory_blocks import MemoryBlocks
@@ -22,37 +22,37 @@ SMALL = Layout(stripe=256, index=24, head=64, lap=24, chunk=8)
 STRIPE = SMALL.stripe * B
 
 
-async def opened(blocks: MemoryBlocks, layout: Layout = SMALL) -> tuple[VolumeObjects, ObjectStore]:
-    store = await VolumeObjects.open(blocks, "/volume", layout)
-    return store, store.folder(1)
+async def opened(blocks: MemoryBlocks, layout: Layout = SMALL) -> tuple[VolumeObjectStore, ObjectStore]:
+    store = await VolumeObjectStore.open(blocks, "/volume", layout)
+    return store, store.store_for(1)
 
 
-async def made(size: int = STRIPE, layout: Layout = SMALL) -> tuple[MemoryBlocks, VolumeObjects, ObjectStore]:
+async def made(size: int = STRIPE, layout: Layout = SMALL) -> tuple[MemoryBlocks, VolumeObjectStore, ObjectStore]:
     blocks = MemoryBlocks(size)
-    store, folder = await opened(blocks, layout)
-    await folder.prepare()
-    return blocks, store, folder
+    store, directory = await opened(blocks, layout)
+    await directory.prepare()
+    return blocks, store, directory
 
 
-async def content(folder: ObjectStore) -> dict[str, bytes]:
+async def content(directory: ObjectStore) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
-    while page := await folder.listing(max(found, default="")):
+    while page := await directory.listing(max(found, default="")):
         for name, size in page:
-            found[name] = await folder.get(name, 0, size + 1)
+            found[name] = await directory.get(name, 0, size + 1)
             assert len(found[name]) == size
     return found
 
 
-async def fill(folder: ObjectStore, prefix: str = "", data: bytes = b"x") -> list[str]:
+async def fill(directory: ObjectStore, prefix: str = "", data: bytes = b"x") -> list[str]:
     names: list[str] = []
     with pytest.raises(NoSpace):
         while True:
-            await folder.put(name := f"{prefix}{len(names):05}", data)
+            await directory.put(name := f"{prefix}{len(names):05}", data)
             names.append(name)
     return names
 
 
-def check_space(store: VolumeObjects) -> None:
+def check_space(store: VolumeObjectStore) -> None:
     """Assert that every data block has exactly one owner, free extents are merged, and the used total is correct."""
     sql, layout = store._database.sql, store._layout
     assert sql.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
@@ -65,7 +65,7 @@ def check_space(store: VolumeObjects) -> None:
     assert total - left == B * sum(count for _, count in used)
 
 
-async def audit(store: VolumeObjects) -> None:
+async def audit(store: VolumeObjectStore) -> None:
     """Load all index pages, then check the space accounting."""
     for number in range(store._pages.count):
         if store._pages.get(number) is None:
@@ -89,7 +89,7 @@ class Gate:
         blocks.before = before
 
 
-async def a_while() -> None:
+async def yield_to_tasks() -> None:
     """Yield to the event loop long enough for runnable tasks to make progress."""
     for _ in range(50):
         await asyncio.sleep(0)

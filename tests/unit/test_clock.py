@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from curve_storage.clock import ClusterClock, ManualClock, to_next
+from curve_storage.clock import ClusterClock, ManualClock, seconds_to_next_tick
 
 
 @pytest.mark.parametrize(
@@ -13,15 +13,15 @@ from curve_storage.clock import ClusterClock, ManualClock, to_next
     ids=["on it", "after it", "before the next", "so near that it is the one after"],
 )
 def test_wait_ends_at_the_next_multiple_of_the_interval(now: float, wait: float) -> None:
-    assert to_next(2.0, now) == pytest.approx(wait)
+    assert seconds_to_next_tick(2.0, now) == pytest.approx(wait)
 
 
 def test_cluster_clock_follows_the_mds_time() -> None:
     own = ManualClock()
-    clock = ClusterClock(own, patience=30.0)
+    clock = ClusterClock(own, max_extrapolation=30.0)
     assert clock.wall() == own.wall(), "nothing was heard yet"
     for told in (own.wall() - 7200, 0.0, own.wall() + 1e9):
-        clock.hear(told)
+        clock.update(told)
         own.advance(10.0)
         assert clock.wall() == told + 10
     assert clock.monotonic() == own.monotonic()
@@ -29,9 +29,9 @@ def test_cluster_clock_follows_the_mds_time() -> None:
 
 def test_cluster_clock_stops_advancing_without_updates_from_the_mds() -> None:
     own = ManualClock()
-    clock = ClusterClock(own, patience=30.0)
-    clock.hear(1000.0)
+    clock = ClusterClock(own, max_extrapolation=30.0)
+    clock.update(1000.0)
     own.advance(86400.0)
     assert clock.wall() == 1030.0
-    clock.hear(87400.0)
+    clock.update(87400.0)
     assert clock.wall() == 87400.0

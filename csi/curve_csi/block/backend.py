@@ -11,7 +11,7 @@ from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size
 
-DEADLINE = 25.0
+MDS_TIMEOUT = 25.0
 # The MDS uses this poolset for a volume that does not name one.
 """Timeout in seconds for each MDS call."""
 DEFAULT_POOLSET = "default"
@@ -34,36 +34,36 @@ class BlockBackend:
     def __init__(self, client: MdsClient, driver: str) -> None:
         self._client = client
         self._driver = driver
-        self._cluster = ""
+        self._cluster_id = ""
 
-    async def cluster(self) -> str:
+    async def cluster_id(self) -> str:
         """Return the cluster's ID, which is fetched once and then cached."""
-        if not self._cluster:
-            status = await self._client.admin.GetStatus(mds.Empty(), timeout=DEADLINE)
-            self._cluster = status.cluster_id
-        return self._cluster
+        if not self._cluster_id:
+            status = await self._client.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)
+            self._cluster_id = status.cluster_id
+        return self._cluster_id
 
     async def id_of(self, volume: mds.Volume) -> VolumeId:
-        return volume_id.make(await self.cluster(), volume.poolset or DEFAULT_POOLSET, volume.id)
+        return volume_id.create(await self.cluster_id(), volume.poolset or DEFAULT_POOLSET, volume.id)
 
-    async def get(self, text: str) -> mds.Volume:
+    async def get(self, csi_id: str) -> mds.Volume:
         """Return the volume with this CSI volume ID.
 
         Raises:
             InvalidArgument: The ID is empty.
             NotFound: The volume does not exist, is in the recycle bin, or belongs to another cluster.
         """
-        wanted = volume_id.parse(text)
-        if wanted.cluster != await self.cluster():
+        parsed = volume_id.parse(csi_id)
+        if parsed.cluster != await self.cluster_id():
             raise NotFound(
-                f"the volume belongs to cluster {wanted.cluster}", where=text, todo="Use the driver of that cluster"
+                f"the volume belongs to cluster {parsed.cluster}", where=csi_id, todo="Use the driver of that cluster"
             )
         reply = await self._client.namespace.GetVolume(
-            mds.GetVolumeRequest(volume=mds.VolumeRef(id=wanted.number)), timeout=DEADLINE
+            mds.GetVolumeRequest(volume=mds.VolumeRef(id=parsed.number)), timeout=MDS_TIMEOUT
         )
         if reply.volume.deleted_ms:
             raise NotFound(
-                "the volume is in the recycle bin", where=text, todo="Restore it with `curve volume recover`"
+                "the volume is in the recycle bin", where=csi_id, todo="Restore it with `curve volume recover`"
             )
         return reply.volume
 
@@ -85,13 +85,13 @@ class BlockBackend:
                     labels={NAME_LABEL: name, CREATOR_LABEL: self._driver, **labels},
                     create_parents=True,
                 ),
-                timeout=DEADLINE,
+                timeout=MDS_TIMEOUT,
             )
             return reply.volume
         except AlreadyExists:
             found = (
                 await self._client.namespace.GetVolume(
-                    mds.GetVolumeRequest(volume=mds.VolumeRef(path=path)), timeout=DEADLINE
+                    mds.GetVolumeRequest(volume=mds.VolumeRef(path=path)), timeout=MDS_TIMEOUT
                 )
             ).volume
         fits = found.size >= size and (not limit or found.size <= limit)
@@ -113,7 +113,7 @@ class BlockBackend:
             )
         try:
             await self._client.namespace.DeleteVolume(
-                mds.DeleteVolumeRequest(volume=mds.VolumeRef(id=volume.id), force=purge), timeout=DEADLINE
+                mds.DeleteVolumeRequest(volume=mds.VolumeRef(id=volume.id), force=purge), timeout=MDS_TIMEOUT
             )
         except NotFound:
             return
@@ -123,30 +123,30 @@ class BlockBackend:
             mds.AttachVolumeRequest(
                 volume=mds.VolumeRef(id=volume.id), node=node, read_only=read_only, by=self._driver
             ),
-            timeout=DEADLINE,
+            timeout=MDS_TIMEOUT,
         )
 
-    async def release(self, text: str, node: str) -> None:
+    async def release(self, csi_id: str, node: str) -> None:
         """Release a volume from a node. This also succeeds if the volume is unknown or not attached to that node."""
         try:
-            volume = await self.get(text)
+            volume = await self.get(csi_id)
             await self._client.namespace.ReleaseVolume(
-                mds.ReleaseVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node), timeout=DEADLINE
+                mds.ReleaseVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node), timeout=MDS_TIMEOUT
             )
         except NotFound:
             return
 
     async def extend(self, volume: mds.Volume, size: int) -> mds.Volume:
         reply = await self._client.namespace.ExtendVolume(
-            mds.ExtendVolumeRequest(volume=mds.VolumeRef(id=volume.id), size=size), timeout=DEADLINE
+            mds.ExtendVolumeRequest(volume=mds.VolumeRef(id=volume.id), size=size), timeout=MDS_TIMEOUT
         )
         return reply.volume
 
-    async def page(self, limit: int, after: str) -> tuple[list[mds.Volume], str]:
+    async def list_page(self, limit: int, after: str) -> tuple[list[mds.Volume], str]:
         """Return the driver's volumes whose paths sort after `after`, and the last path if more follow, else ''."""
         try:
             reply = await self._client.namespace.ListDirectory(
-                mds.ListDirectoryRequest(path=volume_id.FOLDER, limit=limit, start_after=after), timeout=DEADLINE
+                mds.ListDirectoryRequest(path=volume_id.DIRECTORY, limit=limit, start_after=after), timeout=MDS_TIMEOUT
             )
         except NotFound:
             return [], ""
@@ -155,7 +155,7 @@ class BlockBackend:
 
     async def capacity(self, poolset: str) -> Capacity:
         """Return the capacity of a poolset ('' for the default), as the MDS calculates it when creating volumes."""
-        reply = await self._client.topology.ListPools(mds.Empty(), timeout=DEADLINE)
+        reply = await self._client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)
         if reply.pools and not reply.poolsets:
             raise Unavailable(
                 "cannot get the capacity: the MDS is too old to report it",
@@ -172,4 +172,4 @@ class BlockBackend:
         )
 
     async def health(self) -> mds.StatusReply:
-        return await self._client.admin.GetStatus(mds.Empty(), timeout=DEADLINE)
+        return await self._client.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)

@@ -27,11 +27,11 @@ from curve_storage.errors import CurveError, Unavailable
 from curve_storage.units import GiB, KiB, MiB
 
 # Every signature that blkid knows is within the first 4 MiB + 4 KiB (the second LUKS2 header) or the last MiB.
-EDGE = 8 * MiB
-FIRST_LOOK = 64 * KiB
+SIGNATURE_REGION_SIZE = 8 * MiB
+FIRST_READ_SIZE = 64 * KiB
 """The size in bytes of the first read, which is enough to detect a file system."""
-DEADLINE = 60.0
-STANDSTILL = 600.0
+IO_TIMEOUT = 60.0
+IDLE_TIMEOUT = 600.0
 """Seconds without progress after which a scan of the device is aborted."""
 MARK_SIZE = 4 * KiB
 MARK = b"curve-csi: mkfs has begun on this volume and has not ended. Bytes of the volume then: %b\n"
@@ -53,10 +53,10 @@ async def write(device: str, offset: int, data: bytes) -> None:
     """Write to the device with direct I/O. The data is durable when this returns."""
     command = ["dd", f"of={device}", f"bs={len(data)}", f"seek={offset}", "status=none"]
     options = ["iflag=fullblock", "oflag=direct,seek_bytes", "conv=notrunc,fsync"]
-    await run([*command, *options], deadline=DEADLINE, given=data)
+    await run([*command, *options], deadline=IO_TIMEOUT, stdin=data)
 
 
-async def is_blank(device: str, *, everywhere: bool, but: Iterable[tuple[int, int]] = ()) -> bool:
+async def is_blank(device: str, *, everywhere: bool, exclude: Iterable[tuple[int, int]] = ()) -> bool:
     """Return whether the device contains only zeros, apart from the mkfs marker and the excluded ranges.
 
     Args:
@@ -68,27 +68,27 @@ async def is_blank(device: str, *, everywhere: bool, but: Iterable[tuple[int, in
         Unavailable: A part of the device could not be read.
     """
     size = size_of(device)
-    place = mark_place(size)
+    place = marker_offset(size)
     # The empty range splits off a small first read. It reveals a file system, so a volume in use costs only that read.
-    skipped = [*but, (FIRST_LOOK, FIRST_LOOK), (place, place + MARK_SIZE), (size, size)]
-    if not everywhere and size > 2 * EDGE:
-        skipped.append((EDGE, size - EDGE))
+    skipped = [*exclude, (FIRST_READ_SIZE, FIRST_READ_SIZE), (place, place + MARK_SIZE), (size, size)]
+    if not everywhere and size > 2 * SIGNATURE_REGION_SIZE:
+        skipped.append((SIGNATURE_REGION_SIZE, size - SIGNATURE_REGION_SIZE))
     ranges, done = list[int](), 0
     for start, end in sorted(skipped):
         if start > done:
             ranges += [done, start]
         done = max(done, end)
-    if not await _zeros(device, ranges):
+    if not await _are_zeros(device, ranges):
         return False
-    return not any(await read(device, place, MARK_SIZE)) or bool(await marked(device))
+    return not any(await read(device, place, MARK_SIZE)) or bool(await read_marker(device))
 
 
-async def _zeros(device: str, ranges: Sequence[int]) -> bool:
+async def _are_zeros(device: str, ranges: Sequence[int]) -> bool:
     """Return whether the ranges, given as alternating start and end offsets, contain only zeros."""
     # Isolated mode without site packages makes the interpreter start quickly.
     command = [sys.executable, "-I", "-S", zero_scan.__file__, device]
     given = " ".join(map(str, ranges)).encode()
-    found = (await run(command, deadline=STANDSTILL, standstill=True, given=given)).out.strip()
+    found = (await run(command, deadline=IDLE_TIMEOUT, idle_only=True, stdin=given)).out.strip()
     if found != "zeros" and not found.startswith("data"):
         raise _unreadable(device, found)
     return found == "zeros"
@@ -97,15 +97,15 @@ async def _zeros(device: str, ranges: Sequence[int]) -> bool:
 async def read_edges(device: str) -> None:
     """Read the regions that can hold signatures, and raise Unavailable if that fails."""
     size = size_of(device)
-    for offset in (0, max(0, size - EDGE)):
-        await read(device, offset, min(EDGE, size))
+    for offset in (0, max(0, size - SIGNATURE_REGION_SIZE)):
+        await read(device, offset, min(SIGNATURE_REGION_SIZE, size))
 
 
 async def read(device: str, offset: int, length: int) -> bytes:
     """Read a range aligned to 4 KiB, bypassing the page cache. Raises Unavailable if any part is unreadable."""
     command = ["dd", f"if={device}", "bs=1M", f"skip={offset}", f"count={length}", "status=none"]
     try:
-        data = (await run([*command, "iflag=direct,fullblock,skip_bytes,count_bytes"], deadline=DEADLINE)).data
+        data = (await run([*command, "iflag=direct,fullblock,skip_bytes,count_bytes"], deadline=IO_TIMEOUT)).data
     except CurveError as error:
         raise _unreadable(device, f"{offset}: {error.what}") from error
     if len(data) != length:
@@ -121,7 +121,7 @@ def _unreadable(device: str, reason: str) -> Unavailable:
     )
 
 
-def mark_place(size: int) -> int:
+def marker_offset(size: int) -> int:
     """Return the offset of the mkfs marker on a device of `size` bytes.
 
     It avoids the end of the device, of which mkfs.ext4 clears 64 KiB and mkfs.xfs 128 KiB.
@@ -145,25 +145,25 @@ def xfs_in_progress(start: bytes, *, marked: bool) -> bool:
     return bool(crc32c(bytes(sector)) == stored)
 
 
-async def marked(device: str) -> list[int]:
+async def read_marker(device: str) -> list[int]:
     """Return the device size at each unfinished mkfs attempt, or an empty list if there is no marker.
 
     Raises Unavailable if the marker cannot be read.
     """
     size = size_of(device)
-    found = _MARK.fullmatch(await read(device, mark_place(size), MARK_SIZE))
+    found = _MARK.fullmatch(await read(device, marker_offset(size), MARK_SIZE))
     return [then for then in map(int, found.group(1).split()) if then <= size] if found else []
 
 
-async def begin(device: str) -> None:
+async def write_marker(device: str) -> None:
     """Write the marker before mkfs, and clear the first MiB, because mkfs refuses to overwrite an earlier attempt."""
     size = size_of(device)
-    sizes = " ".join(map(str, sorted({*await marked(device), size})))
-    await write(device, mark_place(size), (MARK % sizes.encode()).ljust(MARK_SIZE, b"\0"))
+    sizes = " ".join(map(str, sorted({*await read_marker(device), size})))
+    await write(device, marker_offset(size), (MARK % sizes.encode()).ljust(MARK_SIZE, b"\0"))
     await write(device, 0, bytes(MiB))
 
 
-async def end(device: str) -> None:
+async def remove_marker(device: str) -> None:
     """Remove the marker. Call this after mkfs and before any other write, since its block then belongs to the user."""
-    if await marked(device):
-        await write(device, mark_place(size_of(device)), bytes(MARK_SIZE))
+    if await read_marker(device):
+        await write(device, marker_offset(size_of(device)), bytes(MARK_SIZE))

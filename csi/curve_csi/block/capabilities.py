@@ -39,7 +39,7 @@ NODE = (
 )
 
 
-def problem(capability: csi.VolumeCapability) -> str | None:
+def unsupported_reason(capability: csi.VolumeCapability) -> str | None:
     """Return why the driver does not support this capability, or None if it does."""
     kind = capability.WhichOneof("access_type")
     if kind is None:
@@ -69,12 +69,12 @@ def check(capabilities: Iterable[csi.VolumeCapability]) -> None:
             todo="Specify an access mode, and either mount or block",
         )
     for capability in found:
-        reason = problem(capability)
+        reason = unsupported_reason(capability)
         if reason is not None:
             raise InvalidArgument(reason, where="volume_capabilities", todo="Change the StorageClass or the PVC")
 
 
-def one(capability: csi.VolumeCapability) -> csi.VolumeCapability:
+def check_one(capability: csi.VolumeCapability) -> csi.VolumeCapability:
     """Check a single capability and return it."""
     check([capability])
     return capability

@@ -37,28 +37,30 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         volume_id.path_for(request.name)
         capabilities.check(request.volume_capabilities)
         validation.refuse_sources(request)
-        chosen = parameters.parse(request.parameters)
-        size = sizes.choose(request.capacity_range)
-        validation.refuse_other_cluster(request.parameters, await self._backend.cluster())
-        labels = {parameters.PURGE_LABEL: chosen.on_delete}
-        if chosen.filesystem:
-            labels[FILESYSTEM_LABEL] = chosen.filesystem
+        class_parameters = parameters.parse(request.parameters)
+        size = sizes.choose_size(request.capacity_range)
+        validation.refuse_other_cluster(request.parameters, await self._backend.cluster_id())
+        labels = {parameters.PURGE_LABEL: class_parameters.on_delete}
+        if class_parameters.filesystem:
+            labels[FILESYSTEM_LABEL] = class_parameters.filesystem
         with self._locks.hold(f"name {request.name}", "CreateVolume"):
             volume = await self._backend.create(
                 request.name,
                 size,
                 request.capacity_range.limit_bytes,
-                poolset=chosen.poolset,
-                owner=chosen.owner,
+                poolset=class_parameters.poolset,
+                owner=class_parameters.owner,
                 labels=labels,
             )
-        made = await self._to_csi(volume)
-        made.volume_context.update(chosen.context())
-        if chosen.accessibility == "zone":
-            wanted = request.accessibility_requirements
-            named = [each.segments for each in (*wanted.requisite, *wanted.preferred)]
-            made.accessible_topology.extend(csi.Topology(segments=zone) for zone in topology.zones(named, self._driver))
-        return csi.CreateVolumeResponse(volume=made)
+        csi_volume = await self._to_csi(volume)
+        csi_volume.volume_context.update(class_parameters.context())
+        if class_parameters.accessibility == "zone":
+            requirements = request.accessibility_requirements
+            named = [each.segments for each in (*requirements.requisite, *requirements.preferred)]
+            csi_volume.accessible_topology.extend(
+                csi.Topology(segments=zone) for zone in topology.zones(named, self._driver)
+            )
+        return csi.CreateVolumeResponse(volume=csi_volume)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:
         if not request.volume_id:
@@ -79,7 +81,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             raise InvalidArgument("the volume id is empty", where="volume_id", todo="Pass the volume's id")
         if not request.node_id:
             raise InvalidArgument("the node id is empty", where="node_id", todo="Pass the node's name")
-        capability = capabilities.one(request.volume_capability)
+        capability = capabilities.check_one(request.volume_capability)
         read_only = request.readonly or capability.access_mode.mode in capabilities.READER_MODES
         with self._locks.hold(request.volume_id, "ControllerPublishVolume"):
             volume = await self._backend.get(request.volume_id)
@@ -130,7 +132,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             )
         await self._backend.get(request.volume_id)
         for capability in request.volume_capabilities:
-            reason = capabilities.problem(capability)
+            reason = capabilities.unsupported_reason(capability)
             if reason is not None:
                 return csi.ValidateVolumeCapabilitiesResponse(message=reason)
         confirmed = csi.ValidateVolumeCapabilitiesResponse.Confirmed(
@@ -153,7 +155,9 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return reply
 
     async def _page(self, limit: int, token: str) -> tuple[list[mds.Volume], str]:
-        volumes, last = await self._backend.page(limit, validation.page_start(limit, token, f"{volume_id.FOLDER}/"))
+        volumes, last = await self._backend.list_page(
+            limit, validation.page_start(limit, token, f"{volume_id.DIRECTORY}/")
+        )
         return volumes, validation.page_token(last)
 
     async def _condition_of_cluster(self) -> Condition:
@@ -192,7 +196,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def GetCapacity(self, request: csi.GetCapacityRequest, context: Any) -> csi.GetCapacityResponse:
         poolset = parameters.parse(request.parameters).poolset
         capacity = await self._backend.capacity(poolset)
-        if any(capabilities.problem(capability) for capability in request.volume_capabilities):
+        if any(capabilities.unsupported_reason(capability) for capability in request.volume_capabilities):
             return csi.GetCapacityResponse(available_capacity=0)
         return csi.GetCapacityResponse(
             available_capacity=capacity.available,
@@ -203,9 +207,9 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def ControllerGetCapabilities(
         self, request: csi.ControllerGetCapabilitiesRequest, context: Any
     ) -> csi.ControllerGetCapabilitiesResponse:
-        make = csi.ControllerServiceCapability
+        capability_type = csi.ControllerServiceCapability
         return csi.ControllerGetCapabilitiesResponse(
-            capabilities=[make(rpc=make.RPC(type=kind)) for kind in capabilities.CONTROLLER]
+            capabilities=[capability_type(rpc=capability_type.RPC(type=kind)) for kind in capabilities.CONTROLLER]
         )
 
     async def ControllerExpandVolume(
@@ -215,7 +219,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             raise InvalidArgument("the volume id is empty", where="volume_id", todo="Pass the volume's id")
         if not request.HasField("capacity_range"):
             raise InvalidArgument("no capacity range given", where="capacity_range", todo="Specify the requested size")
-        size = sizes.choose(request.capacity_range)
+        size = sizes.choose_size(request.capacity_range)
         with self._locks.hold(request.volume_id, "ControllerExpandVolume"):
             volume = await self._backend.get(request.volume_id)
             if volume.size < size:
@@ -223,9 +227,9 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return csi.ControllerExpandVolumeResponse(capacity_bytes=volume.size, node_expansion_required=True)
 
     async def _to_csi(self, volume: mds.Volume) -> csi.Volume:
-        made = csi.Volume(
+        csi_volume = csi.Volume(
             capacity_bytes=volume.size,
             volume_id=str(await self._backend.id_of(volume)),
             volume_context={PATH: volume.path},
         )
-        return made
+        return csi_volume

@@ -9,27 +9,27 @@ from collections.abc import Callable, Sequence
 
 from curve_csi.block import blank_check, mkfs
 from curve_csi.block.capabilities import FILESYSTEMS
-from curve_csi.block.parameters import mkfs_words
+from curve_csi.block.parameters import split_mkfs_options
 from curve_csi.host import mounts
 from curve_csi.host.commands import run
-from curve_csi.server.status_codes import GrowsOnlyUnmounted
+from curve_csi.server.status_codes import OfflineResizeRequired
 from curve_storage.errors import AlreadyExists, Corruption, FailedPrecondition, Internal
 
-PROBE_DEADLINE = 30.0
+PROBE_TIMEOUT = 30.0
 # Checking and resizing take time in proportion to the volume's size. A tool is therefore killed only after this many
 # seconds without progress.
-STANDSTILL = 600.0
+IDLE_TIMEOUT = 600.0
 # The superblock is within this many bytes, and mkfs writes nothing else there, whatever the block size.
 SUPERBLOCK = 2048
 # This text is stored in ext4's "last mounted on" field during an offline resize, because an interrupted resize2fs needs
 # a full repair. The superblock stays in place even if the volume grows again.
-GROWING = "curve-csi: resize2fs has not ended"
+RESIZE_MARKER = "curve-csi: resize2fs has not ended"
 # The position on the device of s_last_mounted in struct ext4_super_block.
 LAST_MOUNTED = slice(1024 + 136, 1024 + 200)
 # The position of s_feature_compat, which is followed by s_feature_incompat.
 FEATURES = 1024 + 92
 FAST_COMMIT, NEEDS_RECOVERY = 0x400, 0x4
-WIPE = (
+WIPE_HINT = (
     "Use volumeMode Block for this volume. If its data is not needed, attach the volume to a machine and erase all "
     "of it with `blkdiscard` (`wipefs` clears only signatures)"
 )
@@ -52,30 +52,31 @@ async def probe(device: str, kind: str = "ext4", words: Sequence[str] = (), *, w
     """
     if await blank_check.is_blank(device, everywhere=written):
         return ""
-    facts = await _signature(device)
-    if not facts:
+    properties = await _signature(device)
+    if not properties:
         # This raises if blkid found nothing only because of a read error.
         await blank_check.read_edges(device)
-        facts = await _signature(device)
-    if facts.get("USAGE") == "filesystem" and "TYPE" in facts:
+        properties = await _signature(device)
+    if properties.get("USAGE") == "filesystem" and "TYPE" in properties:
         # Only XFS records in its superblock that mkfs did not finish.
-        unfinished = facts["TYPE"] == "xfs" and blank_check.xfs_in_progress(
-            await blank_check.read(device, 0, blank_check.FIRST_LOOK), marked=bool(await blank_check.marked(device))
+        unfinished = properties["TYPE"] == "xfs" and blank_check.xfs_in_progress(
+            await blank_check.read(device, 0, blank_check.FIRST_READ_SIZE),
+            marked=bool(await blank_check.read_marker(device)),
         )
-        return "" if unfinished else facts["TYPE"]
-    if not facts and await _is_unfinished(device, kind, words, written):
+        return "" if unfinished else properties["TYPE"]
+    if not properties and await _is_unfinished(device, kind, words, written):
         return ""
-    found = facts.get("TYPE") or facts.get("PTTYPE") or ("an unclear signature" if facts else "data")
-    raise FailedPrecondition(f"the device holds {found}, not a file system", where=device, todo=WIPE)
+    found = properties.get("TYPE") or properties.get("PTTYPE") or ("an unclear signature" if properties else "data")
+    raise FailedPrecondition(f"the device holds {found}, not a file system", where=device, todo=WIPE_HINT)
 
 
 async def _is_unfinished(device: str, kind: str, words: Sequence[str], written: bool) -> bool:
     """Return whether all content of a device without a signature came from an interrupted mkfs. Raises Unavailable."""
-    sizes = await blank_check.marked(device)
+    sizes = await blank_check.read_marker(device)
     if not sizes or any((await blank_check.read(device, 0, blank_check.MARK_SIZE))[:SUPERBLOCK]):
         return False
-    parts = [part for size in sizes for part in await mkfs.written(kind, words, size)]
-    return await blank_check.is_blank(device, everywhere=written, but=parts)
+    parts = [part for size in sizes for part in await mkfs.written_ranges(kind, words, size)]
+    return await blank_check.is_blank(device, everywhere=written, exclude=parts)
 
 
 async def _signature(device: str) -> dict[str, str]:
@@ -84,9 +85,9 @@ async def _signature(device: str) -> dict[str, str]:
     The result is empty if there is no signature or the device is unreadable. It has no TYPE if there are several
     signatures.
     """
-    result = await run(["blkid", "-p", "-o", "export", device], deadline=PROBE_DEADLINE, ok=(0, 2, 8))
-    facts = dict(line.split("=", 1) for line in result.out.splitlines() if "=" in line)
-    return {"AMBIVALENT": "1"} if result.code == 8 else facts
+    result = await run(["blkid", "-p", "-o", "export", device], deadline=PROBE_TIMEOUT, ok=(0, 2, 8))
+    properties = dict(line.split("=", 1) for line in result.out.splitlines() if "=" in line)
+    return {"AMBIVALENT": "1"} if result.code == 8 else properties
 
 
 async def prepare(
@@ -97,7 +98,7 @@ async def prepare(
     read_only: bool,
     written: bool = True,
     strict: bool = True,
-    doing: Callable[[str], None] = lambda step: None,
+    report_step: Callable[[str], None] = lambda step: None,
 ) -> str:
     """Format a blank device, or check the existing file system, and return the file system's type.
 
@@ -109,8 +110,8 @@ async def prepare(
     Raises:
         AlreadyExists: The device holds a file system of another type.
     """
-    words = mkfs_words(options)
-    doing("inspecting the volume's content")
+    words = split_mkfs_options(options)
+    report_step("inspecting the volume's content")
     found = await probe(device, kind, words, written=written)
     if not found:
         if read_only:
@@ -119,10 +120,10 @@ async def prepare(
                 where=device,
                 todo="Mount it read-write in one pod first",
             )
-        doing("creating the file system")
-        await blank_check.begin(device)
-        await run([*mkfs.command(kind, words), device], deadline=STANDSTILL, standstill=True)
-        await blank_check.end(device)
+        report_step("creating the file system")
+        await blank_check.write_marker(device)
+        await run([*mkfs.command(kind, words), device], deadline=IDLE_TIMEOUT, idle_only=True)
+        await blank_check.remove_marker(device)
         return kind
     if found != kind and (strict or found not in FILESYSTEMS):
         raise AlreadyExists(
@@ -133,27 +134,27 @@ async def prepare(
     if read_only:
         return found
     # An earlier call may have been interrupted after mkfs but before it removed the marker.
-    await blank_check.end(device)
+    await blank_check.remove_marker(device)
     if found == "ext4":
-        doing("checking the file system")
-        if await _replayed(device):
+        report_step("checking the file system")
+        if await _replay_fast_commits(device):
             await _check(device)
     return found
 
 
-async def _replayed(device: str) -> bool:
+async def _replay_fast_commits(device: str) -> bool:
     """Let the kernel replay ext4 fast commits by mounting the device, and return whether none are left.
 
     The mount is in this container's private TMPDIR, so it disappears with the container.
     """
     if not has_fast_commits(await blank_check.read(device, 0, 4096)):
         return True
-    folder = tempfile.mkdtemp(prefix="replay-")
+    directory = tempfile.mkdtemp(prefix="replay-")
     try:
-        await mounts.mount(device, folder, "ext4", [])
+        await mounts.mount(device, directory, "ext4", [])
     finally:
-        await mounts.unmount(folder)
-        mounts.remove_folder(folder)
+        await mounts.unmount(directory)
+        mounts.remove_mount_point(directory)
     return not has_fast_commits(await blank_check.read(device, 0, 4096))
 
 
@@ -169,9 +170,9 @@ def has_fast_commits(start: bytes) -> bool:
 
 async def _check(device: str) -> None:
     """Run e2fsck, with a full repair after an interrupted resize. Raises Corruption if manual repair is needed."""
-    interrupted = await growing(device)
+    interrupted = await is_resize_interrupted(device)
     how = ["-f", "-y"] if interrupted else ["-p"]
-    result = await run(["e2fsck", *how, device], deadline=STANDSTILL, standstill=True, ok=(0, 1, 2, 4, 8))
+    result = await run(["e2fsck", *how, device], deadline=IDLE_TIMEOUT, idle_only=True, ok=(0, 1, 2, 4, 8))
     text = (result.out + result.err).strip().splitlines()
     # Exit code 8 is an operational error, which says nothing about the file system.
     if result.code == 8:
@@ -187,17 +188,17 @@ async def _check(device: str) -> None:
             todo="Attach the volume to a machine, copy it if you can, and repair it with `e2fsck -fy`",
         )
     if interrupted:
-        await _note(device, "")
+        await _set_last_mounted(device, "")
 
 
-async def growing(device: str) -> bool:
+async def is_resize_interrupted(device: str) -> bool:
     """Return whether an offline resize of ext4 was started and did not finish."""
-    return (await blank_check.read(device, 0, 4096))[LAST_MOUNTED].rstrip(b"\0") == GROWING.encode()
+    return (await blank_check.read(device, 0, 4096))[LAST_MOUNTED].rstrip(b"\0") == RESIZE_MARKER.encode()
 
 
-async def _note(device: str, text: str) -> None:
+async def _set_last_mounted(device: str, text: str) -> None:
     """Set the "last mounted on" field of an ext4 superblock."""
-    await run(["tune2fs", "-M", text, device], deadline=PROBE_DEADLINE)
+    await run(["tune2fs", "-M", text, device], deadline=PROBE_TIMEOUT)
 
 
 async def grow(device: str, target: str, kind: str) -> None:
@@ -208,9 +209,9 @@ async def grow(device: str, target: str, kind: str) -> None:
             CAP_SYS_RESOURCE.
     """
     if kind == "ext4":
-        result = await run(["resize2fs", device], deadline=STANDSTILL, standstill=True, ok=range(256))
+        result = await run(["resize2fs", device], deadline=IDLE_TIMEOUT, idle_only=True, ok=range(256))
         if result.code != 0 and "Permission denied" in result.err:
-            raise GrowsOnlyUnmounted(
+            raise OfflineResizeRequired(
                 "this node does not grant CAP_SYS_RESOURCE, so ext4 cannot grow while it is mounted",
                 where=device,
                 todo="Restart the pod: the file system grows when the volume is staged again. XFS does not have "
@@ -222,7 +223,7 @@ async def grow(device: str, target: str, kind: str) -> None:
                 f"resize2fs: {' / '.join(text[-3:])}", where=device, todo="Fix the cause that resize2fs reports"
             )
     elif kind == "xfs":
-        await run(["xfs_growfs", target], deadline=STANDSTILL, standstill=True)
+        await run(["xfs_growfs", target], deadline=IDLE_TIMEOUT, idle_only=True)
 
 
 async def grow_unmounted(device: str) -> None:
@@ -230,7 +231,7 @@ async def grow_unmounted(device: str) -> None:
 
     If this is interrupted, the next `prepare` repairs the file system.
     """
-    listed = await run(["dumpe2fs", "-h", device], deadline=PROBE_DEADLINE)
+    listed = await run(["dumpe2fs", "-h", device], deadline=PROBE_TIMEOUT)
     blocks = re.search(r"^Block count:\s+(\d+)$", listed.out, re.MULTILINE)
     size = re.search(r"^Block size:\s+(\d+)$", listed.out, re.MULTILINE)
     if blocks is None or size is None:
@@ -238,11 +239,11 @@ async def grow_unmounted(device: str) -> None:
     if blank_check.size_of(device) < (int(blocks.group(1)) + 1) * int(size.group(1)):
         return
     # resize2fs requires a full check immediately before an offline resize.
-    await run(["e2fsck", "-f", "-p", device], deadline=STANDSTILL, standstill=True, ok=(0, 1))
-    await _note(device, GROWING)
+    await run(["e2fsck", "-f", "-p", device], deadline=IDLE_TIMEOUT, idle_only=True, ok=(0, 1))
+    await _set_last_mounted(device, RESIZE_MARKER)
     try:
         await run(["resize2fs", device], deadline=None)
     except Internal:
         await _check(device)
         raise
-    await _note(device, "")
+    await _set_last_mounted(device, "")

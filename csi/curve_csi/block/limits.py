@@ -6,11 +6,11 @@ from curve_storage.units import MiB
 
 VOLUME_MEMORY = 96 * MiB
 """The memory budget of one attached volume. Its data process uses 37 MB when idle and 90 MB under load."""
-SHARE = 4
+MEMORY_DIVISOR = 4
 """Volumes may use the node's memory divided by this number. The rest is left for pods."""
-LEAST, MOST = 8, 256
+MIN_VOLUMES, MAX_VOLUMES = 8, 256
 
 
 def volumes_per_node(memory: int) -> int:
     """Return the volume limit for a node with `memory` bytes of RAM."""
-    return max(LEAST, min(MOST, memory // SHARE // VOLUME_MEMORY))
+    return max(MIN_VOLUMES, min(MAX_VOLUMES, memory // MEMORY_DIVISOR // VOLUME_MEMORY))

@@ -15,7 +15,7 @@ from curve_storage.units import format_size
 
 # mkfs takes time in proportion to the volume's size, and starts over after an interruption. It is therefore killed only
 # after this many seconds without progress.
-STANDSTILL = 600.0
+IDLE_TIMEOUT = 600.0
 # The getopt string of mke2fs(8). Only the last -E takes effect, and -R is its old name.
 _EXT4_OPTIONS = "b:ce:g:i:jl:m:no:qr:s:t:d:vC:DE:FG:I:J:KL:M:N:O:R:ST:U:Vz:"
 
@@ -42,7 +42,7 @@ def command(kind: str, words: Sequence[str]) -> list[str]:
     return ["mkfs.ext4", "-q", "-m", "0", "-E", ",".join([*extended, "nodiscard"]), *others, *rest]
 
 
-async def written(kind: str, words: Sequence[str], size: int) -> list[tuple[int, int]]:
+async def written_ranges(kind: str, words: Sequence[str], size: int) -> list[tuple[int, int]]:
     """Return the (start, end) ranges, aligned to 4 KiB, that mkfs writes on a device of `size` bytes.
 
     They are found by running mkfs on a sparse file. Raises Internal if that fails.
@@ -50,7 +50,7 @@ async def written(kind: str, words: Sequence[str], size: int) -> list[tuple[int,
     with _sparse_file(size) as image:
         path = f"/proc/{os.getpid()}/fd/{image}"
         try:
-            await run([*command(kind, words), path], deadline=STANDSTILL, standstill=True)
+            await run([*command(kind, words), path], deadline=IDLE_TIMEOUT, idle_only=True)
         except Internal as error:
             raise Internal(
                 "cannot check the volume for the remains of an interrupted mkfs: a trial run of mkfs failed: "

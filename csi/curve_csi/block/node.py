@@ -14,7 +14,7 @@ from curve_csi.block import blank_check, capabilities, filesystem, parameters, v
 from curve_csi.block.controller import EPOCH, WRITTEN
 from curve_csi.host import mounts
 from curve_csi.host.usage import usage_of
-from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
@@ -36,10 +36,10 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_csi.block.node")
 Mode = csi.VolumeCapability.AccessMode
 Staging = csi.NodeStageVolumeRequest | csi.NodePublishVolumeRequest
-USAGE_DEADLINE = 5.0
+USAGE_TIMEOUT = 5.0
 
 
-async def undo(step: Awaitable[None], where: str) -> None:
+async def run_cleanup(step: Awaitable[None], where: str) -> None:
     """Run a cleanup step, and only log its failure, so that it does not mask the original error."""
     try:
         await step
@@ -47,7 +47,7 @@ async def undo(step: Awaitable[None], where: str) -> None:
         log.warning("a cleanup step failed while staging a volume; continuing", volume=where, reason=str(error))
 
 
-def _dead(attachment: host.Attachment, epoch: str) -> bool:
+def _is_fenced(attachment: host.Attachment, epoch: str) -> bool:
     """Return whether the attachment is fenced, or older than the `epoch` of the publish context.
 
     The epoch is compared too because an idle device learns only after some seconds that it was fenced.
@@ -59,7 +59,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     """Implements the CSI node service for block volumes. `max_volumes` is the scheduler's limit, or 0 for none."""
 
     def __init__(
-        self, volumes: VolumeHost, nodes: NodeDirectory, node: str, driver: str, *, max_volumes: int = 0
+        self, volumes: VolumeHostClient, nodes: NodeDirectory, node: str, driver: str, *, max_volumes: int = 0
     ) -> None:
         self._host = volumes
         self._nodes = nodes
@@ -71,14 +71,14 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     async def NodeStageVolume(self, request: csi.NodeStageVolumeRequest, context: Any) -> csi.NodeStageVolumeResponse:
         require(request.volume_id, "volume_id")
         staging = require(request.staging_target_path, "staging_target_path")
-        capability = capabilities.one(request.volume_capability)
+        capability = capabilities.check_one(request.volume_capability)
         refuse_unknown_attributes(request.volume_context, parameters.ATTRIBUTES)
-        with self._locks.hold(request.volume_id, "NodeStageVolume") as doing:
-            await self._attach_and_stage(request, staging, capability, doing)
+        with self._locks.hold(request.volume_id, "NodeStageVolume") as report_step:
+            await self._attach_and_stage(request, staging, capability, report_step)
         return csi.NodeStageVolumeResponse()
 
     async def _attach_and_stage(
-        self, request: Staging, staging: str, capability: csi.VolumeCapability, doing: Callable[[str], None]
+        self, request: Staging, staging: str, capability: csi.VolumeCapability, report_step: Callable[[str], None]
     ) -> host.Attachment:
         """Attach the volume and mount its file system at the staging path, replacing a fenced attachment first."""
         number = volume_id.parse(request.volume_id).number
@@ -89,8 +89,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             )
         read_only = request.publish_context.get("readOnly") == "true"
         block = capability.WhichOneof("access_type") == "block"
-        if (old := await self._host.find(number)) is not None and _dead(old, epoch):
-            if users := self._targets(old, staging, block):
+        if (old := await self._host.find(number)) is not None and _is_fenced(old, epoch):
+            if users := self._published_targets(old, staging, block):
                 raise Unavailable(
                     f"the volume was fenced on this node, and a pod still has the dead mount: {users[0]}",
                     where=request.volume_id,
@@ -99,16 +99,16 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 )
             await mounts.unmount(staging)
             if not block:
-                mounts.remove_folder(staging)
+                mounts.remove_mount_point(staging)
         attachment = await self._host.attach(number, int(epoch), read_only)
         if not block:
             try:
-                await self._stage(attachment, staging, capability, request, doing)
+                await self._stage(attachment, staging, capability, request, report_step)
             except BaseException as error:
                 # Detach after any failure, because the kubelet never unstages a volume after a final error. A volume
                 # that an earlier call has mounted keeps its device.
-                if mounts.at(staging) is None:
-                    await self._give_back(number, error, request.volume_id)
+                if mounts.mount_at(staging) is None:
+                    await self._detach_after_failure(number, error, request.volume_id)
                 elif isinstance(error, Exception):
                     raise Unavailable(
                         f"{error} (and the volume is still mounted)",
@@ -118,10 +118,10 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 raise
         elif not read_only:
             # The volume is now used as a raw block device, so the marker of an interrupted mkfs is obsolete.
-            await undo(blank_check.end(attachment.device), request.volume_id)
+            await run_cleanup(blank_check.remove_marker(attachment.device), request.volume_id)
         return attachment
 
-    async def _give_back(self, number: int, reason: BaseException, where: str) -> None:
+    async def _detach_after_failure(self, number: int, reason: BaseException, where: str) -> None:
         """Detach a volume after staging has failed.
 
         Raises:
@@ -148,50 +148,50 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         staging: str,
         capability: csi.VolumeCapability,
         request: Staging,
-        doing: Callable[[str], None],
+        report_step: Callable[[str], None],
     ) -> None:
-        facts, read_only = request.volume_context, request.publish_context.get("readOnly") == "true"
-        kind = capabilities.filesystem(capability, parameters.filesystem_of(facts))
+        attributes, read_only = request.volume_context, request.publish_context.get("readOnly") == "true"
+        kind = capabilities.filesystem(capability, parameters.filesystem_of(attributes))
         device = attachment.device
-        present = mounts.at(staging)
-        if present is not None and present.number == mounts.device_number(device):
+        present = mounts.mount_at(staging)
+        if present is not None and present.device_number == mounts.device_number(device):
             return
         if present is not None:
             # This mount belongs to a device that no longer exists, because the node was rebooted or fenced.
             await mounts.unmount(staging)
-            mounts.remove_folder(staging)
+            mounts.remove_mount_point(staging)
         Path(staging).mkdir(parents=True, exist_ok=True)
         kind = await filesystem.prepare(
             device,
             kind,
-            facts.get("mkfsOptions", ""),
+            attributes.get("mkfsOptions", ""),
             read_only=read_only,
             written=request.publish_context.get(WRITTEN) != "false",
             strict=bool(capability.mount.fs_type),
-            doing=doing,
+            report_step=report_step,
         )
         options = list(capability.mount.mount_flags)
         if kind == "xfs":
             # This allows copies of a volume, which share a UUID, to be mounted on the same node.
             options.append("nouuid")
-        doing("mounting the file system")
+        report_step("mounting the file system")
         if read_only:
             await mounts.mount_read_only(device, staging, kind, options)
             return
         await mounts.mount(device, staging, kind, options)
-        await self._grow_staged(device, staging, kind, options, doing)
+        await self._grow_staged(device, staging, kind, options, report_step)
 
     async def _grow_staged(
-        self, device: str, staging: str, kind: str, options: list[str], doing: Callable[[str], None]
+        self, device: str, staging: str, kind: str, options: list[str], report_step: Callable[[str], None]
     ) -> None:
         """Grow the file system, in case the PVC was expanded while it was not mounted.
 
         A failure is only logged, because the file system remains usable at its old size.
         """
-        mount = mounts.at(staging)
+        mount = mounts.mount_at(staging)
         if mount is None or mount.read_only:
             return
-        doing("growing the file system")
+        report_step("growing the file system")
         try:
             await filesystem.grow(device, staging, kind)
         # This node does not permit an online resize.
@@ -214,7 +214,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             )
         # The call was cancelled. Unmount, so that the next call repeats the resize.
         except BaseException:
-            await undo(mounts.unmount(staging), device)
+            await run_cleanup(mounts.unmount(staging), device)
             raise
 
     async def NodeUnstageVolume(
@@ -224,7 +224,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         staging = require(request.staging_target_path, "staging_target_path")
         with self._locks.hold(request.volume_id, "NodeUnstageVolume"):
             await mounts.unmount(staging)
-            mounts.remove_folder(staging)
+            mounts.remove_mount_point(staging)
             try:
                 number = volume_id.parse(request.volume_id).number
             except NotFound:
@@ -237,42 +237,44 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     ) -> csi.NodePublishVolumeResponse:
         require(request.volume_id, "volume_id")
         target = require(request.target_path, "target_path")
-        capability = capabilities.one(request.volume_capability)
+        capability = capabilities.check_one(request.volume_capability)
         refuse_unknown_attributes(request.volume_context, parameters.ATTRIBUTES)
         staging = require(request.staging_target_path, "staging_target_path")
         number = volume_id.parse(request.volume_id).number
-        with self._locks.hold(request.volume_id, "NodePublishVolume") as doing:
+        with self._locks.hold(request.volume_id, "NodePublishVolume") as report_step:
             attachment = await self._host.find(number)
             # Restage here if necessary. The kubelet stages only once while any pod on the node needs the volume.
             epoch = request.publish_context.get(EPOCH, "")
             block = capability.WhichOneof("access_type") == "block"
-            if epoch and (attachment is None or _dead(attachment, epoch) or not (block or mounts.at(staging))):
-                attachment = await self._attach_and_stage(request, staging, capability, doing)
+            if epoch and (
+                attachment is None or _is_fenced(attachment, epoch) or not (block or mounts.mount_at(staging))
+            ):
+                attachment = await self._attach_and_stage(request, staging, capability, report_step)
             if attachment is None or not attachment.device:
                 raise FailedPrecondition(
                     "the volume is not staged on this node", where=request.volume_id, todo="Call NodeStageVolume first"
                 )
             if not block:
-                staged = mounts.at(staging)
-                if staged is None or staged.number != mounts.device_number(attachment.device):
+                staged = mounts.mount_at(staging)
+                if staged is None or staged.device_number != mounts.device_number(attachment.device):
                     raise FailedPrecondition(
                         "the volume's file system is not mounted at the staging path",
                         where=staging,
                         todo="Call NodeStageVolume first",
                     )
             source = attachment.device if block else staging
-            self._check_single(capability, attachment, staging, target, block)
+            self._check_single_writer(capability, attachment, staging, target, block)
             read_only = request.readonly or capability.access_mode.mode in capabilities.READER_MODES
             await self._publish(source, target, block, read_only)
         return csi.NodePublishVolumeResponse()
 
-    def _check_single(
+    def _check_single_writer(
         self, capability: csi.VolumeCapability, attachment: host.Attachment, staging: str, target: str, block: bool
     ) -> None:
         """Raise FailedPrecondition if a ReadWriteOncePod volume is already published at another target."""
         if capability.access_mode.mode != Mode.SINGLE_NODE_SINGLE_WRITER:
             return
-        for other in self._targets(attachment, staging, block):
+        for other in self._published_targets(attachment, staging, block):
             if other != os.path.normpath(target):
                 raise FailedPrecondition(
                     f"the volume is already in use by another pod, at {other}",
@@ -280,7 +282,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                     todo="ReadWriteOncePod allows one pod at a time: wait for the other pod to terminate",
                 )
 
-    def _targets(self, attachment: host.Attachment, staging: str, block: bool) -> list[str]:
+    def _published_targets(self, attachment: host.Attachment, staging: str, block: bool) -> list[str]:
         """Return the paths at which the volume is published to pods."""
         table = mountinfo.mounts()
         if block:
@@ -292,19 +294,19 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 if root.endswith(name) and target not in found and mounts.is_block(target)
             ]
             return [target for target in found if target != attachment.device]
-        staged = mountinfo.visible(staging, table)
+        staged = mountinfo.find_topmost(staging, table)
         if staged is None:
             return []
         others = {str(mount.target) for mount in mounts.same_source(staged, table)}
         return sorted(others - {os.path.normpath(staging)})
 
     async def _publish(self, source: str, target: str, block: bool, read_only: bool) -> None:
-        present = mounts.at(target)
+        present = mounts.mount_at(target)
         if present is not None:
             if block and mounts.is_block(target):
                 right = mounts.device_number(target) == mounts.device_number(source)
             else:
-                staged = mounts.at(source)
+                staged = mounts.mount_at(source)
                 right = staged is not None and staged.device == present.device
             if right:
                 return
@@ -336,7 +338,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     ) -> csi.NodeGetVolumeStatsResponse:
         require(request.volume_id, "volume_id")
         path = require(request.volume_path, "volume_path")
-        attachment = await self._attached(request.volume_id)
+        attachment = await self._require_attachment(request.volume_id)
         self._check_published(path, attachment)
         condition = attachment_condition(attachment)
         reply = csi.NodeGetVolumeStatsResponse()
@@ -344,24 +346,24 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             reply.usage.add(total=attachment.size, unit=csi.VolumeUsage.BYTES)
         else:
             try:
-                reply.usage.extend(await usage_of(path, USAGE_DEADLINE))
+                reply.usage.extend(await usage_of(path, USAGE_TIMEOUT))
             except DeadlineExceeded as error:
                 condition = Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE)
         reply.volume_condition.abnormal = condition.abnormal
         reply.volume_condition.message = condition.message
         return reply
 
-    async def _attached(self, text: str) -> host.Attachment:
+    async def _require_attachment(self, text: str) -> host.Attachment:
         attachment = await self._host.find(volume_id.parse(text).number)
         if attachment is None:
             raise NotFound("the volume is not attached to this node", where=text, todo="Stage it first")
         return attachment
 
     def _check_published(self, path: str, attachment: host.Attachment) -> None:
-        mount = mounts.at(path)
+        mount = mounts.mount_at(path)
         if mount is None:
             raise NotFound("nothing is mounted at this path", where=path, todo="Publish the volume first")
-        number = mounts.device_number(path) if mounts.is_block(path) else mount.number
+        number = mounts.device_number(path) if mounts.is_block(path) else mount.device_number
         if number != mounts.device_number(attachment.device):
             raise NotFound("another volume is mounted at this path", where=path, todo="Pass the path of this volume")
 
@@ -369,14 +371,14 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self, request: csi.NodeGetVolumeHealthRequest, context: Any
     ) -> csi.NodeGetVolumeHealthResponse:
         require(request.volume_id, "volume_id")
-        attachment = await self._attached(request.volume_id)
+        attachment = await self._require_attachment(request.volume_id)
         path = request.volume_publish_path
         if path:
             self._check_published(path, attachment)
         condition = attachment_condition(attachment)
         if path and condition == HEALTHY and not mounts.is_block(path):
             try:
-                await usage_of(path, USAGE_DEADLINE)
+                await usage_of(path, USAGE_TIMEOUT)
             except DeadlineExceeded as error:
                 condition = Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE)
         return csi.NodeGetVolumeHealthResponse(volume_health=volume_health(request.volume_id, condition))
@@ -387,14 +389,14 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         require(request.volume_id, "volume_id")
         path = require(request.volume_path, "volume_path")
         with self._locks.hold(request.volume_id, "NodeExpandVolume"):
-            attachment = await self._attached(request.volume_id)
+            attachment = await self._require_attachment(request.volume_id)
             if not os.path.exists(path):
                 raise NotFound("there is no such path", where=path, todo="Pass the path of the published volume")
-            wanted = request.capacity_range.required_bytes
-            attachment = await self._host.resize(attachment.volume_id, wanted)
-            mount = mounts.at(path) or mounts.at(request.staging_target_path or path)
+            required_bytes = request.capacity_range.required_bytes
+            attachment = await self._host.resize(attachment.volume_id, required_bytes)
+            mount = mounts.mount_at(path) or mounts.mount_at(request.staging_target_path or path)
             if not mounts.is_block(path) and mount is not None:
-                if mount.number != mounts.device_number(attachment.device):
+                if mount.device_number != mounts.device_number(attachment.device):
                     raise NotFound(
                         "another volume is mounted at this path", where=path, todo="Pass the path of this volume"
                     )
@@ -405,9 +407,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     async def NodeGetCapabilities(
         self, request: csi.NodeGetCapabilitiesRequest, context: Any
     ) -> csi.NodeGetCapabilitiesResponse:
-        make = csi.NodeServiceCapability
+        capability_type = csi.NodeServiceCapability
         return csi.NodeGetCapabilitiesResponse(
-            capabilities=[make(rpc=make.RPC(type=kind)) for kind in capabilities.NODE]
+            capabilities=[capability_type(rpc=capability_type.RPC(type=kind)) for kind in capabilities.NODE]
         )
 
     async def NodeGetInfo(self, request: csi.NodeGetInfoRequest, context: Any) -> csi.NodeGetInfoResponse:

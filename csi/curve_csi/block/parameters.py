@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from curve_csi.block.capabilities import FILESYSTEMS
-from curve_csi.spec.validation import RESERVED
+from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_storage.errors import InvalidArgument
 
 KNOWN = ("poolset", "owner", "user", "fsType", "fstype", "mkfsOptions", "onDelete", "accessibility", "clusterID")
@@ -38,7 +38,7 @@ class Parameters:
         return {key: value for key, value in pairs.items() if value}
 
 
-def mkfs_words(options: str) -> list[str]:
+def split_mkfs_options(options: str) -> list[str]:
     """Split mkfsOptions as a shell would.
 
     Raises InvalidArgument if that fails, or if the first word is not an option, since mkfs would take it for the
@@ -61,12 +61,12 @@ def mkfs_words(options: str) -> list[str]:
 
 def filesystem_of(raw: Mapping[str, str]) -> str:
     """Return the file system type from a StorageClass or volume attributes, in any supported spelling, or ''."""
-    return raw.get("fsType") or raw.get("fstype") or raw.get(f"{RESERVED}fstype", "")
+    return raw.get("fsType") or raw.get("fstype") or raw.get(f"{RESERVED_PREFIX}fstype", "")
 
 
 def parse(raw: Mapping[str, str]) -> Parameters:
     """Parse the parameters. Raises InvalidArgument for an unknown key or an invalid value."""
-    own = {key: value for key, value in raw.items() if not key.startswith(RESERVED)}
+    own = {key: value for key, value in raw.items() if not key.startswith(RESERVED_PREFIX)}
     for key in own:
         if key not in KNOWN:
             raise InvalidArgument(
@@ -75,7 +75,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
                 todo=f"Supported parameters: {', '.join(KNOWN)}",
             )
     filesystem = filesystem_of(raw)
-    mkfs_words(own.get("mkfsOptions", ""))
+    split_mkfs_options(own.get("mkfsOptions", ""))
     for key, value, allowed in (
         ("fstype" if "fstype" in own else "fsType", filesystem, ("", *FILESYSTEMS)),
         ("onDelete", own.get("onDelete", "recycle"), ("recycle", "purge")),

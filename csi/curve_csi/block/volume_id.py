@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from curve_csi.spec.validation import MAX_ID, plain_name
+from curve_csi.spec.validation import MAX_ID_LENGTH, plain_name
 from curve_storage.errors import InvalidArgument, NotFound
 
 VERSION = "1"
-FOLDER = "/csi"
+DIRECTORY = "/csi"
 _WORD = re.compile(r"^[A-Za-z0-9_-]{1,48}$")
 
 
@@ -28,7 +28,7 @@ class VolumeId(NamedTuple):
         return f"{VERSION}.{self.cluster}.{self.poolset}.{self.number:x}"
 
 
-def make(cluster: str, poolset: str, number: int) -> VolumeId:
+def create(cluster: str, poolset: str, number: int) -> VolumeId:
     """Build a volume ID. Raises InvalidArgument if the cluster ID or the poolset name is not valid in one."""
     for what, word in (("cluster id", cluster), ("poolset", poolset)):
         if not _WORD.match(word):
@@ -36,10 +36,12 @@ def make(cluster: str, poolset: str, number: int) -> VolumeId:
                 f"{what} {word!r} cannot be part of a volume id",
                 todo="Use at most 48 letters, digits, - and _",
             )
-    made = VolumeId(cluster, poolset, number)
-    if len(str(made)) > MAX_ID:
-        raise InvalidArgument(f"volume id {made} is longer than {MAX_ID} bytes", todo="Use a shorter poolset name")
-    return made
+    result = VolumeId(cluster, poolset, number)
+    if len(str(result)) > MAX_ID_LENGTH:
+        raise InvalidArgument(
+            f"volume id {result} is longer than {MAX_ID_LENGTH} bytes", todo="Use a shorter poolset name"
+        )
+    return result
 
 
 def parse(text: str) -> VolumeId:
@@ -51,9 +53,9 @@ def parse(text: str) -> VolumeId:
     parts = text.split(".")
     if len(parts) == 4 and parts[0] == VERSION and re.fullmatch(r"[0-9a-f]{1,16}", parts[3]):
         return VolumeId(parts[1], parts[2], int(parts[3], 16))
-    raise NotFound("no volume has this id", where=text[:MAX_ID], todo="Pass the id that CreateVolume returned")
+    raise NotFound("no volume has this id", where=text[:MAX_ID_LENGTH], todo="Pass the id that CreateVolume returned")
 
 
 def path_for(name: str) -> str:
     """Return the MDS path of the volume for the name in a CreateVolume request."""
-    return f"{FOLDER}/{plain_name(name)}"
+    return f"{DIRECTORY}/{plain_name(name)}"

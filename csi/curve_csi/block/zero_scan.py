@@ -19,15 +19,15 @@ PIECE = 1 << 20
 ZEROS = bytes(PIECE)
 
 
-def look(device: str, ranges: Iterable[tuple[int, int]]) -> str:
+def scan(device: str, ranges: Iterable[tuple[int, int]]) -> str:
     """Scan the ranges, and return the line that the program prints."""
     descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECT)
     with mmap.mmap(-1, PIECE) as aligned, memoryview(aligned) as buffer:
         for start, end in ranges:
             while start < end:
-                wanted = min(PIECE, end - start)
+                length = min(PIECE, end - start)
                 try:
-                    read = os.preadv(descriptor, [buffer[:wanted]], start)
+                    read = os.preadv(descriptor, [buffer[:length]], start)
                 except OSError as error:
                     return f"{start}: {error.strerror}"
                 if read == 0:
@@ -40,4 +40,4 @@ def look(device: str, ranges: Iterable[tuple[int, int]]) -> str:
 
 if __name__ == "__main__":
     numbers = [int(word) for word in sys.stdin.read().split()]
-    print(look(sys.argv[1], zip(numbers[::2], numbers[1::2], strict=True)))
+    print(scan(sys.argv[1], zip(numbers[::2], numbers[1::2], strict=True)))

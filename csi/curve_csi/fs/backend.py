@@ -16,16 +16,16 @@ from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
 from curve_storage.units import format_size
 
-DEADLINE = 25.0
-_LAST_MOUNT = 15.0
+MDS_TIMEOUT = 25.0
+_UNMOUNT_WAIT_SECONDS = 15.0
 """Seconds that a deletion waits for mounts that are still finishing, because unpublishing does not wait for them."""
-_AGAIN = 0.2
-_COLLECT_EVERY = 60.0
+_RETRY_INTERVAL = 0.2
+_GC_INTERVAL = 60.0
 """Seconds between garbage collection runs."""
 log = logs.get("curve_csi.files")
 
 
-class FilesBackend:
+class FilesystemBackend:
     """Manages the storage behind shared PVCs. Every method can be repeated after an interruption.
 
     Sizes are quotas in bytes, where 0 means no quota.
@@ -36,29 +36,29 @@ class FilesBackend:
         self._id = ""
 
     async def health(self) -> mds.StatusReply:
-        return await self._cluster.mds.admin.GetStatus(mds.Empty(), timeout=DEADLINE)
+        return await self._cluster.mds.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)
 
     async def cluster_id(self) -> str:
         self._id = self._id or (await self.health()).cluster_id
         return self._id
 
-    async def _here(self, text: str) -> VolumeId:
+    async def _parse_local_id(self, csi_id: str) -> VolumeId:
         """Parse a volume ID. Raises NotFound if it belongs to another cluster."""
-        volume = volume_id.parse(text)
+        volume = volume_id.parse(csi_id)
         if volume.cluster and volume.cluster != await self.cluster_id():
             raise NotFound(
-                f"the volume belongs to cluster {volume.cluster}", where=text, todo="Use the driver of that cluster"
+                f"the volume belongs to cluster {volume.cluster}", where=csi_id, todo="Use the driver of that cluster"
             )
         return volume
 
-    async def size(self, text: str) -> int:
+    async def size(self, csi_id: str) -> int:
         """Return a volume's quota. Raises InvalidArgument for an empty ID, and NotFound for an unknown one."""
-        volume = await self._here(text)
-        if not volume.tree:
-            return (await lifecycle.usage(self._cluster, volume.filesystem)).most_bytes
-        return (await quotas.usage(self._cluster, volume.filesystem, volume.tree)).most_bytes
+        volume = await self._parse_local_id(csi_id)
+        if not volume.directory:
+            return (await lifecycle.usage(self._cluster, volume.filesystem)).max_bytes
+        return (await quotas.usage(self._cluster, volume.filesystem, volume.directory)).max_bytes
 
-    async def create(self, volume: VolumeId, chosen: Parameters, size: int, limit: int) -> int:
+    async def create(self, volume: VolumeId, class_parameters: Parameters, size: int, limit: int) -> int:
         """Create a volume, or find the existing one, and return its size.
 
         Raises:
@@ -67,47 +67,49 @@ class FilesBackend:
         """
         cluster = self._cluster
         try:
-            model = await cluster.mds.filesystems.Administer(pb.NameRequest(name=chosen.filesystem), timeout=DEADLINE)
+            model = await cluster.mds.filesystems.Administer(
+                pb.NameRequest(name=class_parameters.filesystem), timeout=MDS_TIMEOUT
+            )
         # The provisioner would interpret NOT_FOUND as a missing snapshot.
         except NotFound as error:
             raise FailedPrecondition(
-                f"there is no file system {chosen.filesystem}",
+                f"there is no file system {class_parameters.filesystem}",
                 where="parameters.filesystem",
                 todo="Check `kubectl get curvefilesystems -A`; the PVC is bound as soon as the file system exists",
             ) from error
-        if chosen.dedicated:
+        if class_parameters.dedicated:
             await lifecycle.create(
                 cluster, volume.filesystem, store=model.filesystem.store, options=model.store_options,
-                poolset=chosen.poolset,
+                poolset=class_parameters.poolset,
             )  # fmt: skip
-        files = default_max_files(size) if chosen.most_files is None else chosen.most_files
-        usage = await quotas.create(cluster, volume.filesystem, volume.tree, most_bytes=size, most_files=files)
-        if usage.most_bytes < size or 0 < limit < usage.most_bytes:
+        files = default_max_files(size) if class_parameters.max_files is None else class_parameters.max_files
+        usage = await quotas.create(cluster, volume.filesystem, volume.directory, max_bytes=size, max_files=files)
+        if usage.max_bytes < size or 0 < limit < usage.max_bytes:
             raise AlreadyExists(
-                f"a volume of this name exists with {format_size(usage.most_bytes)}",
+                f"a volume of this name exists with {format_size(usage.max_bytes)}",
                 where=str(volume),
                 todo="Choose another name, or delete that volume first",
             )
-        return usage.most_bytes
+        return usage.max_bytes
 
-    async def grow(self, text: str, size: int) -> int:
+    async def grow(self, csi_id: str, size: int) -> int:
         """Raise a volume's quota to `size`, and return the resulting size. A volume never shrinks.
 
         Raises NotFound, or InvalidArgument if the volume is a whole file system.
         """
-        volume, present = await self._here(text), await self.size(text)
-        if not volume.tree:
+        volume, present = await self._parse_local_id(csi_id), await self.size(csi_id)
+        if not volume.directory:
             raise InvalidArgument(
-                "cannot expand the volume: it is a whole file system", where=text, todo="Use `curve fs quota`"
+                "cannot expand the volume: it is a whole file system", where=csi_id, todo="Use `curve fs quota`"
             )
         if 0 < present < size:
             # The request has no StorageClass parameters, so a default limit is recognized by its value.
-            usage = await quotas.usage(self._cluster, volume.filesystem, volume.tree)
-            files = default_max_files(size) if usage.most_files == default_max_files(present) else None
-            await quotas.set_quota(self._cluster, volume.filesystem, volume.tree, most_bytes=size, most_files=files)
+            usage = await quotas.usage(self._cluster, volume.filesystem, volume.directory)
+            files = default_max_files(size) if usage.max_files == default_max_files(present) else None
+            await quotas.set_quota(self._cluster, volume.filesystem, volume.directory, max_bytes=size, max_files=files)
         return max(present, size)
 
-    async def delete(self, text: str) -> None:
+    async def delete(self, csi_id: str) -> None:
         """Delete a volume with all its files. Deleting a missing volume succeeds.
 
         Raises:
@@ -115,56 +117,58 @@ class FilesBackend:
             InUse: The volume's dedicated file system is still mounted.
         """
         with suppress(NotFound):
-            volume = await self._here(text)
+            volume = await self._parse_local_id(csi_id)
             if not volume.cluster:
                 raise InvalidArgument(
                     "cannot delete the volume: it was not created by this driver",
-                    where=text,
+                    where=csi_id,
                     todo="Set the PersistentVolume's reclaim policy to Retain",
                 )
             if volume.dedicated:
                 await self._delete_filesystem(volume.filesystem)
             else:
-                await quotas.delete(self._cluster, volume.filesystem, volume.tree)
+                await quotas.delete(self._cluster, volume.filesystem, volume.directory)
 
     async def _delete_filesystem(self, name: str) -> None:
         clock = self._cluster.clock
-        end = clock.monotonic() + _LAST_MOUNT
+        end = clock.monotonic() + _UNMOUNT_WAIT_SECONDS
         while True:
             try:
                 return await lifecycle.delete(self._cluster, name)
             except InUse:
                 if clock.monotonic() > end:
                     raise
-            await asyncio.sleep(_AGAIN)
+            await asyncio.sleep(_RETRY_INTERVAL)
 
-    async def page(self, limit: int, after: str) -> tuple[dict[str, int], str]:
+    async def list_page(self, limit: int, after: str) -> tuple[dict[str, int], str]:
         """Return the sizes of up to `limit` volumes (0 for all) after ID `after`, and the last ID if more follow."""
         cluster, sizes = await self.cluster_id(), {}
-        for filesystem in await self._ready():
+        for filesystem in await self._ready_filesystems():
             # The file system may have been deleted since it was listed.
             with suppress(NotFound):
                 for name, usage in (await quotas.usages(self._cluster, filesystem)).items():
-                    sizes[str(VolumeId(cluster, filesystem, name))] = usage.most_bytes
-        ids = sorted(text for text in sizes if text > after)
-        return {text: sizes[text] for text in ids[: limit or None]}, ids[limit - 1] if 0 < limit < len(ids) else ""
+                    sizes[str(VolumeId(cluster, filesystem, name))] = usage.max_bytes
+        ids = sorted(csi_id for csi_id in sizes if csi_id > after)
+        return {csi_id: sizes[csi_id] for csi_id in ids[: limit or None]}, ids[limit - 1] if 0 < limit < len(
+            ids
+        ) else ""
 
-    async def _ready(self) -> list[str]:
-        reply = await self._cluster.mds.filesystems.List(pb.ListRequest(), timeout=DEADLINE)
+    async def _ready_filesystems(self) -> list[str]:
+        reply = await self._cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)
         return [each.name for each in reply.filesystems if each.status == pb.FILESYSTEM_STATUS_READY]
 
-    async def collect(self) -> None:
+    async def run_garbage_collection(self) -> None:
         """Free the space of deleted PVCs and files periodically, which otherwise happens only while a mount exists."""
         while True:
-            await asyncio.sleep(_COLLECT_EVERY)
+            await asyncio.sleep(_GC_INTERVAL)
             try:
-                names = await self._ready()
+                names = await self._ready_filesystems()
             except CurveError as error:
                 log.warning("failed to list file systems for garbage collection; retrying later", reason=str(error))
                 continue
             for name in names:
                 try:
-                    await lifecycle.collect(self._cluster, name)
+                    await lifecycle.collect_garbage(self._cluster, name)
                 except CurveError as error:
                     log.warning(
                         "garbage collection of a file system failed; retrying later", filesystem=name, reason=str(error)

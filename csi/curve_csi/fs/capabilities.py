@@ -13,9 +13,9 @@ READER_MODES = {Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY}
 TYPE = "curvefs"
 RESTRICTIONS = frozenset({"ro", "noexec"})
 """The mount options that can differ between the mounts of individual pods."""
-ALWAYS = ("nosuid", "nodev", "noatime")
+FIXED_OPTIONS = ("nosuid", "nodev", "noatime")
 """The mount options that every mount has."""
-_OPTIONS = (*sorted(RESTRICTIONS), "rw", "exec", *ALWAYS, "nodiratime", "defaults")
+_OPTIONS = (*sorted(RESTRICTIONS), "rw", "exec", *FIXED_OPTIONS, "nodiratime", "defaults")
 
 ControllerType = csi.ControllerServiceCapability.RPC
 NodeType = csi.NodeServiceCapability.RPC
@@ -42,7 +42,7 @@ def _options(capability: csi.VolumeCapability) -> list[str]:
     return [word for flags in capability.mount.mount_flags for word in flags.split(",") if word]
 
 
-def problem(capability: csi.VolumeCapability) -> str | None:
+def unsupported_reason(capability: csi.VolumeCapability) -> str | None:
     """Return why the driver does not support this capability, or None if it does."""
     kind, mount = capability.WhichOneof("access_type"), capability.mount
     if kind is None:
@@ -67,7 +67,7 @@ def problem(capability: csi.VolumeCapability) -> str | None:
 
 def check(capabilities: Iterable[csi.VolumeCapability]) -> None:
     """Raise InvalidArgument if there is no capability, or if one is unsupported."""
-    for reason in [problem(each) for each in capabilities] or ["no volume capability given"]:
+    for reason in [unsupported_reason(each) for each in capabilities] or ["no volume capability given"]:
         if reason is not None:
             raise InvalidArgument(reason, where="volume_capabilities", todo="Change the StorageClass or the PVC")
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, NoReturn
 
 from curve_csi.fs import capabilities, parameters, volume_id
-from curve_csi.fs.backend import FilesBackend
+from curve_csi.fs.backend import FilesystemBackend
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.server.locks import OperationLocks
@@ -21,7 +21,7 @@ from curve_storage.errors import InvalidArgument, Unimplemented
 class ControllerService(csi_pb2_grpc.ControllerServicer):
     """Implements the CSI controller service for shared volumes, with one operation per volume at a time."""
 
-    def __init__(self, backend: FilesBackend) -> None:
+    def __init__(self, backend: FilesystemBackend) -> None:
         self._backend = backend
         self._locks = OperationLocks()
 
@@ -29,17 +29,19 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         require(request.name, "name")
         capabilities.check(request.volume_capabilities)
         validation.refuse_sources(request)
-        chosen = parameters.parse(request.parameters)
-        size = capacity.choose(request.capacity_range, "MiB")
+        class_parameters = parameters.parse(request.parameters)
+        size = capacity.choose_size(request.capacity_range, "MiB")
         cluster = await self._backend.cluster_id()
         validation.refuse_other_cluster(request.parameters, cluster)
-        volume = volume_id.make(cluster, chosen.filesystem, request.name, dedicated=chosen.dedicated)
+        volume = volume_id.create(
+            cluster, class_parameters.filesystem, request.name, dedicated=class_parameters.dedicated
+        )
         with self._locks.hold(str(volume), "CreateVolume"):
-            size = await self._backend.create(volume, chosen, size, request.capacity_range.limit_bytes)
+            size = await self._backend.create(volume, class_parameters, size, request.capacity_range.limit_bytes)
         # The operator reads this attribute to see that a PersistentVolume still needs the file system.
-        facts = {"filesystem": chosen.filesystem}
-        made = csi.Volume(volume_id=str(volume), capacity_bytes=size, volume_context=facts)
-        return csi.CreateVolumeResponse(volume=made)
+        attributes = {"filesystem": class_parameters.filesystem}
+        csi_volume = csi.Volume(volume_id=str(volume), capacity_bytes=size, volume_context=attributes)
+        return csi.CreateVolumeResponse(volume=csi_volume)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: Any) -> csi.DeleteVolumeResponse:
         with self._locks.hold(require(request.volume_id, "volume_id"), "DeleteVolume"):
@@ -53,7 +55,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         if not request.HasField("capacity_range"):
             raise InvalidArgument("no capacity range given", where="capacity_range", todo="Specify the requested size")
         with self._locks.hold(request.volume_id, "ControllerExpandVolume"):
-            size = await self._backend.grow(request.volume_id, capacity.choose(request.capacity_range, "MiB"))
+            size = await self._backend.grow(request.volume_id, capacity.choose_size(request.capacity_range, "MiB"))
         return csi.ControllerExpandVolumeResponse(capacity_bytes=size, node_expansion_required=False)
 
     async def ValidateVolumeCapabilities(
@@ -66,7 +68,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             )
         await self._backend.size(request.volume_id)
         for capability in request.volume_capabilities:
-            if (reason := capabilities.problem(capability)) is not None:
+            if (reason := capabilities.unsupported_reason(capability)) is not None:
                 return csi.ValidateVolumeCapabilitiesResponse(message=reason)
         confirmed = csi.ValidateVolumeCapabilitiesResponse.Confirmed(
             volume_context=request.volume_context,
@@ -76,7 +78,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         return csi.ValidateVolumeCapabilitiesResponse(confirmed=confirmed)
 
     async def _page(self, limit: int, token: str) -> tuple[dict[str, int], str]:
-        found, last = await self._backend.page(limit, validation.page_start(limit, token, volume_id.VERSION))
+        found, last = await self._backend.list_page(limit, validation.page_start(limit, token, volume_id.VERSION))
         return found, validation.page_token(last)
 
     async def _condition(self) -> Condition:
@@ -84,7 +86,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
 
     async def ListVolumes(self, request: csi.ListVolumesRequest, context: Any) -> csi.ListVolumesResponse:
         found, token = await self._page(request.max_entries, request.starting_token)
-        status = csi.ListVolumesResponse.VolumeStatus(volume_condition=_told(await self._condition()))
+        status = csi.ListVolumesResponse.VolumeStatus(volume_condition=_to_csi_condition(await self._condition()))
         reply = csi.ListVolumesResponse(next_token=token)
         for text, size in found.items():
             reply.entries.add(volume=csi.Volume(volume_id=text, capacity_bytes=size), status=status)
@@ -94,7 +96,9 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         self, request: csi.ControllerGetVolumeRequest, context: Any
     ) -> csi.ControllerGetVolumeResponse:
         volume = csi.Volume(volume_id=request.volume_id, capacity_bytes=await self._backend.size(request.volume_id))
-        status = csi.ControllerGetVolumeResponse.VolumeStatus(volume_condition=_told(await self._condition()))
+        status = csi.ControllerGetVolumeResponse.VolumeStatus(
+            volume_condition=_to_csi_condition(await self._condition())
+        )
         return csi.ControllerGetVolumeResponse(volume=volume, status=status)
 
     async def ControllerGetVolumeHealth(
@@ -115,16 +119,16 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
     async def ControllerGetCapabilities(
         self, request: csi.ControllerGetCapabilitiesRequest, context: Any
     ) -> csi.ControllerGetCapabilitiesResponse:
-        make = csi.ControllerServiceCapability
+        capability_type = csi.ControllerServiceCapability
         return csi.ControllerGetCapabilitiesResponse(
-            capabilities=[make(rpc=make.RPC(type=kind)) for kind in capabilities.CONTROLLER]
+            capabilities=[capability_type(rpc=capability_type.RPC(type=kind)) for kind in capabilities.CONTROLLER]
         )
 
-    async def _not_offered(self, request: Any, context: Any) -> NoReturn:
+    async def _unimplemented(self, request: Any, context: Any) -> NoReturn:
         raise Unimplemented("the file system driver supports neither attaching volumes nor reporting capacity")
 
-    ControllerPublishVolume = ControllerUnpublishVolume = GetCapacity = _not_offered
+    ControllerPublishVolume = ControllerUnpublishVolume = GetCapacity = _unimplemented
 
 
-def _told(condition: Condition) -> csi.VolumeCondition:
+def _to_csi_condition(condition: Condition) -> csi.VolumeCondition:
     return csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message)

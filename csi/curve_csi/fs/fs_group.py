@@ -27,30 +27,30 @@ def command(root: str, group: str, *, root_only: bool) -> list[str]:
     return [sys.executable, "-I", "-S", __file__, root, group, *["--root-only"] * root_only]
 
 
-def regroup(root: str, group: int, *, root_only: bool = False) -> None:
+def apply_fs_group(root: str, group: int, *, root_only: bool = False) -> None:
     """Set the group and the group permissions of the tree at `root`, or of `root` alone. Raises OSError."""
     # The stack holds, from the root down, each descriptor and its remaining names (None if it has not been listed yet).
-    way: list[tuple[int, list[str] | None]] = [(os.open(root, os.O_PATH | os.O_NOFOLLOW), None)]
-    while way:
-        descriptor, names = way[-1]
+    stack: list[tuple[int, list[str] | None]] = [(os.open(root, os.O_PATH | os.O_NOFOLLOW), None)]
+    while stack:
+        descriptor, names = stack[-1]
         path = f"/proc/self/fd/{descriptor}"
         try:
             if names:
                 with suppress(FileNotFoundError):
-                    way.append((os.open(names.pop(), os.O_PATH | os.O_NOFOLLOW, dir_fd=descriptor), None))
+                    stack.append((os.open(names.pop(), os.O_PATH | os.O_NOFOLLOW, dir_fd=descriptor), None))
                 continue
             info = os.fstat(descriptor)
             if not stat.S_ISLNK(info.st_mode) and (info.st_gid, stat.S_IMODE(info.st_mode)) != (group, _mode(info)):
                 if names is None and stat.S_ISDIR(info.st_mode) and not root_only:
-                    way[-1] = descriptor, os.listdir(path)
+                    stack[-1] = descriptor, os.listdir(path)
                     continue
                 os.chown(path, -1, group)
                 os.chmod(path, _mode(info))
         except OSError as error:
-            if error.errno not in _GONE or len(way) == 1:
+            if error.errno not in _GONE or len(stack) == 1:
                 raise
-        os.close(way.pop()[0])
+        os.close(stack.pop()[0])
 
 
 if __name__ == "__main__":
-    regroup(sys.argv[1], int(sys.argv[2]), root_only="--root-only" in sys.argv[3:])
+    apply_fs_group(sys.argv[1], int(sys.argv[2]), root_only="--root-only" in sys.argv[3:])

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
 from curve_csi.fs import volume_id
-from curve_csi.kube.client import Api
+from curve_csi.kube.client import KubeApi
 from curve_storage.errors import CurveError, InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
@@ -27,14 +27,14 @@ Claim = tuple[str, str]
 Publication = tuple[str, str]
 """A file system, and a node that may mount it."""
 
-LOOK_EVERY: Final = 30.0
+REVOKE_CHECK_INTERVAL: Final = 30.0
 """Seconds between checks for access that is no longer needed."""
-_WATCH: Final = 10
+_WATCH_SECONDS: Final = 10
 """The duration of one watch in seconds.
 
 A watch on the API server of a failed node just goes silent, and must time out before that node's pods are moved.
 """
-_PAUSE: Final = 2.0
+_RETRY_INTERVAL: Final = 2.0
 log = logs.get("curve_csi.mount_access")
 
 
@@ -69,14 +69,14 @@ def publications(pods: Iterable[tuple[str, list[Claim]]], volumes: Iterable[tupl
     return {(filesystems[claim], node) for node, claims in pods for claim in claims if claim in filesystems}
 
 
-class _Mirror(Generic[T]):
+class _WatchCache(Generic[T]):
     """A cache of all Kubernetes objects of one kind, kept current by list and watch.
 
     Attributes:
         known: The result of `digest` for each relevant object, by UID, or None while the cache is not in sync.
     """
 
-    def __init__(self, api: Api, path: str, digest: Callable[[Any], T | None], changed: asyncio.Event) -> None:
+    def __init__(self, api: KubeApi, path: str, digest: Callable[[Any], T | None], changed: asyncio.Event) -> None:
         self._api = api
         self._path = path
         self._digest = digest
@@ -96,7 +96,7 @@ class _Mirror(Generic[T]):
                     "recovers",
                     reason=str(error),
                 )
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_RETRY_INTERVAL)
 
     async def _list(self) -> str:
         found, query = dict[str, T](), {"limit": "250"}
@@ -111,7 +111,7 @@ class _Mirror(Generic[T]):
 
     async def _watch(self, version: str) -> str:
         assert self.known is not None
-        async for event in self._api.watch(self._path, {"resourceVersion": version}, _WATCH):
+        async for event in self._api.watch(self._path, {"resourceVersion": version}, _WATCH_SECONDS):
             item = event["object"]
             if event["type"] == "ERROR":
                 # The resource version has expired, so list again.
@@ -132,49 +132,49 @@ class _Mirror(Generic[T]):
         return version
 
 
-class Publisher:
+class MountAccessPublisher:
     """Keeps the MDS's list of the nodes that may mount each file system in line with the running pods."""
 
-    def __init__(self, api: Api, mds: MdsClient, driver: str) -> None:
+    def __init__(self, api: KubeApi, mds: MdsClient, driver: str) -> None:
         self._mds = mds
         self._changed = asyncio.Event()
-        self._pods = _Mirror(api, "/api/v1/pods", claims_of, self._changed)
-        self._volumes = _Mirror(api, "/api/v1/persistentvolumes", lambda v: filesystem_of(v, driver), self._changed)
+        self._pods = _WatchCache(api, "/api/v1/pods", claims_of, self._changed)
+        self._volumes = _WatchCache(api, "/api/v1/persistentvolumes", lambda v: filesystem_of(v, driver), self._changed)
         self._published: set[Publication] = set()
-        self._unfounded: set[Publication] = set()
+        self._unneeded: set[Publication] = set()
 
     async def run(self) -> None:
         """Watch Kubernetes and update the MDS until the task is cancelled."""
         async with asyncio.TaskGroup() as group:
-            for work in (self._pods.follow(), self._volumes.follow(), self._tell()):
+            for work in (self._pods.follow(), self._volumes.follow(), self._reconcile_loop()):
                 group.create_task(work)
 
-    async def _tell(self) -> None:
-        clock, next_look = asyncio.get_running_loop().time, 0.0
+    async def _reconcile_loop(self) -> None:
+        clock, next_check = asyncio.get_running_loop().time, 0.0
         while True:
             self._changed.clear()
             try:
-                if clock() >= next_look:
+                if clock() >= next_check:
                     await self._withdraw()
-                    next_look = clock() + LOOK_EVERY
+                    next_check = clock() + REVOKE_CHECK_INTERVAL
                 await self._publish()
             except CurveError as error:
                 log.warning("failed to update which nodes may mount file systems; retrying", reason=str(error))
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_RETRY_INTERVAL)
                 continue
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(next_look):
+                async with asyncio.timeout_at(next_check):
                     await self._changed.wait()
 
-    def _wanted(self) -> set[Publication] | None:
+    def _desired(self) -> set[Publication] | None:
         """Return the access that pods need, or None while a cache is not in sync."""
         pods, volumes = self._pods.known, self._volumes.known
         return None if pods is None or volumes is None else publications(pods.values(), volumes.values())
 
     async def _publish(self) -> None:
-        wanted = self._wanted() or set()
-        self._unfounded -= wanted
-        for name, nodes in _by_filesystem(wanted - self._published).items():
+        desired = self._desired() or set()
+        self._unneeded -= desired
+        for name, nodes in _by_filesystem(desired - self._published).items():
             # A manually created PersistentVolume may name a file system that does not exist yet.
             with suppress(NotFound):
                 await self._mds.filesystems.Publish(pb.PublishRequest(name=name, add=nodes))
@@ -184,9 +184,9 @@ class Publisher:
         """Revoke the access that no pod needed in both this check and the previous one."""
         listed = (await self._mds.filesystems.List(pb.ListRequest())).filesystems
         self._published = {(each.name, node) for each in listed for node in each.nodes}
-        wanted = self._wanted()
-        unfounded = set() if wanted is None else self._published - wanted
-        twice, self._unfounded = unfounded & self._unfounded, unfounded - self._unfounded
+        desired = self._desired()
+        unneeded = set() if desired is None else self._published - desired
+        twice, self._unneeded = unneeded & self._unneeded, unneeded - self._unneeded
         for name, nodes in _by_filesystem(twice).items():
             self._published -= {(name, node) for node in nodes}
             with suppress(NotFound):

@@ -11,7 +11,7 @@ from contextlib import nullcontext, suppress
 from typing import Any, NoReturn
 
 from curve_csi.fs import capabilities, fs_group, parameters, volume_id
-from curve_csi.fs.node_mounts import NodeMounts, shows
+from curve_csi.fs.node_mounts import NodeMounts, is_mount_of
 from curve_csi.fs.volume_id import VolumeId
 from curve_csi.host import mounts
 from curve_csi.host.commands import run
@@ -24,7 +24,7 @@ from curve_csi.spec.validation import refuse_unknown_attributes, require
 from curve_storage.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, Internal, NotFound, Unimplemented
 from curve_storage.system import mountinfo
 
-USAGE_DEADLINE = 5.0
+USAGE_TIMEOUT = 5.0
 _LOST = Condition(True, "The mount is lost: delete the pod so that it is recreated", csi.INACCESSIBLE)
 
 
@@ -35,8 +35,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     other pods from terminating.
     """
 
-    def __init__(self, shared: NodeMounts, node: str) -> None:
-        self._shared = shared
+    def __init__(self, node_mounts: NodeMounts, node: str) -> None:
+        self._node_mounts = node_mounts
         self._node = node
         self._locks = OperationLocks()
 
@@ -48,19 +48,21 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         capabilities.check([request.volume_capability])
         refuse_unknown_attributes(request.volume_context, parameters.ATTRIBUTES)
         volume = volume_id.parse(request.volume_id)
-        alone = request.volume_capability.access_mode.mode == capabilities.Mode.SINGLE_NODE_SINGLE_WRITER
+        single_writer = request.volume_capability.access_mode.mode == capabilities.Mode.SINGLE_NODE_SINGLE_WRITER
         with (
-            self._locks.hold(target, "NodePublishVolume") as doing,
-            self._locks.hold(f"volume {volume}", "NodePublishVolume") if alone else nullcontext(),
+            self._locks.hold(target, "NodePublishVolume") as report_step,
+            self._locks.hold(f"volume {volume}", "NodePublishVolume") if single_writer else nullcontext(),
         ):
-            if alone:
-                self._check_alone(volume, target)
-            await self._publish(volume, target, request, doing)
+            if single_writer:
+                self._check_single_writer(volume, target)
+            await self._publish(volume, target, request, report_step)
         return csi.NodePublishVolumeResponse()
 
-    def _check_alone(self, volume: VolumeId, target: str) -> None:
+    def _check_single_writer(self, volume: VolumeId, target: str) -> None:
         """Raise FailedPrecondition if a ReadWriteOncePod volume is already published at another target."""
-        users = [str(each.target) for each in self._shared.of_pods(mountinfo.mounts()) if shows(each, volume)]
+        users = [
+            str(each.target) for each in self._node_mounts.pod_mounts(mountinfo.mounts()) if is_mount_of(each, volume)
+        ]
         if users and target not in users:
             raise FailedPrecondition(
                 f"the volume is already in use by another pod, at {users[0]}",
@@ -69,32 +71,32 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             )
 
     async def _publish(
-        self, volume: VolumeId, target: str, request: csi.NodePublishVolumeRequest, doing: Callable[[str], None]
+        self, volume: VolumeId, target: str, request: csi.NodePublishVolumeRequest, report_step: Callable[[str], None]
     ) -> None:
         restrictions = capabilities.restrictions(request.volume_capability, request.readonly)
-        present = mounts.at(target)
+        present = mounts.mount_at(target)
         if present is not None and (
-            not shows(present, volume) or present.options & capabilities.RESTRICTIONS != restrictions
+            not is_mount_of(present, volume) or present.options & capabilities.RESTRICTIONS != restrictions
         ):
             raise AlreadyExists(
                 "another volume is mounted at this path, or this volume with different options",
                 where=target,
                 todo="Unpublish that volume first",
             )
-        doing("mounting the file system")
-        async with self._shared.using(volume.filesystem) as mount:
+        report_step("mounting the file system")
+        async with self._node_mounts.using(volume.filesystem) as mount:
             if present is not None and present.device == mount.device:
                 return
-            source = await self._shared.directory(mount, volume)
+            source = await self._node_mounts.volume_path(mount, volume)
             group = request.volume_capability.mount.volume_mount_group
             if group and "ro" not in restrictions:
-                doing(f"changing the group of the volume's files to {group}")
+                report_step(f"changing the group of the volume's files to {group}")
                 # A whole file system contains the volumes of other PVCs, so change only its root.
-                await run(fs_group.command(source, group, root_only=not volume.tree), deadline=None)
+                await run(fs_group.command(source, group, root_only=not volume.directory), deadline=None)
             # Remove the bind mount of a dead mount, if there is one.
             await mounts.detach(target)
             os.makedirs(target, exist_ok=True)
-            await self._shared.bind(mount, volume, target, restrictions)
+            await self._node_mounts.bind(mount, volume, target, restrictions)
 
     async def NodeUnpublishVolume(
         self, request: csi.NodeUnpublishVolumeRequest, context: Any
@@ -103,28 +105,28 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         target = _resolved(require(request.target_path, "target_path"))
         with self._locks.hold(target, "NodeUnpublishVolume"):
             await mounts.detach(target)
-            mounts.remove_folder(target)
+            mounts.remove_mount_point(target)
             with suppress(NotFound):
-                await self._shared.release(volume_id.parse(request.volume_id).filesystem)
+                await self._node_mounts.release(volume_id.parse(request.volume_id).filesystem)
         return csi.NodeUnpublishVolumeResponse()
 
-    async def _look(self, text: str, path: str) -> tuple[Condition, list[csi.VolumeUsage]]:
+    async def _inspect(self, text: str, path: str) -> tuple[Condition, list[csi.VolumeUsage]]:
         """Return a volume's condition and usage at `path`, or at any of its targets if `path` is empty.
 
         The usage is empty if the mount does not report it.
         """
         volume, table = volume_id.parse(text), mountinfo.mounts()
-        candidates = [mountinfo.visible(_resolved(path), table)] if path else self._shared.of_pods(table)
-        mount = next((each for each in candidates if each is not None and shows(each, volume)), None)
+        candidates = [mountinfo.find_topmost(_resolved(path), table)] if path else self._node_mounts.pod_mounts(table)
+        mount = next((each for each in candidates if each is not None and is_mount_of(each, volume)), None)
         if mount is None:
             raise NotFound("the volume is not mounted at this path", where=path or text, todo="Publish it first")
-        served = await self._shared.served(mount)
+        served = await self._node_mounts.host_status(mount)
         condition = _LOST if served is None else attachment_condition(served)
         # Skip the query, because each one would leave a process blocked on the mount.
         if condition.abnormal:
             return condition, []
         try:
-            return condition, await usage_of(str(mount.target), USAGE_DEADLINE)
+            return condition, await usage_of(str(mount.target), USAGE_TIMEOUT)
         except (DeadlineExceeded, Internal) as error:
             return Condition(True, f"The file system does not respond: {error}", csi.INACCESSIBLE), []
 
@@ -132,33 +134,33 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self, request: csi.NodeGetVolumeStatsRequest, context: Any
     ) -> csi.NodeGetVolumeStatsResponse:
         require(request.volume_id, "volume_id")
-        condition, usage = await self._look(request.volume_id, require(request.volume_path, "volume_path"))
-        told = csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message)
+        condition, usage = await self._inspect(request.volume_id, require(request.volume_path, "volume_path"))
+        csi_condition = csi.VolumeCondition(abnormal=condition.abnormal, message=condition.message)
         # The kubelet ignores a reply without usage, including its condition.
         usage = usage or [csi.VolumeUsage(unit=csi.VolumeUsage.BYTES)]
-        return csi.NodeGetVolumeStatsResponse(usage=usage, volume_condition=told)
+        return csi.NodeGetVolumeStatsResponse(usage=usage, volume_condition=csi_condition)
 
     async def NodeGetVolumeHealth(
         self, request: csi.NodeGetVolumeHealthRequest, context: Any
     ) -> csi.NodeGetVolumeHealthResponse:
-        condition, _ = await self._look(request.volume_id, request.volume_publish_path)
+        condition, _ = await self._inspect(request.volume_id, request.volume_publish_path)
         return csi.NodeGetVolumeHealthResponse(volume_health=volume_health(request.volume_id, condition))
 
     async def NodeGetCapabilities(
         self, request: csi.NodeGetCapabilitiesRequest, context: Any
     ) -> csi.NodeGetCapabilitiesResponse:
-        make = csi.NodeServiceCapability
+        capability_type = csi.NodeServiceCapability
         return csi.NodeGetCapabilitiesResponse(
-            capabilities=[make(rpc=make.RPC(type=kind)) for kind in capabilities.NODE]
+            capabilities=[capability_type(rpc=capability_type.RPC(type=kind)) for kind in capabilities.NODE]
         )
 
     async def NodeGetInfo(self, request: csi.NodeGetInfoRequest, context: Any) -> csi.NodeGetInfoResponse:
         return csi.NodeGetInfoResponse(node_id=self._node)
 
-    async def _not_offered(self, request: Any, context: Any) -> NoReturn:
+    async def _unimplemented(self, request: Any, context: Any) -> NoReturn:
         raise Unimplemented("the file system driver does not stage volumes, and expands them without involving nodes")
 
-    NodeStageVolume = NodeUnstageVolume = NodeExpandVolume = _not_offered
+    NodeStageVolume = NodeUnstageVolume = NodeExpandVolume = _unimplemented
 
 
 def _resolved(target: str) -> str:

@@ -20,11 +20,11 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from curve_csi.fs.capabilities import ALWAYS
+from curve_csi.fs.capabilities import FIXED_OPTIONS
 from curve_csi.fs.volume_id import VolumeId
 from curve_csi.host import mounts
 from curve_csi.host.commands import run
-from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_storage.errors import CurveError, FailedPrecondition, NotFound, Unavailable
 from curve_storage.fuse.mount import SHARED_TYPE
 from curve_storage.proto import volumehost_pb2 as host
@@ -32,19 +32,19 @@ from curve_storage.system import mountinfo
 from curve_storage.system.mountinfo import Mount
 from curve_storage.telemetry import logs
 
-SWEEP_EVERY = 60.0
+SWEEP_INTERVAL = 60.0
 """Seconds between checks for unused mounts."""
 _DEAD = (host.HEALTH_FAILED, host.HEALTH_FENCED)
 _MOUNT = "mount"
 log = logs.get("curve_csi.host.mounts")
 
 
-def shows(mount: Mount, volume: VolumeId) -> bool:
+def is_mount_of(mount: Mount, volume: VolumeId) -> bool:
     """Return whether a mount table entry is a mount of this volume, even a dead one."""
     return (
         mount.filesystem == SHARED_TYPE
         and mount.source.startswith(f"curve:{volume.filesystem}:")
-        and mount.root.removesuffix("//deleted") == f"/{volume.tree}"
+        and mount.root.removesuffix("//deleted") == f"/{volume.directory}"
     )
 
 
@@ -54,20 +54,20 @@ class NodeMounts:
     `directory` must have the same path here and in the volume host, with bidirectional mount propagation.
     """
 
-    def __init__(self, volumehost: VolumeHost, folder: Path) -> None:
+    def __init__(self, volumehost: VolumeHostClient, directory: Path) -> None:
         self._host = volumehost
-        self._folder = folder.resolve()
-        self._folder.mkdir(parents=True, exist_ok=True)
+        self._directory = directory.resolve()
+        self._directory.mkdir(parents=True, exist_ok=True)
         # The volumes below this directory are accessible to every user, so the directory itself must not be.
-        self._folder.chmod(0o700)
+        self._directory.chmod(0o700)
         self._publishing: Counter[str] = Counter()
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    def of_pods(self, table: Iterable[Mount]) -> list[Mount]:
+    def pod_mounts(self, table: Iterable[Mount]) -> list[Mount]:
         """Return the mounts that are outside the driver's own directory, which includes those of pods."""
-        return [mount for mount in table if not mount.target.is_relative_to(self._folder)]
+        return [mount for mount in table if not mount.target.is_relative_to(self._directory)]
 
-    async def served(self, mount: Mount) -> host.Mount | None:
+    async def host_status(self, mount: Mount) -> host.Mount | None:
         """Return the volume host's status of a mount or of a bind mount of it, or None. Raises Unavailable."""
         return next((each for each in await self._host.mounts() if mount.source.endswith(f":{each.id:016x}")), None)
 
@@ -87,38 +87,38 @@ class NodeMounts:
             await self.release(filesystem)
 
     async def _mount(self, filesystem: str) -> Mount:
-        path = str(self._folder / filesystem / _MOUNT)
-        if (present := mounts.at(path)) is not None:
-            served = await self.served(present)
+        path = str(self._directory / filesystem / _MOUNT)
+        if (present := mounts.mount_at(path)) is not None:
+            served = await self.host_status(present)
             if served is not None and served.health not in _DEAD:
                 return present
             log.warning(
                 "the node's mount of a file system is dead; creating a new one for new pods", filesystem=filesystem
             )
             await mounts.detach(path)
-        (self._folder / filesystem).mkdir(exist_ok=True)
+        (self._directory / filesystem).mkdir(exist_ok=True)
         with suppress(FileExistsError):
             os.mkdir(path)
         await self._host.mount(filesystem, path)
-        if (made := mounts.at(path)) is None:
+        if (created := mounts.mount_at(path)) is None:
             raise FailedPrecondition(
                 "the volume host has mounted the file system, but the mount is not visible to the CSI plugin",
                 where=path,
                 todo="Mount this directory in both containers with mountPropagation Bidirectional, from a shared "
                 "mount of the node",
             )
-        return made
+        return created
 
-    async def directory(self, mount: Mount, volume: VolumeId) -> str:
+    async def volume_path(self, mount: Mount, volume: VolumeId) -> str:
         """Return the path of a volume within the mount. Raises NotFound, Unavailable or DeadlineExceeded."""
-        path = str(mount.target / volume.tree)
-        found = await run(["env", "LC_ALL=C", "stat", "-c", "%f", path], deadline=mounts.DEADLINE, ok=(0, 1))
+        path = str(mount.target / volume.directory)
+        found = await run(["env", "LC_ALL=C", "stat", "-c", "%f", path], deadline=mounts.COMMAND_TIMEOUT, ok=(0, 1))
         if found.code and "No such file" not in found.err:
             raise Unavailable(found.err.strip(), where=str(volume), todo="The operation is retried automatically")
         # Refuse a symbolic link, which could lead out of the file system.
         if found.code or not stat.S_ISDIR(int(found.out, 16)):
             raise NotFound(
-                f"file system {volume.filesystem} has no directory {volume.tree}",
+                f"file system {volume.filesystem} has no directory {volume.directory}",
                 where=str(volume),
                 todo="Check volumeHandle of the PersistentVolume",
             )
@@ -131,18 +131,20 @@ class NodeMounts:
         bound at a temporary path first. A remount does not propagate to the kubelet's mount namespace, but a bind of
         the remounted path does.
         """
-        between = tempfile.mkdtemp(prefix="bind-", dir=mount.target.parent)
-        await run(["mount", "--bind", str(mount.target / volume.tree), between], deadline=mounts.DEADLINE)
-        if (bound := mounts.at(between)) is None or not shows(bound, volume):
+        intermediate = tempfile.mkdtemp(prefix="bind-", dir=mount.target.parent)
+        await run(
+            ["mount", "--bind", str(mount.target / volume.directory), intermediate], deadline=mounts.COMMAND_TIMEOUT
+        )
+        if (bound := mounts.mount_at(intermediate)) is None or not is_mount_of(bound, volume):
             raise Unavailable(
                 "the volume's directory was replaced while it was being mounted",
                 where=str(volume),
                 todo="The operation is retried automatically",
             )
         if restrictions:
-            options = ",".join(["remount", "bind", *ALWAYS, *sorted(restrictions)])
-            await run(["mount", "-o", options, between], deadline=mounts.DEADLINE)
-        await run(["mount", "--bind", between, target], deadline=mounts.DEADLINE)
+            options = ",".join(["remount", "bind", *FIXED_OPTIONS, *sorted(restrictions)])
+            await run(["mount", "-o", options, intermediate], deadline=mounts.COMMAND_TIMEOUT)
+        await run(["mount", "--bind", intermediate, target], deadline=mounts.COMMAND_TIMEOUT)
 
     async def release(self, filesystem: str) -> None:
         """Remove the mounts of a file system that no pod uses.
@@ -151,17 +153,17 @@ class NodeMounts:
         """
         if self._publishing[filesystem]:
             return
-        folder = self._folder / filesystem
+        directory = self._directory / filesystem
         async with self._locks.setdefault(filesystem, asyncio.Lock()):
             try:
                 table = mountinfo.mounts()
-                mount = mountinfo.visible(folder / _MOUNT, table)
-                used = mount is not None and any(each.device == mount.device for each in self.of_pods(table))
-                for name in sorted(os.listdir(folder)):
+                mount = mountinfo.find_topmost(directory / _MOUNT, table)
+                used = mount is not None and any(each.device == mount.device for each in self.pod_mounts(table))
+                for name in sorted(os.listdir(directory)):
                     if not self._publishing[filesystem] and not (used and name == _MOUNT):
-                        await mounts.detach(str(folder / name))
-                        mounts.remove_folder(str(folder / name))
-                mounts.remove_folder(str(folder))
+                        await mounts.detach(str(directory / name))
+                        mounts.remove_mount_point(str(directory / name))
+                mounts.remove_mount_point(str(directory))
             except FileNotFoundError:
                 return
             except (CurveError, OSError) as error:
@@ -172,6 +174,6 @@ class NodeMounts:
     async def sweep(self) -> None:
         """Periodically release the unused mounts that an earlier plugin process or a cancelled call left behind."""
         while True:
-            for filesystem in os.listdir(self._folder):
+            for filesystem in os.listdir(self._directory):
                 await self.release(filesystem)
-            await asyncio.sleep(SWEEP_EVERY)
+            await asyncio.sleep(SWEEP_INTERVAL)

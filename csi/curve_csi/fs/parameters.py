@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from curve_csi.fs.volume_id import FILESYSTEM
-from curve_csi.spec.validation import RESERVED
+from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_storage.errors import InvalidArgument
 
 KNOWN = ("filesystem", "dedicated", "maxFiles", "poolset", "clusterID")
@@ -30,14 +30,14 @@ class Parameters:
 
     filesystem: str
     dedicated: bool = False
-    most_files: int | None = None
+    max_files: int | None = None
     poolset: str = ""
 
 
 def parse(raw: Mapping[str, str]) -> Parameters:
     """Parse the parameters. Raises InvalidArgument for an unknown key or an invalid value."""
     for key in raw:
-        if key not in KNOWN and not key.startswith(RESERVED):
+        if key not in KNOWN and not key.startswith(RESERVED_PREFIX):
             raise InvalidArgument(
                 f"unknown parameter {key!r}", where=_WHERE, todo=f"Supported parameters: {', '.join(KNOWN)}"
             )

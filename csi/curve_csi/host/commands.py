@@ -10,7 +10,7 @@ from typing import NamedTuple
 from curve_storage.errors import DeadlineExceeded, FailedPrecondition, Internal
 
 # Seconds to wait for a killed process to exit.
-KILL = 1.0
+KILL_TIMEOUT = 1.0
 
 
 class Output(NamedTuple):
@@ -31,8 +31,8 @@ async def run(
     *,
     deadline: float | None,
     ok: Sequence[int] = (0,),
-    standstill: bool = False,
-    given: bytes = b"",
+    idle_only: bool = False,
+    stdin: bytes = b"",
 ) -> Output:
     """Run a command and return its output.
 
@@ -51,7 +51,7 @@ async def run(
     try:
         process = await asyncio.create_subprocess_exec(
             *command,
-            stdin=asyncio.subprocess.PIPE if given else asyncio.subprocess.DEVNULL,
+            stdin=asyncio.subprocess.PIPE if stdin else asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
@@ -61,21 +61,21 @@ async def run(
             where=command[0],
             todo="Run the driver from the Curve container image",
         ) from error
-    end = asyncio.ensure_future(process.communicate(given or None))
+    end = asyncio.ensure_future(process.communicate(stdin or None))
     try:
-        used = processor_time(process.pid)
+        used = cpu_ticks(process.pid)
         while not (await asyncio.wait([end], timeout=deadline))[0]:
-            before, used = used, processor_time(process.pid)
-            if not standstill or used == before:
+            before, used = used, cpu_ticks(process.pid)
+            if not idle_only or used == before:
                 raise DeadlineExceeded(
-                    f"the command {'made no progress for' if standstill else 'did not finish within'} {deadline:g} s",
+                    f"the command {'made no progress for' if idle_only else 'did not finish within'} {deadline:g} s",
                     where=" ".join(command),
                     todo="The operation is retried automatically",
                 )
     except BaseException:
         if process.returncode is None:
             process.kill()
-            await asyncio.wait([end], timeout=KILL)
+            await asyncio.wait([end], timeout=KILL_TIMEOUT)
         end.cancel()
         raise
     out, err = end.result()
@@ -90,10 +90,10 @@ async def run(
     return result
 
 
-def processor_time(process: int) -> int:
+def cpu_ticks(pid: int) -> int:
     """Return the user and system CPU time of a process in clock ticks (see proc(5)), or -1 if it has exited."""
     try:
-        fields = Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return -1
     return int(fields[11]) + int(fields[12])

@@ -16,16 +16,16 @@ from pathlib import Path
 
 from curve_csi.host.commands import run
 from curve_storage.errors import DeadlineExceeded, FailedPrecondition, Internal, InUse
-from curve_storage.system.mountinfo import Mount, mounts, visible
+from curve_storage.system.mountinfo import Mount, find_topmost, mounts
 
-DEADLINE = 60.0
+COMMAND_TIMEOUT = 60.0
 # Seconds without progress after which a mount is aborted. Replaying a journal can take long on slow storage.
-STANDSTILL = 600.0
+IDLE_TIMEOUT = 600.0
 NO_REPLAY = {"ext4": "noload", "xfs": "norecovery"}
 """The mount option that skips the journal replay, for each file system type."""
 MNT_DETACH = 2
 UMOUNT_NOFOLLOW = 8
-TEAR_DOWN = 5.0
+LAZY_UNMOUNT_TIMEOUT = 5.0
 """Seconds to wait for a lazy unmount."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -35,16 +35,16 @@ def same_source(mount: Mount, table: Sequence[Mount]) -> list[Mount]:
     return [other for other in table if (other.device, other.root) == (mount.device, mount.root)]
 
 
-def at(target: str) -> Mount | None:
+def mount_at(target: str) -> Mount | None:
     """Return the topmost mount whose mount point is exactly `target`, or None."""
-    return visible(target, mounts())
+    return find_topmost(target, mounts())
 
 
 async def mount(source: str, target: str, kind: str, options: Sequence[str]) -> None:
     command = ["mount", "-t", kind]
     if options:
         command += ["-o", ",".join(options)]
-    await run([*command, source, target], deadline=STANDSTILL, standstill=True)
+    await run([*command, source, target], deadline=IDLE_TIMEOUT, idle_only=True)
 
 
 async def mount_read_only(source: str, target: str, kind: str, options: Sequence[str]) -> None:
@@ -78,21 +78,21 @@ async def bind(source: str, target: str, read_only: bool) -> None:
     container.
     """
     if not read_only:
-        await run(["mount", "--bind", source, target], deadline=DEADLINE)
+        await run(["mount", "--bind", source, target], deadline=COMMAND_TIMEOUT)
         return
-    folder = Path(tempfile.mkdtemp(prefix="bind-")).resolve()
+    directory = Path(tempfile.mkdtemp(prefix="bind-")).resolve()
     # Never remove this path recursively, because that could delete the volume's files.
-    between = folder / "source"
+    intermediate = directory / "source"
     try:
-        between.touch() if is_block(source) else between.mkdir()
-        await run(["mount", "--bind", source, str(between)], deadline=DEADLINE)
-        await run(["mount", "-o", "remount,bind,ro", str(between)], deadline=DEADLINE)
-        await run(["mount", "--bind", str(between), target], deadline=DEADLINE)
+        intermediate.touch() if is_block(source) else intermediate.mkdir()
+        await run(["mount", "--bind", source, str(intermediate)], deadline=COMMAND_TIMEOUT)
+        await run(["mount", "-o", "remount,bind,ro", str(intermediate)], deadline=COMMAND_TIMEOUT)
+        await run(["mount", "--bind", str(intermediate), target], deadline=COMMAND_TIMEOUT)
     finally:
-        await detach(str(between))
+        await detach(str(intermediate))
         with suppress(OSError):
-            between.rmdir() if between.is_dir() else between.unlink()
-            folder.rmdir()
+            intermediate.rmdir() if intermediate.is_dir() else intermediate.unlink()
+            directory.rmdir()
 
 
 def _umount(target: str, flags: int) -> None:
@@ -107,7 +107,7 @@ async def unmount(target: str) -> None:
     Raises:
         InUse: The mount is busy. The message names the processes that use it.
     """
-    while at(target) is not None:
+    while mount_at(target) is not None:
         try:
             await asyncio.to_thread(_umount, target, 0)
         except OSError as error:
@@ -117,7 +117,7 @@ async def unmount(target: str) -> None:
                 await asyncio.to_thread(_umount, target, MNT_DETACH)
             elif error.errno == errno.EBUSY:
                 raise InUse(
-                    f"the mount is busy{holders(target)}",
+                    f"the mount is busy{describe_users(target)}",
                     where=target,
                     todo="Stop the processes that use it; the unmount is retried automatically",
                 ) from error
@@ -137,26 +137,26 @@ async def detach(target: str) -> None:
         failed = _libc.umount2(os.fsencode(target), MNT_DETACH | UMOUNT_NOFOLLOW)
         done.set_result(ctypes.get_errno() if failed else 0)
 
-    while (found := at(target)) is not None:
+    while (found := mount_at(target)) is not None:
         # The last unmount of a FUSE file system waits for its server. Use a new thread, because a blocked pool thread
         # would hold up later calls.
         done: Future[int] = Future()
         done.set_running_or_notify_cancel()
         threading.Thread(target=call, args=(done,), daemon=True).start()
-        if not (await asyncio.wait([asyncio.wrap_future(done)], timeout=TEAR_DOWN))[0]:
-            if at(target) == found:
+        if not (await asyncio.wait([asyncio.wrap_future(done)], timeout=LAZY_UNMOUNT_TIMEOUT))[0]:
+            if mount_at(target) == found:
                 raise DeadlineExceeded(
                     "the unmount call is blocked in the kernel",
                     where=target,
                     todo="The operation is retried automatically",
                 )
-        elif done.result() and at(target) == found:
+        elif done.result() and mount_at(target) == found:
             raise FailedPrecondition(
                 f"cannot unmount: {os.strerror(done.result())}", where=target, todo="See the node's kernel log"
             )
 
 
-def remove_folder(target: str) -> None:
+def remove_mount_point(target: str) -> None:
     """Remove an empty mount point.
 
     This also makes the kernel drop the copies of the mount in all other mount namespaces. Such a copy, for example in a
@@ -173,7 +173,7 @@ def remove_folder(target: str) -> None:
             ) from error
 
 
-def holders(target: str) -> str:
+def describe_users(target: str) -> str:
     """Return a suffix such as ", held by pid 12 (fio)" for the processes that use files below `target`, or ''."""
     prefix = os.path.normpath(target)
     found = []
@@ -182,14 +182,14 @@ def holders(target: str) -> str:
             continue
         try:
             links = [process / "cwd", *(process / "fd").iterdir()]
-            if any(_below(os.readlink(link), prefix) for link in links):
+            if any(_is_below(os.readlink(link), prefix) for link in links):
                 found.append(f"pid {process.name} ({(process / 'comm').read_text().strip()})")
         except OSError:
             continue
     return f", held by {', '.join(found[:5])}" if found else ""
 
 
-def _below(path: str, prefix: str) -> bool:
+def _is_below(path: str, prefix: str) -> bool:
     return path == prefix or path.startswith(prefix + "/")
 
 

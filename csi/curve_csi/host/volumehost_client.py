@@ -14,15 +14,15 @@ from curve_storage.proto import volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error
 
-ATTACH_DEADLINE = 60.0
-DEADLINE = 20.0
-RETRY = 0.2
+ATTACH_TIMEOUT = 60.0
+QUERY_TIMEOUT = 20.0
+RETRY_INTERVAL = 0.2
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
-class VolumeHost:
+class VolumeHostClient:
     """A client for the volume host's Unix socket.
 
     While the volume host restarts, calls are retried until their timeout, and then raise Unavailable.
@@ -44,40 +44,40 @@ class VolumeHost:
                 return await method(request, timeout=max(0.1, end - loop.time()))
             except aio.AioRpcError as raised:
                 error = from_rpc_error(raised, where=f"volume host {self._socket}")
-                if not isinstance(error, Unavailable) or loop.time() + RETRY >= end:
+                if not isinstance(error, Unavailable) or loop.time() + RETRY_INTERVAL >= end:
                     raise error from None
-            await asyncio.sleep(RETRY)
+            await asyncio.sleep(RETRY_INTERVAL)
 
-    async def attach(self, number: int, epoch: int, read_only: bool) -> host.Attachment:
-        request = host.AttachRequest(volume_id=number, epoch=epoch, read_only=read_only, backend=host.BACKEND_LOOP)
-        reply = await self._call(self._stub.Attach, request, ATTACH_DEADLINE)
+    async def attach(self, volume_id: int, epoch: int, read_only: bool) -> host.Attachment:
+        request = host.AttachRequest(volume_id=volume_id, epoch=epoch, read_only=read_only, backend=host.BACKEND_LOOP)
+        reply = await self._call(self._stub.Attach, request, ATTACH_TIMEOUT)
         return reply.attachment
 
-    async def detach(self, number: int) -> None:
+    async def detach(self, volume_id: int) -> None:
         try:
-            await self._call(self._stub.Detach, host.DetachRequest(volume_id=number), ATTACH_DEADLINE)
+            await self._call(self._stub.Detach, host.DetachRequest(volume_id=volume_id), ATTACH_TIMEOUT)
         except NotFound:
             return
 
-    async def find(self, number: int) -> host.Attachment | None:
+    async def find(self, volume_id: int) -> host.Attachment | None:
         """Return the attachment of a volume, or None if it is not attached to this node."""
-        reply = await self._call(self._stub.List, host.ListRequest(), DEADLINE)
+        reply = await self._call(self._stub.List, host.ListRequest(), QUERY_TIMEOUT)
         for attachment in reply.attachments:
-            if attachment.volume_id == number:
+            if attachment.volume_id == volume_id:
                 return attachment
         return None
 
-    async def resize(self, number: int, size: int) -> host.Attachment:
-        request = host.ResizeRequest(volume_id=number, size=size)
-        reply = await self._call(self._stub.Resize, request, ATTACH_DEADLINE)
+    async def resize(self, volume_id: int, size: int) -> host.Attachment:
+        request = host.ResizeRequest(volume_id=volume_id, size=size)
+        reply = await self._call(self._stub.Resize, request, ATTACH_TIMEOUT)
         return reply.attachment
 
     async def mount(self, filesystem: str, path: str) -> host.Mount:
         request = host.MountRequest(filesystem=filesystem, path=path)
-        return await self._call(self._stub.MountFilesystem, request, ATTACH_DEADLINE)
+        return await self._call(self._stub.MountFilesystem, request, ATTACH_TIMEOUT)
 
     async def mounts(self) -> list[host.Mount]:
-        return list((await self._call(self._stub.ListMounts, host.ListRequest(), DEADLINE)).mounts)
+        return list((await self._call(self._stub.ListMounts, host.ListRequest(), QUERY_TIMEOUT)).mounts)
 
     async def info(self, deadline: float) -> host.InfoReply:
         return await self._call(self._stub.Info, host.InfoRequest(), deadline)

@@ -18,7 +18,7 @@ from kubernetes.aio.client import ApiClient
 from kubernetes.aio.client.rest import RESTClientObject
 from kubernetes.aio.config import ConfigException
 
-from curve_csi.kube.credentials import Access
+from curve_csi.kube.credentials import ConfigurationLoader
 from curve_storage.errors import Aborted, CurveError, NotFound, PermissionDenied, Unavailable
 
 Manifest = dict[str, Any]
@@ -48,7 +48,7 @@ class _KeepAliveTransport(RESTClientObject):
         return aiohttp.TCPConnector(ssl=self.ssl_context, keepalive_timeout=_KEEPALIVE_SECONDS)
 
 
-class Api:
+class KubeApi:
     """A Kubernetes API client for the CSI drivers.
 
     Methods raise Aborted for a conflict, PermissionDenied, NotFound, and Unavailable for any other failure.
@@ -58,9 +58,9 @@ class Api:
     the client does not need to be closed.
     """
 
-    def __init__(self, access: Access, *, seldom: bool = False) -> None:
+    def __init__(self, access: ConfigurationLoader, *, short_lived: bool = False) -> None:
         self._access = access
-        self._short_lived = seldom
+        self._short_lived = short_lived
         self._slots = asyncio.Semaphore(_MAX_CONNECTIONS)
         self._open: set[ApiClient] = set()
         self._idle: list[ApiClient] = []

@@ -14,13 +14,13 @@ from kubernetes.aio.config.incluster_config import InClusterConfigLoader
 
 from curve_storage.errors import ConfigError
 
-_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_SERVICE_ACCOUNT_DIRECTORY: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
-Access = Callable[[], Configuration]
+ConfigurationLoader = Callable[[], Configuration]
 """A function that returns the client configuration. It is called for each new connection, to pick up a rotated CA."""
 
 
-def of_account(server: str, account: Path) -> Access:
+def from_service_account(server: str, account: Path) -> ConfigurationLoader:
     """Return access to the HTTPS URL `server` with the files `ca.crt` and `token` in the directory `account`.
 
     The files are read only when a connection is opened. The client library then rereads the token every minute.
@@ -37,7 +37,7 @@ def of_account(server: str, account: Path) -> Access:
     return load
 
 
-def in_pod() -> Access:
+def in_cluster() -> ConfigurationLoader:
     """Return access with the pod's service account.
 
     Raises:
@@ -49,23 +49,25 @@ def in_pod() -> Access:
             "cannot use the Kubernetes API because the driver is not running in a pod",
             todo="Remove --certificate-signer and --publish-to-nodes",
         )
-    return of_account(f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}", _ACCOUNT)
+    return from_service_account(
+        f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}", _SERVICE_ACCOUNT_DIRECTORY
+    )
 
 
-def anywhere() -> Access:
+def in_cluster_or_kubeconfig() -> ConfigurationLoader:
     """Return access with the pod's service account, or with $KUBECONFIG outside a pod.
 
     Raises:
         ConfigError: There are no usable credentials.
     """
     if os.environ.get("KUBERNETES_SERVICE_HOST"):
-        if not (_ACCOUNT / "token").exists():
+        if not (_SERVICE_ACCOUNT_DIRECTORY / "token").exists():
             raise ConfigError(
                 "the pod has no service account token",
-                where=str(_ACCOUNT),
+                where=str(_SERVICE_ACCOUNT_DIRECTORY),
                 todo="Set automountServiceAccountToken to true",
             )
-        return in_pod()
+        return in_cluster()
     configuration = Configuration()
     try:
         # The synchronous loader sets the same attributes as the asynchronous one, and can report errors at startup.

@@ -23,23 +23,23 @@ from curve_csi.kube import client as kubernetes_api
 from curve_storage.client import node_certificate
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import CurveError, PermissionDenied
-from curve_storage.rpc.caller_identity import Caller, Role
+from curve_storage.rpc.caller_identity import Caller, CallerRole
 from curve_storage.rpc.channel import read_pem
 from curve_storage.telemetry import logs, metrics
 
 RENEW_AFTER: Final = 1 / 3
 """The fraction of its lifetime after which a certificate is renewed. The rest is a margin for operator outages."""
-_KNOWN_AFTER: Final = timedelta(days=1, hours=1)
+_CA_PROPAGATION_TIME: Final = timedelta(days=1, hours=1)
 """The time after a CA's start of validity, which is backdated by a day, by which all daemons have loaded it."""
-_LOOK_EVERY: Final = 10.0
-_FIRST_PAUSE: Final = 0.1
-_LONGEST_PAUSE: Final = 600.0
+_CHECK_INTERVAL: Final = 10.0
+_INITIAL_POLL_DELAY: Final = 0.1
+_MAX_RETRY_DELAY: Final = 600.0
 _REQUESTS: Final = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 
 log = logs.get("curve_csi.kube.node_certificate")
 
 
-def fault(cert: bytes, key: bytes, authorities: bytes, node: str, now: datetime) -> str:
+def find_certificate_problem(cert: bytes, key: bytes, ca_bundle: bytes, node: str, now: datetime) -> str:
     """Return why the cluster would reject the certificate for this node, or '' if it is valid. All inputs are PEM."""
     try:
         certificate = x509.load_pem_x509_certificate(cert)
@@ -49,17 +49,17 @@ def fault(cert: bytes, key: bytes, authorities: bytes, node: str, now: datetime)
         return "the certificate cannot be read" if cert else "there is no certificate"
     if not fits:
         return "the private key does not match the certificate"
-    if Caller(Role.NODE, node).uri not in names.get_values_for_type(x509.UniformResourceIdentifier):
+    if Caller(CallerRole.NODE, node).uri not in names.get_values_for_type(x509.UniformResourceIdentifier):
         return "the certificate belongs to another node"
     if certificate.not_valid_after_utc <= now:
         return f"the certificate expired on {certificate.not_valid_after_utc:%Y-%m-%d}"
     with suppress(ValueError):
-        if any(_signed(certificate, each) for each in x509.load_pem_x509_certificates(authorities)):
+        if any(_is_signed_by(certificate, each) for each in x509.load_pem_x509_certificates(ca_bundle)):
             return ""
     return "the certificate was not issued by this cluster's CA"
 
 
-def due(cert: bytes, authorities: bytes, now: datetime) -> bool:
+def is_renewal_due(cert: bytes, ca_bundle: bytes, now: datetime) -> bool:
     """Return whether a valid certificate should be renewed.
 
     The first CA in the bundle is the one that signs. The others may be removed soon, so their certificates are renewed
@@ -67,17 +67,17 @@ def due(cert: bytes, authorities: bytes, now: datetime) -> bool:
     """
     certificate = x509.load_pem_x509_certificate(cert)
     start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    signing = x509.load_pem_x509_certificates(authorities)[0]
-    if not _signed(certificate, signing) and now >= signing.not_valid_before_utc + _KNOWN_AFTER:
+    signing = x509.load_pem_x509_certificates(ca_bundle)[0]
+    if not _is_signed_by(certificate, signing) and now >= signing.not_valid_before_utc + _CA_PROPAGATION_TIME:
         return True
     return not start <= now < start + (end - start) * RENEW_AFTER
 
 
-def _start(cert: bytes) -> datetime:
+def _valid_from(cert: bytes) -> datetime:
     return x509.load_pem_x509_certificate(cert).not_valid_before_utc
 
 
-def _signed(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+def _is_signed_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature):
@@ -94,38 +94,38 @@ class NodeCertificate:
 
     def __init__(
         self,
-        api: kubernetes_api.Api,
+        api: kubernetes_api.KubeApi,
         node: str,
         signer: str,
         client: Path,
-        folder: Path,
+        directory: Path,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self._api = api
         self._node = node
         self._signer = signer
         self._client = client
-        self._folder = folder
+        self._directory = directory
         self._now = now
         self.problem: str | None = "this node's certificate has not been checked yet"
         """Why the node cannot authenticate, or None. The operator learns this from the pod's readiness."""
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Check and renew the certificate periodically until the task is cancelled."""
         failures = 0
         while True:
             try:
-                failures, pause = 0, _LOOK_EVERY if await self.look() else _LONGEST_PAUSE
+                failures, pause = 0, _CHECK_INTERVAL if await self.renew_if_needed() else _MAX_RETRY_DELAY
             except (CurveError, OSError) as error:
                 log.warning("failed to obtain a new node certificate; retrying", reason=str(error))
                 failures += 1
                 # Back off longer if the signer refused, because each refused request stays for an hour. A request that
                 # the API server refused was never created.
                 refused = isinstance(error, PermissionDenied) and not str(error.where).startswith(_REQUESTS)
-                pause = min(failures**2, _LONGEST_PAUSE if refused else _LOOK_EVERY)
+                pause = min(failures**2, _MAX_RETRY_DELAY if refused else _CHECK_INTERVAL)
             await asyncio.sleep(pause)
 
-    async def look(self) -> bool:
+    async def renew_if_needed(self) -> bool:
         """Request a new certificate if one is needed, and wait for it without a timeout.
 
         Returns False if the new certificate is already due for renewal, which means that a clock is wrong. Raises
@@ -135,41 +135,43 @@ class NodeCertificate:
         if tls is None:
             self.problem = None
             return True
-        held, private = node_certificate.read(self._folder)
-        authorities = read_pem(tls.ca)
-        lacking = self._judge(held, private, authorities)
-        if not lacking and not due(held, authorities, self._now()):
+        held, private = node_certificate.read(self._directory)
+        ca_bundle = read_pem(tls.ca)
+        current_problem = self._update_status(held, private, ca_bundle)
+        if not current_problem and not is_renewal_due(held, ca_bundle, self._now()):
             return True
         log.info(
-            "requesting a node certificate", reason=lacking or "the certificate is due for renewal", signer=self._signer
+            "requesting a node certificate",
+            reason=current_problem or "the certificate is due for renewal",
+            signer=self._signer,
         )
         key = ec.generate_private_key(ec.SECP256R1())
-        cert = await self._ask(key)
+        cert = await self._request_certificate(key)
         private = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
-        authorities, now = read_pem(tls.ca), self._now()
-        why = fault(cert, private, authorities, self._node, now)
-        if not why and not lacking and _start(held) <= now < _start(cert):
+        ca_bundle, now = read_pem(tls.ca), self._now()
+        why = find_certificate_problem(cert, private, ca_bundle, self._node, now)
+        if not why and not current_problem and _valid_from(held) <= now < _valid_from(cert):
             why = (
-                f"the certificate is valid only from {_start(cert):%Y-%m-%d}, so the operator's clock or this "
+                f"the certificate is valid only from {_valid_from(cert):%Y-%m-%d}, so the operator's clock or this "
                 "node's is wrong"
             )
         if why:
             raise PermissionDenied(f"the issued certificate is unusable: {why}", where=self._signer)
-        await asyncio.to_thread(node_certificate.store, self._folder, cert, private)
-        self._judge(cert, private, authorities)
+        await asyncio.to_thread(node_certificate.store, self._directory, cert, private)
+        self._update_status(cert, private, ca_bundle)
         log.info("stored a new node certificate")
-        if due(cert, authorities, now):
+        if is_renewal_due(cert, ca_bundle, now):
             log.warning(
                 "the new node certificate is already due for renewal; the operator's clock or this node's is wrong"
             )
             return False
         return True
 
-    def _judge(self, cert: bytes, key: bytes, authorities: bytes) -> str:
+    def _update_status(self, cert: bytes, key: bytes, ca_bundle: bytes) -> str:
         """Update `problem` and the expiry metric, and return why the certificate is invalid, or ''."""
-        why = fault(cert, key, authorities, self._node, self._now())
+        why = find_certificate_problem(cert, key, ca_bundle, self._node, self._now())
         self.problem = (
             f"this node is waiting for a certificate ({why}): check `kubectl get csr` and the operator's log"
             if why
@@ -182,7 +184,7 @@ class NodeCertificate:
         ).set(end)
         return why
 
-    async def _ask(self, key: ec.EllipticCurvePrivateKey) -> bytes:
+    async def _request_certificate(self, key: ec.EllipticCurvePrivateKey) -> bytes:
         """Create a CertificateSigningRequest, and poll it until the certificate is issued or refused."""
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"node {self._node}"[:64])])
         request = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(key, hashes.SHA256())
@@ -200,10 +202,10 @@ class NodeCertificate:
             },
         }
         name = (await self._api.create(_REQUESTS, body))["metadata"]["name"]
-        pause = _FIRST_PAUSE
+        pause = _INITIAL_POLL_DELAY
         while True:
             await asyncio.sleep(pause)
-            pause = min(1.5 * pause, _LOOK_EVERY)
+            pause = min(1.5 * pause, _CHECK_INTERVAL)
             status: dict[str, Any] = (await self._api.read(f"{_REQUESTS}/{name}")).get("status") or {}
             if status.get("certificate"):
                 return base64.b64decode(status["certificate"])

@@ -9,11 +9,11 @@ from typing import Final, Protocol
 from urllib.parse import quote
 
 from curve_csi.kube import credentials
-from curve_csi.kube.client import Api, Manifest
+from curve_csi.kube.client import KubeApi, Manifest
 from curve_csi.spec import topology
 from curve_storage.errors import PermissionDenied, Unavailable
 
-_TRIES: Final = 4
+_MAX_ATTEMPTS: Final = 4
 """The number of attempts for one lookup. Several connections in a row may lead to the API server of a failed node."""
 
 
@@ -49,13 +49,13 @@ class FixedNodes:
 class KubernetesNodes:
     """Reads Node objects from Kubernetes, which requires the permission to get nodes."""
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api: KubeApi) -> None:
         self._api = api
 
     async def _read(self, node: str) -> Manifest | None:
         path = f"/api/v1/nodes/{quote(node, safe='')}"
         try:
-            for _ in range(_TRIES - 1):
+            for _ in range(_MAX_ATTEMPTS - 1):
                 with suppress(Unavailable):
                     return await self._api.get(path)
             return await self._api.get(path)
@@ -76,8 +76,8 @@ class KubernetesNodes:
         await self._api.close()
 
 
-def directory(fixed: dict[str, str]) -> NodeDirectory:
+def create_node_directory(fixed: dict[str, str]) -> NodeDirectory:
     """Return the Kubernetes directory when running in a pod without a fixed list, and the fixed list otherwise."""
     if fixed or "KUBERNETES_SERVICE_HOST" not in os.environ:
         return FixedNodes(fixed)
-    return KubernetesNodes(Api(credentials.in_pod()))
+    return KubernetesNodes(KubeApi(credentials.in_cluster()))

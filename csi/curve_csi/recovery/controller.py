@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from curve_csi.kube import credentials
-from curve_csi.kube.client import Api
+from curve_csi.kube.client import KubeApi
 from curve_csi.options import Options
 from curve_csi.recovery import node_inventory
-from curve_csi.recovery.dead_mounts import DeadMounts
-from curve_csi.recovery.kube_objects import Objects
-from curve_csi.recovery.lost_nodes import LostNodes
-from curve_csi.recovery.orphaned_attachments import Forgotten
+from curve_csi.recovery.dead_mounts import DeadMountRecovery
+from curve_csi.recovery.kube_objects import KubeObjects
+from curve_csi.recovery.lost_nodes import LostNodeRecovery
+from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
@@ -22,7 +22,7 @@ log = logs.get("curve_csi.recovery")
 
 
 @dataclass(frozen=True)
-class Pace:
+class RecoveryTiming:
     """The timing of the recovery loops, in seconds.
 
     Attributes:
@@ -33,52 +33,63 @@ class Pace:
         unknown_node_timeout: How long a node that Kubernetes does not know must miss heartbeats to count as gone.
     """
 
-    lost: float = 2.0
-    dead: float = 5.0
-    forgotten: float = 15.0
-    patience: float = 10.0
-    gone: float = 30.0
+    lost_node_interval: float = 2.0
+    dead_mount_interval: float = 5.0
+    orphan_interval: float = 15.0
+    dead_mount_grace: float = 10.0
+    unknown_node_timeout: float = 30.0
 
 
 class Recovery:
     """The recovery loops that the command-line options enable."""
 
-    def __init__(self, options: Options, cluster: Cluster, objects: Objects, pace: Pace) -> None:
+    def __init__(self, options: Options, cluster: Cluster, objects: KubeObjects, timing: RecoveryTiming) -> None:
         self._options = options
         self._cluster = cluster
         self._objects = objects
-        self._pace = pace
+        self._timing = timing
 
     async def run(self) -> None:
         """Run the loops until the task is cancelled."""
-        options, cluster, objects, pace = self._options, self._cluster, self._objects, self._pace
-        lost = LostNodes(cluster, objects, options.node_loss_after, options.mounts)
-        dead = DeadMounts(cluster, objects, pace.patience)
+        options, cluster, objects, timing = self._options, self._cluster, self._objects, self._timing
+        lost = LostNodeRecovery(cluster, objects, options.node_loss_after, options.mounts)
+        dead = DeadMountRecovery(cluster, objects, timing.dead_mount_grace)
 
-        async def look_for_lost() -> None:
-            await lost.look(await node_inventory.ask(cluster, options.node_loss_after))
+        async def check_lost_nodes() -> None:
+            await lost.reconcile(await node_inventory.fetch_inventory(cluster, options.node_loss_after))
 
-        async def look_for_dead() -> None:
-            await dead.look(await node_inventory.ask(cluster, node_inventory.NEVER))
+        async def check_dead_mounts() -> None:
+            await dead.reconcile(await node_inventory.fetch_inventory(cluster, node_inventory.ONLY_UNOPENED))
 
-        rounds = [_repeat("dead mounts", pace.dead, look_for_dead)]
+        loops = [_repeat("dead mounts", timing.dead_mount_interval, check_dead_mounts)]
         if options.node_loss_after:
-            rounds += [
-                _repeat("lost nodes", pace.lost, look_for_lost),
-                _repeat("taints", pace.dead, objects.lift_taints),
+            loops += [
+                _repeat("lost nodes", timing.lost_node_interval, check_lost_nodes),
+                _repeat("taints", timing.dead_mount_interval, objects.lift_taints),
             ]
         if driver := options.recover.get("block"):
-            rounds.append(_repeat("holders", pace.forgotten, Forgotten(cluster, objects, driver, pace.gone).look))
+            loops.append(
+                _repeat(
+                    "holders",
+                    timing.orphan_interval,
+                    OrphanedAttachmentRecovery(cluster, objects, driver, timing.unknown_node_timeout).reconcile,
+                )
+            )
         try:
-            await asyncio.gather(*rounds)
+            await asyncio.gather(*loops)
         finally:
             lost.stop()
             await objects.close()
 
 
-def assemble(options: Options, cluster: Cluster) -> Recovery:
+def create_recovery(options: Options, cluster: Cluster) -> Recovery:
     """Create the recovery controller. Raises ConfigError if there are no Kubernetes credentials."""
-    return Recovery(options, cluster, Objects(Api(credentials.anywhere()), options.recover, cluster.clock), Pace())
+    return Recovery(
+        options,
+        cluster,
+        KubeObjects(KubeApi(credentials.in_cluster_or_kubeconfig()), options.recover, cluster.clock),
+        RecoveryTiming(),
+    )
 
 
 async def _repeat(what: str, pause: float, work: Callable[[], Awaitable[None]]) -> None:

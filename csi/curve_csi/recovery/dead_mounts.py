@@ -8,74 +8,76 @@ from __future__ import annotations
 
 from curve_csi.block.controller import EPOCH
 from curve_csi.recovery import node_inventory, pod_policy
-from curve_csi.recovery.kube_objects import Objects
-from curve_csi.recovery.node_inventory import Holdings
+from curve_csi.recovery.kube_objects import KubeObjects
+from curve_csi.recovery.node_inventory import NodeInventory
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as mds
 
-LONGEST_PAUSE = 300.0
+MAX_RECHECK_INTERVAL = 300.0
 """The maximum seconds between checks of a node on which an attached volume remains unopened."""
 
 
-class DeadMounts:
+class DeadMountRecovery:
     """Finds and deletes pods whose mounts no longer work.
 
     A node is examined only `grace_period` seconds after something looked wrong, because every normal staging and
     unmount looks the same for a moment.
     """
 
-    def __init__(self, cluster: Cluster, objects: Objects, patience: float) -> None:
+    def __init__(self, cluster: Cluster, objects: KubeObjects, grace_period: float) -> None:
         self._cluster = cluster
         self._objects = objects
-        self._patience = patience
+        self._grace_period = grace_period
         self._mounts: set[tuple[str, str]] = set()
         self._unopened: set[tuple[str, int, int]] = set()
         self._due: dict[str, tuple[float, float]] = {}
         """For each node, the time of its next examination and the current backoff interval."""
 
-    async def look(self, held: Holdings) -> None:
+    async def reconcile(self, inventory: NodeInventory) -> None:
         """Schedule the nodes that lost a mount or have a new unopened volume, and examine those that are due.
 
         Raises CurveError.
         """
-        now, nodes = self._cluster.clock.monotonic(), held.nodes.values()
+        now, nodes = self._cluster.clock.monotonic(), inventory.nodes.values()
         mounts = {(node.name, each.filesystem) for node in nodes for each in node.mounts}
         unopened = {(node.name, each.id, each.epoch) for node in nodes for each in node.volumes if not each.opened}
         for name in {each[0] for each in self._mounts - mounts} | {each[0] for each in unopened - self._unopened}:
-            soon = now + self._patience
-            self._due[name] = (min(soon, self._due.get(name, (soon, 0.0))[0]), self._patience)
+            soon = now + self._grace_period
+            self._due[name] = (min(soon, self._due.get(name, (soon, 0.0))[0]), self._grace_period)
         self._mounts, self._unopened = mounts, unopened
         for name, (due, pause) in sorted(self._due.items(), key=lambda each: each[1]):
             if due <= now:
-                pause = min(2 * pause, LONGEST_PAUSE)
+                pause = min(2 * pause, MAX_RECHECK_INTERVAL)
                 self._due[name] = (now + pause, pause)
-                if not await self._examine(name, held.cluster):
+                if not await self._examine(name, inventory.cluster):
                     del self._due[name]
 
     async def _examine(self, name: str, cluster: str) -> bool:
         """Delete a node's pods with dead mounts, and return whether the node must be examined again."""
         objects = self._objects
-        there = await objects.pods_on(name, cluster, only_used=True)
-        held = await node_inventory.ask(self._cluster, node_inventory.NEVER)
-        node = held.nodes.get(name, mds.HoldingNode())
+        node_pods = await objects.pods_on(name, cluster, only_used=True)
+        inventory = await node_inventory.fetch_inventory(self._cluster, node_inventory.ONLY_UNOPENED)
+        node = inventory.nodes.get(name, mds.HoldingNode())
         unopened = {each.id: each for each in node.volumes if not each.opened}
         mounted = {each.filesystem for each in node.mounts}
         # After a metadata restore, a recovered mount has no node until its next heartbeat, and no file system name
         # until that file system is adopted.
-        found = {each.filesystem for each in held.nodes.get("", mds.HoldingNode()).mounts}
-        missing = {filesystem for pod in there for filesystem in pod.filesystems} - mounted
+        found = {each.filesystem for each in inventory.nodes.get("", mds.HoldingNode()).mounts}
+        missing = {filesystem for pod in node_pods for filesystem in pod.filesystems} - mounted
         doubtful = missing if "" in found else missing & found
         refused = False
-        for pod in pod_policy.with_dead_mounts(there, unopened, mounted | doubtful):
-            if not pod.owner:
-                then = "The pod has no owner: delete and recreate it manually"
+        for pod in pod_policy.with_dead_mounts(node_pods, unopened, mounted | doubtful):
+            if not pod.has_owner:
+                outcome = "The pod has no owner: delete and recreate it manually"
             elif await objects.delete_pod(pod, force=False):
-                then = "The pod was deleted so that it is recreated"
+                outcome = "The pod was deleted so that it is recreated"
             else:
-                refused, then = True, "Kubernetes refused to delete the pod: see the log of the CSI controller"
-            await objects.tell(pod, "CurveMountDead", f"A volume of this pod was fenced on node {name}. {then}")
+                refused, outcome = True, "Kubernetes refused to delete the pod: see the log of the CSI controller"
+            await objects.record_event(
+                pod, "CurveMountDead", f"A volume of this pod was fenced on node {name}. {outcome}"
+            )
         for volume in unopened.values():
-            attachment = await objects.attachment(held.handle(volume), name) or {}
+            attachment = await objects.attachment(inventory.handle(volume), name) or {}
             epoch = attachment.get("status", {}).get("attachmentMetadata", {}).get(EPOCH, "")
             # Staging with an outdated epoch cannot succeed. Kubernetes recreates the VolumeAttachment with the current
             # one.

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from curve_csi.kube.client import Api, Manifest
+from curve_csi.kube.client import KubeApi, Manifest
 from curve_csi.recovery import pod_policy
 from curve_csi.recovery.pod_policy import Pod
 from curve_storage.clock import Clock
@@ -18,10 +18,10 @@ from curve_storage.telemetry import logs
 _NODES = "/api/v1/nodes"
 _ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
-_OWN_TAINTS = (pod_policy.UNREACHABLE, "node.kubernetes.io/not-ready")
+_KUBERNETES_TAINTS = (pod_policy.UNREACHABLE, "node.kubernetes.io/not-ready")
 _STATUS_TRIES = 3
 """The number of attempts to set a pod's status. A connection may lead to the API server of the lost node."""
-_EVENT_EVERY = 600
+_EVENT_DEDUP_SECONDS = 600
 """The period in seconds within which identical events for an object are recorded only once."""
 log = logs.get("curve_csi.recovery")
 
@@ -34,24 +34,24 @@ def _taints(node: Manifest) -> list[Manifest]:
     return node["spec"].get("taints") or []
 
 
-def _shunned(node: Manifest) -> bool:
+def _has_kubernetes_taint(node: Manifest) -> bool:
     """Return whether Kubernetes itself has tainted the node against new pods."""
-    return any(each["key"] in _OWN_TAINTS and each["effect"] == "NoSchedule" for each in _taints(node))
+    return any(each["key"] in _KUBERNETES_TAINTS and each["effect"] == "NoSchedule" for each in _taints(node))
 
 
-class Objects:
+class KubeObjects:
     """The Kubernetes API calls of recovery. Methods raise the API client's errors unless stated otherwise.
 
     `drivers` maps each driver kind ("block" or "fs") to the driver's name.
     """
 
-    def __init__(self, api: Api, drivers: Mapping[str, str], clock: Clock) -> None:
+    def __init__(self, api: KubeApi, drivers: Mapping[str, str], clock: Clock) -> None:
         self._api = api
         self._drivers = drivers
         self._clock = clock
         self._name = drivers.get("block") or drivers["fs"]
-        self._mark = f"{self._name}/fenced"
-        self._told: tuple[int, set[str]] = (0, set())
+        self._taint_key = f"{self._name}/fenced"
+        self._recorded_events: tuple[int, set[str]] = (0, set())
 
     async def close(self) -> None:
         await self._api.close()
@@ -76,7 +76,7 @@ class Objects:
         async def read(pod: Manifest) -> Pod | None:
             names = pod_policy.claims(pod, only_used=only_used)
             volumes = [await volume(pod["metadata"]["namespace"], name) for name in names]
-            return pod_policy.read(pod, volumes, self._drivers, cluster)
+            return pod_policy.summarize_pod(pod, volumes, self._drivers, cluster)
 
         found = await self._api.items("/api/v1/pods", fieldSelector=f"spec.nodeName={node}")
         return [pod for pod in await asyncio.gather(*map(read, found)) if pod is not None]
@@ -140,7 +140,7 @@ class Objects:
     async def delete_attachment(self, attachment: Manifest) -> None:
         await self._api.delete(f"{_ATTACHMENTS}/{attachment['metadata']['name']}", attachment["metadata"]["uid"])
 
-    async def not_in_use(self, name: str, handles: Collection[str]) -> None:
+    async def mark_not_in_use(self, name: str, handles: Collection[str]) -> None:
         """Remove volumes from a node's status.volumesInUse on behalf of its kubelet.
 
         Otherwise Kubernetes waits six minutes before it detaches them.
@@ -152,43 +152,47 @@ class Objects:
             rest = [each for each in used if each not in ours]
             await self._api.patch(f"{_NODES}/{name}/status", node, {"status": {"volumesInUse": rest}})
 
-    async def shun(self, name: str, lease: str) -> None:
+    async def taint_node(self, name: str, lease: str) -> None:
         """Taint a fenced node, so that no replacement pod is scheduled there while Kubernetes still considers it ready.
 
         The taint's value is `lease`, the last version of the node's Lease, from which any replica can tell that the
         kubelet has returned.
         """
         node = await self.node(name)
-        if node is not None and not _shunned(node) and all(each["key"] != self._mark for each in _taints(node)):
-            taints = [*_taints(node), {"key": self._mark, "value": lease, "effect": "NoSchedule"}]
-            changes = {"metadata": {"labels": {self._mark: "true"}}, "spec": {"taints": taints}}
+        if (
+            node is not None
+            and not _has_kubernetes_taint(node)
+            and all(each["key"] != self._taint_key for each in _taints(node))
+        ):
+            taints = [*_taints(node), {"key": self._taint_key, "value": lease, "effect": "NoSchedule"}]
+            changes = {"metadata": {"labels": {self._taint_key: "true"}}, "spec": {"taints": taints}}
             await self._api.patch(f"{_NODES}/{name}", node, changes)
 
     async def lift_taints(self) -> None:
         """Remove our taint from nodes whose kubelet has returned, or that Kubernetes has tainted itself by now."""
-        if not (marked := await self._api.items(_NODES, labelSelector=self._mark)):
+        if not (marked := await self._api.items(_NODES, labelSelector=self._taint_key)):
             return
         leases = {each["metadata"]["name"]: each["metadata"]["resourceVersion"] for each in await self.leases()}
         for node in marked:
             name = node["metadata"]["name"]
-            lease = next((each.get("value", "") for each in _taints(node) if each["key"] == self._mark), None)
-            if _shunned(node) or lease != leases.get(name, ""):
-                taints = [each for each in _taints(node) if each["key"] != self._mark]
-                changes = {"metadata": {"labels": {self._mark: None}}, "spec": {"taints": taints}}
+            lease = next((each.get("value", "") for each in _taints(node) if each["key"] == self._taint_key), None)
+            if _has_kubernetes_taint(node) or lease != leases.get(name, ""):
+                taints = [each for each in _taints(node) if each["key"] != self._taint_key]
+                changes = {"metadata": {"labels": {self._taint_key: None}}, "spec": {"taints": taints}}
                 await self._api.patch(f"{_NODES}/{name}", node, changes)
 
-    async def tell(self, about: Pod | str, reason: str, message: str) -> None:
+    async def record_event(self, about: Pod | str, reason: str, message: str) -> None:
         """Record a warning event for a pod, or for the node with this name. This never raises."""
         if isinstance(about, Pod):
             subject = {"kind": "Pod", "namespace": about.namespace, "name": about.name, "uid": about.uid}
         else:
             # Kubelets also use the node's name as its UID in events.
             subject = {"kind": "Node", "name": about, "uid": about}
-        period = int(self._clock.wall() // _EVENT_EVERY)
+        period = int(self._clock.wall() // _EVENT_DEDUP_SECONDS)
         digest = hashlib.sha256(f"{subject['uid']} {reason} {message} {period}".encode()).hexdigest()[:16]
-        if self._told[0] != period:
-            self._told = (period, set())
-        if digest in self._told[1]:
+        if self._recorded_events[0] != period:
+            self._recorded_events = (period, set())
+        if digest in self._recorded_events[1]:
             return
         log.warning(message, reason=reason, kind=subject["kind"], name=subject["name"])
         now = self._now()
@@ -207,6 +211,6 @@ class Objects:
             # Another controller replica has already created the event.
             with suppress(Aborted):
                 await self._api.create(f"/api/v1/namespaces/{subject.get('namespace', 'default')}/events", event)
-            self._told[1].add(digest)
+            self._recorded_events[1].add(digest)
         except CurveError as error:
             log.warning("failed to record a Kubernetes event", reason=str(error))

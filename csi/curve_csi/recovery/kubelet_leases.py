@@ -12,13 +12,13 @@ from dataclasses import dataclass
 
 from curve_csi.kube.client import Manifest
 
-LONGEST_GAP = 10.0
+MAX_OBSERVATION_GAP = 10.0
 """The maximum seconds between two observations. After a longer gap, all earlier observations are discarded."""
-_USUAL_DURATION = 40
+_DEFAULT_LEASE_SECONDS = 40
 
 
 @dataclass(frozen=True)
-class _Seen:
+class _LeaseObservation:
     """The last observed version of a kubelet's Lease.
 
     Attributes:
@@ -30,60 +30,60 @@ class _Seen:
     version: str
     since: float
     renewed: bool
-    patience: float
+    timeout: float
 
 
-def ready(node: Manifest | None) -> bool:
+def is_ready(node: Manifest | None) -> bool:
     """Return whether the Node exists and has the condition Ready."""
     conditions = (node or {}).get("status", {}).get("conditions") or []
     return any(each["type"] == "Ready" and each["status"] == "True" for each in conditions)
 
 
-class Kubelets:
+class KubeletMonitor:
     """Tracks the Lease renewals of all kubelets.
 
     After a mass outage, it waits `cooldown` seconds before it trusts the Leases again, because kubelets do not all
     return at the same time.
     """
 
-    def __init__(self, calm: float) -> None:
-        self._calm = calm
-        self._seen: dict[str, _Seen] = {}
-        self._now = self._crowded = float("-inf")
+    def __init__(self, cooldown: float) -> None:
+        self._cooldown = cooldown
+        self._seen: dict[str, _LeaseObservation] = {}
+        self._now = self._last_mass_outage = float("-inf")
 
-    def see(self, leases: Iterable[Manifest], now: float) -> None:
+    def observe(self, leases: Iterable[Manifest], now: float) -> None:
         """Record the current state of all Leases in the namespace kube-node-lease."""
-        before = self._seen if now - self._now <= LONGEST_GAP else {}
+        before = self._seen if now - self._now <= MAX_OBSERVATION_GAP else {}
         self._seen, self._now = {}, now
         for lease in leases:
             name, version = lease["metadata"]["name"], lease["metadata"]["resourceVersion"]
             known = before.get(name)
             if known is None or known.version != version:
-                duration = lease.get("spec", {}).get("leaseDurationSeconds") or _USUAL_DURATION
-                known = _Seen(version, now, known is not None, duration / 2)
+                duration = lease.get("spec", {}).get("leaseDurationSeconds") or _DEFAULT_LEASE_SECONDS
+                known = _LeaseObservation(version, now, known is not None, duration / 2)
             self._seen[name] = known
-        if self._too_many(sum(map(self.stopped, self._seen))):
-            self._crowded = now
+        if self._too_many(sum(map(self.has_stopped, self._seen))):
+            self._last_mass_outage = now
 
-    def _too_many(self, away: int) -> bool:
-        return away > 1 and 2 * away >= len(self._seen)
+    def _too_many(self, stopped_count: int) -> bool:
+        return stopped_count > 1 and 2 * stopped_count >= len(self._seen)
 
-    def stopped(self, node: str) -> bool:
+    def has_stopped(self, node: str) -> bool:
         """Return whether a node's kubelet has not renewed its Lease for half of the Lease duration."""
         seen = self._seen.get(node)
-        return seen is not None and self._now - seen.since >= seen.patience
+        return seen is not None and self._now - seen.since >= seen.timeout
 
     def version(self, node: str) -> str:
         """Return the resource version of a node's Lease, or '' if it has none."""
         return self._seen[node].version if node in self._seen else ""
 
     @property
-    def crowded(self) -> bool:
+    def is_mass_outage(self) -> bool:
         """Whether at least half of the kubelets stopped recently, so that the control plane itself may be cut off."""
-        return self._now - self._crowded < self._calm
+        return self._now - self._last_mass_outage < self._cooldown
 
     @property
-    def trusted(self) -> bool:
+    def is_trustworthy(self) -> bool:
         """Whether most kubelets are known to be running, so that a stopped one indicates a real node failure."""
-        running = sum(seen.renewed and not self.stopped(name) for name, seen in self._seen.items())
-        return not self.crowded and not self._too_many(len(self._seen) - running)
+        running = sum(seen.renewed and not self.has_stopped(name) for name, seen in self._seen.items())
+        return not self.is_mass_outage and not self._too_many(len(self._seen) - running)

@@ -13,9 +13,9 @@ from itertools import compress
 from pathlib import Path
 
 from curve_csi.recovery import kubelet_leases, pod_policy
-from curve_csi.recovery.kube_objects import Objects
-from curve_csi.recovery.kubelet_leases import Kubelets
-from curve_csi.recovery.node_inventory import Holdings
+from curve_csi.recovery.kube_objects import KubeObjects
+from curve_csi.recovery.kubelet_leases import KubeletMonitor
+from curve_csi.recovery.node_inventory import NodeInventory
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition
 from curve_storage.fs.admin.eviction import evict
@@ -23,17 +23,17 @@ from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
 
-SUSPECT = 0.4
+SUSPECT_FRACTION = 0.4
 """The fraction of the node-loss timeout after which kubelet Leases are watched. Healthy nodes report sooner."""
-AT_ONCE = 8
+MAX_CONCURRENT_NODES = 8
 """The maximum number of nodes that are recovered concurrently."""
-_FENCE_DEADLINE = 10.0
-_AGAIN = 5.0
+_FENCE_TIMEOUT = 10.0
+_RECHECK_INTERVAL = 5.0
 """Seconds until a recovered node is checked again, because its remaining pods may have been deleted since."""
 log = logs.get("curve_csi.recovery")
 
 
-class LostNodes:
+class LostNodeRecovery:
     """Detects lost nodes, fences them, and deletes their pods and VolumeAttachments.
 
     Args:
@@ -41,15 +41,15 @@ class LostNodes:
         mounts: The directory in which the file system driver keeps its mounts on each node.
     """
 
-    def __init__(self, cluster: Cluster, objects: Objects, after: float, mounts: Path) -> None:
+    def __init__(self, cluster: Cluster, objects: KubeObjects, after: float, mounts: Path) -> None:
         self._cluster = cluster
         self._objects = objects
         self._after = after
         self._mounts = mounts
-        self._kubelets = Kubelets(calm=after)
-        self._work: dict[str, asyncio.Task[None]] = {}
+        self._kubelets = KubeletMonitor(cooldown=after)
+        self._tasks: dict[str, asyncio.Task[None]] = {}
         self._due: dict[str, float] = {}
-        self._ours: set[str] = set()
+        self._known_nodes: set[str] = set()
         """Nodes known to belong to this Kubernetes cluster.
 
         That cannot be determined once a node and its pods are deleted.
@@ -58,50 +58,50 @@ class LostNodes:
         """For each evicted mount that the MDS still lists, the version of its node's Lease at the time of the eviction.
         """
 
-    async def look(self, holdings: Holdings) -> None:
+    async def reconcile(self, inventory: NodeInventory) -> None:
         """Start a recovery task for each node that has missed heartbeats for long enough. Raises CurveError."""
-        self._work = {name: task for name, task in self._work.items() if not task.done()}
-        self._due = {name: due for name, due in self._due.items() if name in holdings.nodes}
-        self._ours &= holdings.nodes.keys()
-        await self._release_evicted(holdings)
-        if all(node.silent_ms < 1000 * SUSPECT * self._after for node in holdings.nodes.values()):
+        self._tasks = {name: task for name, task in self._tasks.items() if not task.done()}
+        self._due = {name: due for name, due in self._due.items() if name in inventory.nodes}
+        self._known_nodes &= inventory.nodes.keys()
+        await self._release_evicted(inventory)
+        if all(node.silent_ms < 1000 * SUSPECT_FRACTION * self._after for node in inventory.nodes.values()):
             return
         leases = await self._objects.leases()
         now = self._cluster.clock.monotonic()
-        self._kubelets.see(leases, now)
-        self._ours.update(filter(self._kubelets.version, holdings.nodes))
-        for name in sorted(holdings.nodes, key=lambda name: self._due.get(name, 0.0)):
-            waits = name in self._work or now < self._due.get(name, now) or len(self._work) >= AT_ONCE
-            if name and holdings.nodes[name].silent_ms >= 1000 * self._after and not waits:
-                self._work[name] = asyncio.create_task(self._deal_with(holdings, holdings.nodes[name]))
+        self._kubelets.observe(leases, now)
+        self._known_nodes.update(filter(self._kubelets.version, inventory.nodes))
+        for name in sorted(inventory.nodes, key=lambda name: self._due.get(name, 0.0)):
+            waits = name in self._tasks or now < self._due.get(name, now) or len(self._tasks) >= MAX_CONCURRENT_NODES
+            if name and inventory.nodes[name].silent_ms >= 1000 * self._after and not waits:
+                self._tasks[name] = asyncio.create_task(self._run_recovery(inventory, inventory.nodes[name]))
 
     def stop(self) -> None:
-        for task in self._work.values():
+        for task in self._tasks.values():
             task.cancel()
 
-    async def _release_evicted(self, holdings: Holdings) -> None:
+    async def _release_evicted(self, inventory: NodeInventory) -> None:
         """Release the evicted mounts of nodes that returned before their recovery finished.
 
         Only then are their pods detected as having dead mounts. The kubelet must have renewed its Lease too, because
         after an MDS leader change every node appears to have sent a recent heartbeat.
         """
-        dead = [(node, each) for node in holdings.nodes.values() for each in node.mounts if each.id in self._evicted]
+        dead = [(node, each) for node in inventory.nodes.values() for each in node.mounts if each.id in self._evicted]
         self._evicted = {mount.id: self._evicted[mount.id] for _, mount in dead}
-        if heard := [(node.name, mount) for node, mount in dead if node.silent_ms < 1000 * self._after]:
-            self._kubelets.see(await self._objects.leases(), self._cluster.clock.monotonic())
-            for name, mount in heard:
+        if returned := [(node.name, mount) for node, mount in dead if node.silent_ms < 1000 * self._after]:
+            self._kubelets.observe(await self._objects.leases(), self._cluster.clock.monotonic())
+            for name, mount in returned:
                 if self._kubelets.version(name) != self._evicted[mount.id]:
                     await self._release(mount)
 
     async def _release(self, mount: mds.HeldMount) -> None:
         request = filesystems_pb2.ReleaseRequest(mount_id=mount.id)
-        await self._cluster.mds.filesystems.ReleaseMount(request, timeout=_FENCE_DEADLINE)
+        await self._cluster.mds.filesystems.ReleaseMount(request, timeout=_FENCE_TIMEOUT)
 
-    async def _deal_with(self, holdings: Holdings, held: mds.HoldingNode) -> None:
+    async def _run_recovery(self, inventory: NodeInventory, held: mds.HoldingNode) -> None:
         pause = 0.0
         try:
-            if await self._judge(holdings, held):
-                pause = _AGAIN
+            if await self._recover_if_lost(inventory, held):
+                pause = _RECHECK_INTERVAL
         # Another controller replica was faster, or the node sent a heartbeat.
         except (Aborted, FailedPrecondition) as error:
             log.info(
@@ -113,15 +113,15 @@ class LostNodes:
             log.exception("unexpected error while recovering an unresponsive node; retrying", node=held.name)
         self._due[held.name] = self._cluster.clock.monotonic() + pause
 
-    async def _judge(self, holdings: Holdings, held: mds.HoldingNode) -> bool:
+    async def _recover_if_lost(self, inventory: NodeInventory, held: mds.HoldingNode) -> bool:
         """Fence the node and move its pods if it is lost. Return whether it is lost and nothing is left to try."""
         objects, name = self._objects, held.name
         node = await objects.node(name)
-        if kubelet_leases.ready(node) and not self._kubelets.stopped(name):
+        if kubelet_leases.is_ready(node) and not self._kubelets.has_stopped(name):
             return False
-        if not self._kubelets.trusted:
-            if self._kubelets.crowded and node is not None:
-                await objects.tell(
+        if not self._kubelets.is_trustworthy:
+            if self._kubelets.is_mass_outage and node is not None:
+                await objects.record_event(
                     name,
                     "CurveTooManyNodesLost",
                     "The node has missed its storage heartbeats but was not fenced: at least half of all kubelets "
@@ -129,36 +129,42 @@ class LostNodes:
                     "the out-of-service taint",
                 )
             return False
-        there = await objects.pods_on(name, holdings.cluster)
-        found = await asyncio.gather(*(objects.attachment(holdings.handle(each), name) for each in held.volumes))
+        node_pods = await objects.pods_on(name, inventory.cluster)
+        found = await asyncio.gather(*(objects.attachment(inventory.handle(each), name) for each in held.volumes))
         attachments = {volume.id: each for volume, each in zip(held.volumes, found, strict=True) if each is not None}
-        if node is not None or there or attachments:
-            self._ours.add(name)
-        if name not in self._ours:
+        if node is not None or node_pods or attachments:
+            self._known_nodes.add(name)
+        if name not in self._known_nodes:
             # The node does not belong to this Kubernetes cluster.
             return True
         mounts = [each for each in held.mounts if Path(each.path).is_relative_to(self._mounts)]
         # Include volumes that a pod uses although their VolumeAttachment has been removed.
-        used = {volume.id for volume in held.volumes if any(volume.id in pod.volumes for pod in there)}
-        plan = pod_policy.plan(there, used | attachments.keys(), {each.filesystem for each in mounts})
+        used = {volume.id for volume in held.volumes if any(volume.id in pod.volumes for pod in node_pods)}
+        plan = pod_policy.plan(node_pods, used | attachments.keys(), {each.filesystem for each in mounts})
         mounts = [each for each in mounts if each.filesystem in plan.filesystems]
         if plan.volumes or mounts or plan.moved:
             plan = await self._fence(name, plan, mounts)
             mounts = [each for each in mounts if each.filesystem in plan.filesystems]
-        if plan.volumes or mounts or plan.moved or plan.renewed:
-            await objects.shun(name, self._kubelets.version(name))
-            doomed = [*plan.moved, *plan.renewed]
-            deleted = await asyncio.gather(*(objects.delete_pod(pod, force=pod in plan.moved) for pod in doomed))
-            plan = pod_policy.refused(plan, [pod for pod, done in zip(doomed, deleted, strict=True) if not done])
-            await self._tell(name, plan)
-            await objects.not_in_use(name, [holdings.handle(each) for each in held.volumes if each.id in plan.volumes])
+        if plan.volumes or mounts or plan.moved or plan.recreated:
+            await objects.taint_node(name, self._kubelets.version(name))
+            to_delete = [*plan.moved, *plan.recreated]
+            deleted = await asyncio.gather(*(objects.delete_pod(pod, force=pod in plan.moved) for pod in to_delete))
+            plan = pod_policy.exclude_undeleted(
+                plan, [pod for pod, done in zip(to_delete, deleted, strict=True) if not done]
+            )
+            await self._record_events(name, plan)
+            await objects.mark_not_in_use(
+                name, [inventory.handle(each) for each in held.volumes if each.id in plan.volumes]
+            )
             for number in plan.volumes & attachments.keys():
                 await objects.delete_attachment(attachments[number])
             for mount in mounts:
                 if mount.filesystem in plan.filesystems:
                     await self._release(mount)
         for pod, reason in plan.left:
-            await objects.tell(pod, "CurvePodNotMoved", f"Node {name} is lost, but this pod was not moved: {reason}")
+            await objects.record_event(
+                pod, "CurvePodNotMoved", f"Node {name} is lost, but this pod was not moved: {reason}"
+            )
         return True
 
     async def _fence(self, name: str, plan: pod_policy.Plan, mounts: list[mds.HeldMount]) -> pod_policy.Plan:
@@ -168,15 +174,15 @@ class LostNodes:
         node has sent one since.
         """
 
-        async def ask(volumes: Sequence[int] = (), mounts: Sequence[int] = ()) -> Mapping[int, bytes]:
+        async def fence(volumes: Sequence[int] = (), mounts: Sequence[int] = ()) -> Mapping[int, bytes]:
             request = mds.FenceNodeRequest(node=name, silent_ms=int(1000 * self._after), volumes=volumes, mounts=mounts)
-            reply: mds.FenceNodeReply = await self._cluster.mds.admin.FenceNode(request, timeout=_FENCE_DEADLINE)
+            reply: mds.FenceNodeReply = await self._cluster.mds.admin.FenceNode(request, timeout=_FENCE_TIMEOUT)
             return reply.tokens
 
-        async def end(mount: mds.HeldMount) -> None:
+        async def evict_mount(mount: mds.HeldMount) -> None:
             # A mount without a token was released in the meantime.
             if mount.id in tokens:
-                await evict(self._cluster, mount.filesystem, mount.id, tokens[mount.id], _FENCE_DEADLINE)
+                await evict(self._cluster, mount.filesystem, mount.id, tokens[mount.id], _FENCE_TIMEOUT)
                 self._evicted[mount.id] = self._kubelets.version(name)
 
         async def fails(work: Awaitable[object], what: str) -> bool:
@@ -193,29 +199,31 @@ class LostNodes:
                     f"The node is lost, but {what} could not be fenced, so its pods are not moved yet. Check "
                     "`curve status`"
                 )
-                await self._objects.tell(name, "CurveFencingFailed", message)
+                await self._objects.record_event(name, "CurveFencingFailed", message)
                 return True
             return False
 
-        tokens, numbers = await ask(mounts=[each.id for each in mounts]), sorted(plan.volumes)
+        tokens, numbers = await fence(mounts=[each.id for each in mounts]), sorted(plan.volumes)
         failed = await asyncio.gather(
-            *(fails(ask([number]), f"volume {number}") for number in numbers),
-            *(fails(end(each), f"file system {each.filesystem}") for each in mounts),
+            *(fails(fence([number]), f"volume {number}") for number in numbers),
+            *(fails(evict_mount(each), f"file system {each.filesystem}") for each in mounts),
         )
-        return pod_policy.without(
+        return pod_policy.exclude_unfenced(
             plan,
             [*compress(numbers, failed)],
             [each.filesystem for each in compress(mounts, failed[len(numbers) :])],
         )
 
-    async def _tell(self, name: str, plan: pod_policy.Plan) -> None:
+    async def _record_events(self, name: str, plan: pod_policy.Plan) -> None:
         """Record events for the fenced node and for each deleted pod."""
         why = f"its kubelet has stopped or is not ready, and it has sent no storage heartbeat for {self._after:g} s"
-        told = [self._objects.tell(name, "CurveNodeFenced", f"The node was fenced from the storage because {why}")]
+        events = [
+            self._objects.record_event(name, "CurveNodeFenced", f"The node was fenced from the storage because {why}")
+        ]
         for pod in plan.moved:
             message = f"The pod was force-deleted so that it can run elsewhere. Node {name} was fenced because {why}"
-            told.append(self._objects.tell(pod, "CurveNodeFenced", message))
-        for pod in plan.renewed:
+            events.append(self._objects.record_event(pod, "CurveNodeFenced", message))
+        for pod in plan.recreated:
             message = f"The pod was deleted so that it is recreated: its mount was fenced with node {name}"
-            told.append(self._objects.tell(pod, "CurveMountDead", message))
-        await asyncio.gather(*told)
+            events.append(self._objects.record_event(pod, "CurveMountDead", message))
+        await asyncio.gather(*events)

@@ -9,13 +9,13 @@ from curve_csi.block.backend import DEFAULT_POOLSET
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as mds
 
-DEADLINE = 5.0
-NEVER = 86400.0
+MDS_TIMEOUT = 5.0
+ONLY_UNOPENED = 86400.0
 """A heartbeat threshold in seconds that is so long that only unopened volumes are listed."""
 
 
 @dataclass(frozen=True)
-class Holdings:
+class NodeInventory:
     """The volumes and mounts that nodes hold. `cluster` is the cluster's ID, and `nodes` is keyed by node name."""
 
     cluster: str
@@ -26,10 +26,10 @@ class Holdings:
         return str(volume_id.VolumeId(self.cluster, volume.poolset or DEFAULT_POOLSET, volume.id))
 
 
-async def ask(cluster: Cluster, silent: float) -> Holdings:
+async def fetch_inventory(cluster: Cluster, silent: float) -> NodeInventory:
     """Fetch the inventory from the MDS. Raises CurveError.
 
     For nodes that sent a heartbeat within the last `silent` seconds, only unopened volumes are listed.
     """
-    reply = await cluster.mds.admin.ListNodes(mds.ListNodesRequest(silent_ms=int(silent * 1000)), timeout=DEADLINE)
-    return Holdings(reply.cluster_id, {node.name: node for node in reply.nodes})
+    reply = await cluster.mds.admin.ListNodes(mds.ListNodesRequest(silent_ms=int(silent * 1000)), timeout=MDS_TIMEOUT)
+    return NodeInventory(reply.cluster_id, {node.name: node for node in reply.nodes})

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from curve_csi.recovery import node_inventory
-from curve_csi.recovery.kube_objects import Objects
+from curve_csi.recovery.kube_objects import KubeObjects
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as mds
 
 
-class Forgotten:
+class OrphanedAttachmentRecovery:
     """Finds and releases volumes that are attached at the MDS but have no VolumeAttachment.
 
     Args:
@@ -17,26 +17,26 @@ class Forgotten:
             node that still sends heartbeats belongs to another Kubernetes cluster.
     """
 
-    def __init__(self, cluster: Cluster, objects: Objects, driver: str, silent: float) -> None:
+    def __init__(self, cluster: Cluster, objects: KubeObjects, driver: str, silent: float) -> None:
         self._cluster = cluster
         self._objects = objects
         self._driver = driver
         self._silent = silent
         self._missed: set[tuple[str, int, int]] = set()
 
-    async def look(self) -> None:
+    async def reconcile(self) -> None:
         """Release the volumes that had no VolumeAttachment in two consecutive checks. Raises CurveError.
 
         Releasing stops the node's I/O, so a volume is skipped if a pod uses it or if this Kubernetes cluster has no
         PersistentVolume for it.
         """
-        objects, held = self._objects, await node_inventory.ask(self._cluster, 0.0)
-        ours = [(node, each) for node in held.nodes.values() for each in node.volumes if each.by == self._driver]
+        objects, inventory = self._objects, await node_inventory.fetch_inventory(self._cluster, 0.0)
+        ours = [(node, each) for node in inventory.nodes.values() for each in node.volumes if each.by == self._driver]
         names = await objects.attachment_names() if ours else set()
         before, self._missed = self._missed, set()
         known: set[str] | None = None
         for node, volume in ours:
-            handle, key = held.handle(volume), (node.name, volume.id, volume.epoch)
+            handle, key = inventory.handle(volume), (node.name, volume.id, volume.epoch)
             if objects.attachment_name(handle, node.name) in names:
                 continue
             self._missed.add(key)
@@ -45,12 +45,12 @@ class Forgotten:
             known = await objects.handles() if known is None else known
             if handle not in known:
                 continue
-            if any(volume.id in pod.volumes for pod in await objects.pods_on(node.name, held.cluster)):
+            if any(volume.id in pod.volumes for pod in await objects.pods_on(node.name, inventory.cluster)):
                 continue
             if await objects.attachment(handle, node.name) is None:
                 request = mds.ReleaseVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node.name)
-                await self._cluster.mds.namespace.ReleaseVolume(request, timeout=node_inventory.DEADLINE)
-                await objects.tell(
+                await self._cluster.mds.namespace.ReleaseVolume(request, timeout=node_inventory.MDS_TIMEOUT)
+                await objects.record_event(
                     node.name,
                     "CurveVolumeReleased",
                     f"Released volume {handle} from this node because it has no VolumeAttachment",

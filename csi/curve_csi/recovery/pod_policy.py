@@ -12,7 +12,7 @@ from curve_csi.kube.client import Manifest
 from curve_storage.errors import CurveError
 
 UNREACHABLE = "node.kubernetes.io/unreachable"
-_OF_THE_NODE = frozenset(
+_NODE_LOCAL_VOLUME_TYPES = frozenset(
     {"name", "configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image", "gitRepo", "csi"}
 )
 """Volume types that a replacement pod on another node does not share with the old pod. `csi` is an inline volume."""
@@ -38,10 +38,10 @@ class Pod:
     uid: str
     volumes: frozenset[int] = frozenset()
     filesystems: frozenset[str] = frozenset()
-    owner: bool = True
+    has_owner: bool = True
     mounted: bool = True
-    ending: bool = False
-    stays: str = ""
+    terminating: bool = False
+    stay_reason: str = ""
     job: bool = False
 
 
@@ -60,7 +60,7 @@ class Plan:
     volumes: frozenset[int]
     filesystems: frozenset[str]
     moved: tuple[Pod, ...]
-    renewed: tuple[Pod, ...]
+    recreated: tuple[Pod, ...]
     left: tuple[tuple[Pod, str], ...]
 
 
@@ -85,7 +85,9 @@ def claims(pod: Manifest, *, only_used: bool = False) -> list[str]:
     ]
 
 
-def read(pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str, str], cluster: str) -> Pod | None:
+def summarize_pod(
+    pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str, str], cluster: str
+) -> Pod | None:
     """Summarize a pod manifest, or return None if the pod has terminated or uses no Curve volume.
 
     Args:
@@ -96,7 +98,9 @@ def read(pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str
     """
     metadata, status = pod["metadata"], pod.get("status", {})
     numbers, names = set(), set()
-    foreign = [each["name"] for each in pod["spec"].get("volumes") or [] if each.keys() - _OF_THE_NODE - _CLAIMS]
+    foreign = [
+        each["name"] for each in pod["spec"].get("volumes") or [] if each.keys() - _NODE_LOCAL_VOLUME_TYPES - _CLAIMS
+    ]
     for volume in volumes:
         source = (volume or {}).get("spec", {}).get("csi", {"driver": ""})
         with suppress(CurveError):
@@ -111,7 +115,7 @@ def read(pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str
     if not (numbers or names) or status.get("phase") in ("Succeeded", "Failed"):
         return None
     owner = next((each["kind"] for each in metadata.get("ownerReferences") or [] if each.get("controller")), "")
-    ending = "deletionTimestamp" in metadata
+    terminating = "deletionTimestamp" in metadata
     # The kubelet creates the sandbox only after all volumes are mounted.
     sandbox = [each["status"] for each in status.get("conditions") or [] if each["type"] == "PodReadyToStartContainers"]
     return Pod(
@@ -120,20 +124,20 @@ def read(pod: Manifest, volumes: Iterable[Manifest | None], drivers: Mapping[str
         metadata["uid"],
         frozenset(numbers),
         frozenset(names),
-        owner=bool(owner),
+        has_owner=bool(owner),
         mounted=sandbox == ["True"] if sandbox else status.get("phase") == "Running",
-        ending=ending,
-        stays=_why_it_stays(pod, owner, ending, foreign),
+        terminating=terminating,
+        stay_reason=_find_stay_reason(pod, owner, terminating, foreign),
         job=owner == "Job",
     )
 
 
-def _why_it_stays(pod: Manifest, owner: str, ending: bool, foreign: Sequence[str]) -> str:
+def _find_stay_reason(pod: Manifest, owner: str, terminating: bool, foreign: Sequence[str]) -> str:
     if foreign:
         return f"the pod's volume {foreign[0]} is not a Curve volume, and cannot be fenced"
     if owner in ("DaemonSet", "Node"):
         return "the pod belongs to this node (DaemonSet or static pod)"
-    if ending:
+    if terminating:
         return ""
     if not owner:
         return "the pod has no owner that would recreate it; delete it to release its volumes"
@@ -154,7 +158,7 @@ def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[
     Nothing is fenced if only unmovable pods use it, so those pods continue when the node returns. However, all pods of
     a node share one mount of each file system.
     """
-    reasons = {pod: pod.stays for pod in pods if pod.stays}
+    reasons = {pod: pod.stay_reason for pod in pods if pod.stay_reason}
     while True:
         kept = {number for pod in reasons for number in pod.volumes}
         tied = [pod for pod in pods if pod not in reasons and pod.volumes & kept]
@@ -164,34 +168,34 @@ def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[
     moved = tuple(pod for pod in pods if pod not in reasons)
     unneeded = set(filesystems) - {name for pod in reasons for name in pod.filesystems}
     fenced = frozenset(unneeded | {name for pod in moved for name in pod.filesystems if name in filesystems})
-    renewed = tuple(pod for pod in reasons if pod.filesystems & fenced and pod.owner and not pod.ending)
+    renewed = tuple(pod for pod in reasons if pod.filesystems & fenced and pod.has_owner and not pod.terminating)
     return Plan(frozenset(volumes) - kept, fenced, moved, renewed, tuple(reasons.items()))
 
 
-def without(wanted: Plan, volumes: Collection[int], filesystems: Collection[str]) -> Plan:
+def exclude_unfenced(original: Plan, volumes: Collection[int], filesystems: Collection[str]) -> Plan:
     """Reduce a plan after these volumes and file systems could not be fenced.
 
     The pods that use them are not moved yet, and keep all their other volumes.
     """
-    waiting = [pod for pod in wanted.moved if pod.volumes & {*volumes} or pod.filesystems & {*filesystems}]
+    waiting = [pod for pod in original.moved if pod.volumes & {*volumes} or pod.filesystems & {*filesystems}]
     return Plan(
-        wanted.volumes.difference(volumes, *(pod.volumes for pod in waiting)),
-        wanted.filesystems.difference(filesystems, *(pod.filesystems for pod in waiting)),
-        tuple(pod for pod in wanted.moved if pod not in waiting),
-        tuple(pod for pod in wanted.renewed if pod.filesystems & wanted.filesystems.difference(filesystems)),
-        wanted.left,
+        original.volumes.difference(volumes, *(pod.volumes for pod in waiting)),
+        original.filesystems.difference(filesystems, *(pod.filesystems for pod in waiting)),
+        tuple(pod for pod in original.moved if pod not in waiting),
+        tuple(pod for pod in original.recreated if pod.filesystems & original.filesystems.difference(filesystems)),
+        original.left,
     )
 
 
-def refused(wanted: Plan, undeleted: Collection[Pod]) -> Plan:
+def exclude_undeleted(original: Plan, undeleted: Collection[Pod]) -> Plan:
     """Reduce a plan after these pods could not be deleted, so that the node keeps everything that they use."""
     reason = "Kubernetes refused to delete the pod: see the log of the CSI controller"
     return Plan(
-        wanted.volumes.difference(*(pod.volumes for pod in undeleted)),
-        wanted.filesystems.difference(*(pod.filesystems for pod in undeleted)),
-        tuple(pod for pod in wanted.moved if pod not in undeleted),
-        tuple(pod for pod in wanted.renewed if pod not in undeleted),
-        (*wanted.left, *((pod, reason) for pod in wanted.moved if pod in undeleted)),
+        original.volumes.difference(*(pod.volumes for pod in undeleted)),
+        original.filesystems.difference(*(pod.filesystems for pod in undeleted)),
+        tuple(pod for pod in original.moved if pod not in undeleted),
+        tuple(pod for pod in original.recreated if pod not in undeleted),
+        (*original.left, *((pod, reason) for pod in original.moved if pod in undeleted)),
     )
 
 
@@ -207,6 +211,6 @@ def with_dead_mounts(pods: Iterable[Pod], unopened: Collection[int], filesystems
         pod
         for pod in pods
         if pod.mounted
-        and not pod.ending
+        and not pod.terminating
         and (any(each in unopened for each in pod.volumes) or any(each not in filesystems for each in pod.filesystems))
     ]

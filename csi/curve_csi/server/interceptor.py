@@ -20,7 +20,7 @@ QUIET = ("/Probe", "/NodeGetCapabilities", "/ControllerGetCapabilities", "/GetPl
 """Frequently polled methods, whose successful calls are logged only at debug level."""
 
 
-def printable(request: Any) -> dict[str, Any]:
+def redact(request: Any) -> dict[str, Any]:
     """Return the request as a dictionary with its secrets redacted, so that no log level shows them."""
     shown: dict[str, Any] = MessageToDict(request, preserving_proto_field_name=True)
     if shown.get(HIDDEN):
@@ -28,7 +28,7 @@ def printable(request: Any) -> dict[str, Any]:
     return shown
 
 
-class RequestLog(aio.ServerInterceptor):
+class CsiInterceptor(aio.ServerInterceptor):
     """Logs the duration and outcome of each unary call, and translates its errors with `status_codes`."""
 
     async def intercept_service(
@@ -66,7 +66,7 @@ class RequestLog(aio.ServerInterceptor):
                     name,
                     outcome=outcome,
                     seconds=round(perf_counter() - started, 3),
-                    request=printable(request),
+                    request=redact(request),
                 )
 
         return grpc.unary_unary_rpc_method_handler(call, handler.request_deserializer, handler.response_serializer)

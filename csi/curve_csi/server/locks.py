@@ -30,11 +30,11 @@ class OperationLocks:
                 todo="The caller retries automatically",
             )
 
-        def doing(step: str) -> None:
+        def report_step(step: str) -> None:
             self._held[key] = (operation, step)
 
         self._held[key] = (operation, "")
         try:
-            yield doing
+            yield report_step
         finally:
             del self._held[key]

@@ -15,17 +15,17 @@ from grpc import aio
 
 from curve_csi.proto import pluginregistration_pb2 as registration
 from curve_csi.proto import pluginregistration_pb2_grpc
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.telemetry import logs
 
 VERSIONS = ("1.0.0",)
 # Seconds between checks of the node's topology. Until a removed zone is noticed, the external-provisioner fails for
 # PVCs whose first pod is scheduled on this node, and it caches the node's topology for each of them.
-LOOK_EVERY = 15.0
+TOPOLOGY_CHECK_INTERVAL = 15.0
 # Seconds between attempts to reopen the registration socket.
-AGAIN = 1.0
+RETRY_INTERVAL = 1.0
 # Seconds between error messages while no kubelet has registered the driver.
-UNNOTICED = 60.0
+UNREGISTERED_LOG_INTERVAL = 60.0
 log = logs.get("curve_csi.server.registration")
 
 
@@ -62,18 +62,18 @@ class Registration:
     socket therefore refreshes the registration.
     """
 
-    def __init__(self, folder: Path, driver: str, endpoint: str) -> None:
-        self._path = folder / f"{driver}-reg.sock"
+    def __init__(self, directory: Path, driver: str, endpoint: str) -> None:
+        self._path = directory / f"{driver}-reg.sock"
         self._service = RegistrationService(driver, endpoint)
         self._server: aio.Server | None = None
 
     @property
-    def noticed(self) -> bool:
+    def has_kubelet_responded(self) -> bool:
         """Whether a kubelet has accepted or refused the registration."""
         return self._service.registered or bool(self._service.error)
 
     async def open(self) -> None:
-        server = make_server()
+        server = create_server()
         pluginregistration_pb2_grpc.add_RegistrationServicer_to_server(self._service, server)
         listen(server, f"unix:{self._path}")
         await server.start()
@@ -85,37 +85,43 @@ class Registration:
             await server.stop(grace=5)
         self._path.unlink(missing_ok=True)
 
-    async def follow(self, facts: Callable[[], Awaitable[Mapping[str, str]]], period: float = LOOK_EVERY) -> None:
+    async def follow_topology(
+        self, get_topology: Callable[[], Awaitable[Mapping[str, str]]], period: float = TOPOLOGY_CHECK_INTERVAL
+    ) -> None:
         """Register again whenever the topology that `get_topology` returns changes, until the task is cancelled.
 
         The kubelet never repeats NodeGetInfo by itself, so a node that is labeled later would never get its zone.
         Errors are logged and retried.
         """
-        told: Mapping[str, str] | None = None
+        registered: Mapping[str, str] | None = None
         while True:
             try:
                 if self._server is None:
                     await self.open()
-                before, told = told, await facts()
-                if before is not None and told != before:
-                    log.info("node topology changed; registering the driver again", before=dict(before), now=dict(told))
+                before, registered = registered, await get_topology()
+                if before is not None and registered != before:
+                    log.info(
+                        "node topology changed; registering the driver again", before=dict(before), now=dict(registered)
+                    )
                     await self.close()
                     await self.open()
             except Exception as error:
                 log.warning("failed to refresh the node's topology at the kubelet; retrying", error=str(error))
                 # It is unknown what the kubelet received at first, so force a new registration.
-                told = told or {}
-            await asyncio.sleep(period if self._server is not None else min(period, AGAIN))
+                registered = registered or {}
+            await asyncio.sleep(period if self._server is not None else min(period, RETRY_INTERVAL))
 
 
-async def complain_until_noticed(registrations: Sequence[Registration], period: float = UNNOTICED) -> None:
+async def log_until_registered(
+    registrations: Sequence[Registration], period: float = UNREGISTERED_LOG_INTERVAL
+) -> None:
     """Log an error periodically until a kubelet has responded to one of the registrations.
 
     All configured directories are created, so nothing else would reveal that the kubelet watches none of them.
     """
     while True:
         await asyncio.sleep(period)
-        if any(each.noticed for each in registrations):
+        if any(each.has_kubelet_responded for each in registrations):
             return
         log.error(
             "no kubelet has registered the driver: no volume can be used on this node",

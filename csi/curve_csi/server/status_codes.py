@@ -29,7 +29,7 @@ from curve_storage.errors import (
 )
 
 
-class GrowsOnlyUnmounted(FailedPrecondition):
+class OfflineResizeRequired(FailedPrecondition):
     """The only error for which the kubelet should postpone an expansion until the volume is staged again."""
 
     code = "grows_only_unmounted"
@@ -39,10 +39,10 @@ def for_caller(method: str, error: CurveError) -> CurveError:
     """Return the error to send to the caller of the CSI method `method`, such as "CreateVolume"."""
     if isinstance(error, PoolsetFull) and method == "ControllerExpandVolume":
         return OutOfRange(error.what, where=error.where, todo=f"{error.todo}; or set the PVC to a smaller size")
-    return Unavailable(error.what, where=error.where, todo=error.todo) if _is_open(method, error) else error
+    return Unavailable(error.what, where=error.where, todo=error.todo) if _must_be_retried(method, error) else error
 
 
-def _is_open(method: str, error: CurveError) -> bool:
+def _must_be_retried(method: str, error: CurveError) -> bool:
     """Return whether the error's own status code would make the caller abandon an operation that it must retry."""
     # Unless a pool is full, this means that the MDS or its etcd is overloaded or full.
     if isinstance(error, ResourceExhausted):
@@ -57,5 +57,5 @@ def _is_open(method: str, error: CurveError) -> bool:
     if method == "NodeExpandVolume" and isinstance(error, OutOfRange):
         return True
     if method.endswith("ExpandVolume"):
-        return isinstance(error, FailedPrecondition) and not isinstance(error, GrowsOnlyUnmounted)
+        return isinstance(error, FailedPrecondition) and not isinstance(error, OfflineResizeRequired)
     return False

@@ -10,21 +10,21 @@ MINIMUM = GiB
 """The minimum size of a block volume in bytes."""
 DEFAULT = 10 * GiB
 """The size in bytes of a volume whose request has no required size."""
-_LARGEST = 2**63 - 1
+_MAX_SIZE = 2**63 - 1
 _UNITS = {"GiB": GiB, "MiB": MiB}
 
 
-def choose(wanted: csi.CapacityRange, unit: str = "GiB") -> int:
+def choose_size(capacity_range: csi.CapacityRange, unit: str = "GiB") -> int:
     """Return a size in bytes within the range that is a positive multiple of `unit` ("GiB" or "MiB").
 
     Raises:
         InvalidArgument: The range has a negative bound.
         OutOfRange: The range contains no such size.
     """
-    required, limit, step = wanted.required_bytes, wanted.limit_bytes, _UNITS[unit]
+    required, limit, step = capacity_range.required_bytes, capacity_range.limit_bytes, _UNITS[unit]
     if required < 0 or limit < 0:
         raise InvalidArgument("the capacity range is negative", where="capacity_range", todo="Pass sizes of 0 or more")
-    limit = limit or _LARGEST
+    limit = limit or _MAX_SIZE
     if required > limit:
         raise OutOfRange(
             f"the required size {format_size(required)} is above the limit {format_size(limit)}",

@@ -36,10 +36,10 @@ def segments(labels: Mapping[str, str], driver: str) -> dict[str, str]:
     return found
 
 
-def zones(wanted: Iterable[Mapping[str, str]], driver: str) -> list[dict[str, str]]:
+def zones(requirements: Iterable[Mapping[str, str]], driver: str) -> list[dict[str, str]]:
     """Return the segments that bind a volume to the zones in a topology requirement, if it names any."""
     found: set[tuple[str, str]] = set()
-    for topology in wanted:
+    for topology in requirements:
         key = next((key for key in (ZONE, driver_zone_key(driver)) if topology.get(key)), "")
         if key:
             found.add((key, topology[key]))

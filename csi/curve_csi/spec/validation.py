@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import Aborted, InvalidArgument
 
-MAX_ID = 128
+MAX_ID_LENGTH = 128
 """The maximum length of a volume ID in bytes, from the CSI specification."""
-RESERVED = "csi.storage.k8s.io/"
+RESERVED_PREFIX = "csi.storage.k8s.io/"
 """The prefix of StorageClass parameters that are reserved for the CSI sidecars."""
-_KUBERNETES_ATTRIBUTES = (RESERVED, "storage.kubernetes.io/")
+_KUBERNETES_ATTRIBUTES = (RESERVED_PREFIX, "storage.kubernetes.io/")
 """Prefixes of the volume attributes that the kubelet and the provisioner add."""
 _CLUSTER_ID = re.compile("[0-9a-f]{32}")
 _PLAIN_NAME = re.compile(r"^[a-z0-9]([a-z0-9-]{0,98}[a-z0-9])?$")
@@ -41,7 +41,7 @@ def refuse_unknown_attributes(attributes: Mapping[str, str], known: Sequence[str
             )
 
 
-def plain_name(name: str, longest: int = 100) -> str:
+def plain_name(name: str, max_length: int = 100) -> str:
     """Convert the name in a CreateVolume request (1 to 128 Unicode characters) into one that is safe in paths.
 
     A DNS-like label of at most `max_length` characters is returned unchanged. Any other name becomes 42 characters
@@ -51,7 +51,7 @@ def plain_name(name: str, longest: int = 100) -> str:
         raise InvalidArgument("the volume name is empty", where="name", todo="Pass a name of 1 to 128 characters")
     if len(name) > 128:
         raise InvalidArgument("the volume name is too long", where="name", todo="Use at most 128 characters")
-    if _PLAIN_NAME.match(name) and len(name) <= longest:
+    if _PLAIN_NAME.match(name) and len(name) <= max_length:
         return name
     return f"h.{hashlib.sha256(name.encode()).hexdigest()[:40]}"
 

@@ -18,7 +18,7 @@ from e2e.testcluster.paths import NAME
 ROOT = Path("/sys/fs/cgroup")
 TOP = NAME
 NEEDED = ("cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids")
-PATIENCE = 10.0
+TIMEOUT = 10.0
 
 
 def hierarchies(table: Iterable[Mount]) -> list[tuple[Path, set[str]]]:
@@ -53,44 +53,44 @@ def create(name: str) -> None:
     for mount, options in _mounted():
         if not options:
             continue
-        folder = mount
+        directory = mount
         for part in (TOP, *Path(name).parts):
-            parent, folder = folder, folder / part
-            folder.mkdir(exist_ok=True)
+            parent, directory = directory, directory / part
+            directory.mkdir(exist_ok=True)
             if "cpuset" in options:
                 for file in ("cpuset.cpus", "cpuset.mems"):
-                    if not (folder / file).read_text().strip():
-                        (folder / file).write_text((parent / file).read_text())
+                    if not (directory / file).read_text().strip():
+                        (directory / file).write_text((parent / file).read_text())
 
 
-def favour() -> None:
+def raise_cpu_weight() -> None:
     """Give the cluster 16 times the default CPU weight, so that other programs on the host disturb it less."""
-    weighted("", 16 * 1024)
+    set_cpu_weight("", 16 * 1024)
 
 
-def weighted(name: str, shares: int) -> Path:
+def set_cpu_weight(name: str, shares: int) -> Path:
     """Create a cgroup in the cpu hierarchy if necessary, set its weight (default 1024), and return its path."""
-    (folder,) = (mount / TOP / name for mount, options in _mounted() if "cpu" in options)
-    folder.mkdir(exist_ok=True)
-    (folder / "cpu.shares").write_text(str(shares))
-    return folder
+    (directory,) = (mount / TOP / name for mount, options in _mounted() if "cpu" in options)
+    directory.mkdir(exist_ok=True)
+    (directory / "cpu.shares").write_text(str(shares))
+    return directory
 
 
-def _folders(name: str) -> list[Path]:
+def _directories(name: str) -> list[Path]:
     """Return the directories of a cgroup and its descendants in all hierarchies, deepest first."""
     return [
-        Path(folder)
+        Path(directory)
         for mount, _ in _mounted()
-        for folder, _, _ in os.walk(mount / TOP / name if name else mount / TOP, topdown=False)
+        for directory, _, _ in os.walk(mount / TOP / name if name else mount / TOP, topdown=False)
     ]
 
 
 def processes(name: str = "") -> set[int]:
     """Return the PIDs in a cgroup and its descendants."""
     found: set[int] = set()
-    for folder in _folders(name):
+    for directory in _directories(name):
         try:
-            found.update(int(word) for word in (folder / "cgroup.procs").read_text().split())
+            found.update(int(word) for word in (directory / "cgroup.procs").read_text().split())
         except OSError:
             # The cgroup was removed concurrently.
             continue
@@ -99,7 +99,7 @@ def processes(name: str = "") -> set[int]:
 
 def kill(name: str = "") -> None:
     """Kill all processes in a cgroup and its descendants, or raise Aborted if some do not exit."""
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + TIMEOUT
     while remaining := processes(name):
         for process in remaining:
             try:
@@ -117,17 +117,17 @@ def kill(name: str = "") -> None:
 
 def remove(name: str = "") -> None:
     """Remove a cgroup and its descendants, retrying because a cgroup stays busy briefly after its last exit."""
-    end = time.monotonic() + PATIENCE
-    while folders := _folders(name):
-        for folder in folders:
+    end = time.monotonic() + TIMEOUT
+    while directories := _directories(name):
+        for directory in directories:
             try:
-                folder.rmdir()
+                directory.rmdir()
             except OSError as error:
                 if time.monotonic() > end:
                     raise Aborted(
                         f"cannot be removed: {error}",
-                        where=str(folder),
+                        where=str(directory),
                         todo="Run `python -m e2e.testcluster down` again.",
                     ) from error
-        if _folders(name):
+        if _directories(name):
             time.sleep(0.02)

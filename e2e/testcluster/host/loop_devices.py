@@ -23,9 +23,9 @@ LOOP_MAJOR = 7
 # The layout of struct loop_info64 in linux/loop.h: device, inode, rdevice, offset, size limit, number, encryption type,
 # key size, flags, file name and further fields.
 _STATUS = struct.Struct("<QQQQQIIII64s64s32s2Q")
-NODE_FOLDERS = ("/var/lib/curve/", "/var/lib/kubelet/", "/var/lib/k0s/kubelet/")
+NODE_DIRECTORIES = ("/var/lib/curve/", "/var/lib/kubelet/", "/var/lib/k0s/kubelet/")
 IMAGE_STORE = "containerd"
-PATIENCE = 5.0
+TIMEOUT = 5.0
 
 
 @dataclass(frozen=True)
@@ -42,18 +42,18 @@ class Loop:
     number: int
     device: int
     inode: int
-    behind: int
+    backing_device: int
     path: str
 
 
 def attached() -> list[Loop]:
     """Return all attached loop devices of the host."""
     found = []
-    for folder in Path("/sys/block").glob("loop*"):
-        backing = folder / "loop/backing_file"
+    for directory in Path("/sys/block").glob("loop*"):
+        backing = directory / "loop/backing_file"
         try:
             path = backing.read_text().rstrip("\n")
-            descriptor = os.open(f"/dev/{folder.name}", os.O_RDONLY | os.O_CLOEXEC)
+            descriptor = os.open(f"/dev/{directory.name}", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
             # The device is not attached.
             continue
@@ -67,32 +67,32 @@ def attached() -> list[Loop]:
             os.close(descriptor)
         fields = _STATUS.unpack(status)
         name = fields[9].split(b"\0")[0].decode(errors="replace")
-        found.append(Loop(int(folder.name.removeprefix("loop")), fields[0], fields[1], fields[2], name or path))
+        found.append(Loop(int(directory.name.removeprefix("loop")), fields[0], fields[1], fields[2], name or path))
     return found
 
 
 def mounted_devices(tables: Iterable[list[Mount]]) -> set[int]:
     """Return the device numbers (`st_dev`) of all file systems in the given mount tables."""
-    return {mount.number for table in tables for mount in table}
+    return {mount.device_number for table in tables for mount in table}
 
 
 def living_mounts() -> list[list[Mount]]:
     """Return the mount table of every mount namespace that has a process."""
     tables: dict[str, list[Mount]] = {}
-    for folder in Path("/proc").iterdir():
-        if not folder.name.isdecimal():
+    for directory in Path("/proc").iterdir():
+        if not directory.name.isdecimal():
             continue
         try:
-            namespace = os.readlink(folder / "ns/mnt")
+            namespace = os.readlink(directory / "ns/mnt")
             if namespace not in tables:
-                tables[namespace] = mounts(folder.name)
+                tables[namespace] = mounts(directory.name)
         except OSError:
             # The process has exited.
             continue
     return list(tables.values())
 
 
-def ours(loops: Iterable[Loop], files: set[tuple[int, int]], living: set[int], lost: set[int]) -> list[Loop]:
+def select_orphaned(loops: Iterable[Loop], files: set[tuple[int, int]], living: set[int], lost: set[int]) -> list[Loop]:
     """Select the loop devices of stopped nodes, including devices that are stacked on top of them.
 
     Args:
@@ -107,20 +107,20 @@ def ours(loops: Iterable[Loop], files: set[tuple[int, int]], living: set[int], l
         for loop in listed
         if (loop.device, loop.inode) in files
         or loop.device in lost - living
-        or (loop.path.startswith(NODE_FOLDERS) and loop.device not in living)
+        or (loop.path.startswith(NODE_DIRECTORIES) and loop.device not in living)
     ]
     numbers = {os.makedev(LOOP_MAJOR, loop.number) for loop in found}
-    stacked = [loop for loop in listed if loop.behind in numbers and loop not in found]
+    stacked = [loop for loop in listed if loop.backing_device in numbers and loop not in found]
     return [*stacked, *found]
 
 
-def files_below(folder: Path, inodes: set[int]) -> set[tuple[int, int]]:
+def files_below(directory: Path, inodes: set[int]) -> set[tuple[int, int]]:
     """Return (device, inode) for each regular file in a directory tree whose inode number is in `inodes`."""
     found = set()
-    for base, folders, _ in os.walk(folder):
-        if IMAGE_STORE in folders:
+    for base, directories, _ in os.walk(directory):
+        if IMAGE_STORE in directories:
             # Skip the image store, which is large and never backs a loop device.
-            folders.remove(IMAGE_STORE)
+            directories.remove(IMAGE_STORE)
         with os.scandir(base) as entries:
             for entry in entries:
                 if entry.inode() in inodes and entry.is_file(follow_symlinks=False):
@@ -144,7 +144,7 @@ def detach(loops: Iterable[Loop]) -> list[Loop]:
             pass
         finally:
             os.close(descriptor)
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + TIMEOUT
     while time.monotonic() < end:
         numbers = {(loop.number, loop.device, loop.inode) for loop in attached()}
         remaining = [loop for loop in remaining if (loop.number, loop.device, loop.inode) in numbers]

@@ -44,7 +44,7 @@ class NodeNetwork:
         return f"10.233.{self.number}.0/24"
 
     @property
-    def cable(self) -> str:
+    def veth_name(self) -> str:
         """The name of the bridge side of the node's veth pair."""
         return f"cable{self.number}"
 
@@ -78,8 +78,8 @@ def create_node(node: NodeNetwork, all_nodes: list[NodeNetwork]) -> None:
     run(["ip", "netns", "add", node.name])
     _ip(
         NAME,
-        f"link add {node.cable} mtu {MTU} type veth peer name eth0 netns {node.name}",
-        f"link set {node.cable} master {BRIDGE} up",
+        f"link add {node.veth_name} mtu {MTU} type veth peer name eth0 netns {node.name}",
+        f"link set {node.veth_name} master {BRIDGE} up",
         f"route replace {node.pods} via {node.address}",
     )
     others = [other for other in all_nodes if other != node]
@@ -94,16 +94,16 @@ def create_node(node: NodeNetwork, all_nodes: list[NodeNetwork]) -> None:
 
 
 def partition(node: NodeNetwork) -> None:
-    _ip(NAME, f"link set {node.cable} down")
+    _ip(NAME, f"link set {node.veth_name} down")
 
 
 def heal(node: NodeNetwork) -> None:
-    _ip(NAME, f"link set {node.cable} up")
+    _ip(NAME, f"link set {node.veth_name} up")
 
 
 def is_partitioned(node: NodeNetwork) -> bool:
     try:
-        links = json.loads(run(["ip", "-n", NAME, "-j", "link", "show", node.cable]))
+        links = json.loads(run(["ip", "-n", NAME, "-j", "link", "show", node.veth_name]))
     except CommandFailed:
         # A stopped node has no veth pair.
         return False
@@ -132,12 +132,12 @@ def processes_in(names: list[str]) -> set[int]:
         status = os.stat(NAMESPACES / name)
         wanted.add((status.st_dev, status.st_ino))
     found = set()
-    for folder in Path("/proc").iterdir():
-        if folder.name.isdecimal():
+    for directory in Path("/proc").iterdir():
+        if directory.name.isdecimal():
             try:
-                status = os.stat(folder / "ns/net")
+                status = os.stat(directory / "ns/net")
             except OSError:
                 continue
             if (status.st_dev, status.st_ino) in wanted:
-                found.add(int(folder.name))
+                found.add(int(directory.name))
     return found

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.errors import DeadlineExceeded
-from e2e.testcluster.paths import NAME, Places
+from e2e.testcluster.paths import NAME, ClusterPaths
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
@@ -53,8 +53,8 @@ class State:
     api_port: int = 0
 
     @property
-    def places(self) -> Places:
-        return Places(Path(self.cache))
+    def places(self) -> ClusterPaths:
+        return ClusterPaths(Path(self.cache))
 
     def supervisor_pid(self) -> int | None:
         """Return the supervisor's PID, or None if it has exited, even if the PID has since been reused."""
@@ -105,12 +105,12 @@ class StateFile:
 
 
 @contextmanager
-def sole_operation(patience: float = 600.0) -> Iterator[None]:
+def cluster_lock(timeout: float = 600.0) -> Iterator[None]:
     """Hold the lock that lets only one command at a time modify the test cluster.
 
     The lock is an abstract Unix socket, so it leaves no file and is released when its owner exits.
     """
-    end = time.monotonic() + patience
+    end = time.monotonic() + timeout
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as lock:
         while True:
             try:
@@ -128,7 +128,7 @@ def sole_operation(patience: float = 600.0) -> Iterator[None]:
 
 
 @contextmanager
-def cache_in_use(places: Places) -> Iterator[None]:
+def image_cache_lock(places: ClusterPaths) -> Iterator[None]:
     """Hold the lock on the image cache, which all test clusters on the host share."""
     places.cache.mkdir(parents=True, exist_ok=True)
     with (places.cache / ".images-lock").open("w") as lock:

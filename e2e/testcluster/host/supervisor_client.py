@@ -16,8 +16,8 @@ from curve_storage.errors import Internal, Unavailable
 from e2e.testcluster.host.supervisor import ProcessSpec
 from e2e.testcluster.paths import REPOSITORY
 
-START_PATIENCE = 20.0
-ANSWER_PATIENCE = 60.0
+START_TIMEOUT = 20.0
+REPLY_TIMEOUT = 60.0
 
 
 def start_supervisor(control: Path, log: Path, cgroup: str) -> int:
@@ -36,50 +36,50 @@ def start_supervisor(control: Path, log: Path, cgroup: str) -> int:
             cwd="/",
             check=True,
         )
-    end = time.monotonic() + START_PATIENCE
+    end = time.monotonic() + START_TIMEOUT
     while time.monotonic() < end:
         if control.exists():
             try:
-                return Control(control).supervisor()
+                return SupervisorClient(control).supervisor()
             except Unavailable:
                 pass
         time.sleep(0.05)
     raise Internal("the test cluster's supervisor did not start", where=str(log), todo="Check its log.")
 
 
-class Control:
+class SupervisorClient:
     """A client for the supervisor's control socket."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def start(self, process: ProcessSpec) -> int:
-        pid: int = self._ask({"do": "start", "process": asdict(process)})["pid"]
+        pid: int = self._request({"do": "start", "process": asdict(process)})["pid"]
         return pid
 
     def stop(self, name: str) -> None:
-        self._ask({"do": "stop", "name": name})
+        self._request({"do": "stop", "name": name})
 
     def processes(self) -> list[dict[str, Any]]:
         """Return the specification, PID, liveness and restart count of each supervised process."""
-        found: list[dict[str, Any]] = self._ask({"do": "list"})["processes"]
+        found: list[dict[str, Any]] = self._request({"do": "list"})["processes"]
         return found
 
     def supervisor(self) -> int:
         """Return the supervisor's PID."""
-        pid: int = self._ask({"do": "list"})["supervisor"]
+        pid: int = self._request({"do": "list"})["supervisor"]
         return pid
 
     def forward(self, netns: Path, host: str, port: int, preferred: int) -> int:
         request = {"do": "forward", "netns": str(netns), "address": [host, port], "port": preferred}
-        bound: int = self._ask(request)["port"]
+        bound: int = self._request(request)["port"]
         return bound
 
-    def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
+    def _request(self, request: dict[str, Any]) -> dict[str, Any]:
         """Send a command and return the reply. Raise Unavailable if there is no connection, or Internal on an error."""
         try:
             with socket.socket(socket.AF_UNIX) as connection:
-                connection.settimeout(ANSWER_PATIENCE)
+                connection.settimeout(REPLY_TIMEOUT)
                 connection.connect(str(self._path))
                 connection.sendall(json.dumps(request).encode() + b"\n")
                 with connection.makefile("rb") as stream:

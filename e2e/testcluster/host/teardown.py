@@ -19,34 +19,34 @@ from curve_storage.system.mountinfo import mounts
 from e2e.testcluster.command import run
 from e2e.testcluster.host import cgroups, loop_devices, network
 from e2e.testcluster.host.state import State, StateFile
-from e2e.testcluster.paths import Places
+from e2e.testcluster.paths import ClusterPaths
 
-PATIENCE = 10.0
+TIMEOUT = 10.0
 SYSCTLS = Path("/proc/sys")
 
 
-def sweep(places: Places, state: State | None) -> list[str]:
+def tear_down(places: ClusterPaths, state: State | None) -> list[str]:
     """Remove everything except logs and caches, and return a message for each resource that remains."""
     if state is not None and (supervisor := state.supervisor_pid()) is not None:
         os.kill(supervisor, signal.SIGKILL)
-    data = state.places.box if state else places.box
+    data = state.places.cluster_dir if state else places.cluster_dir
     lost = file_systems_of("")
-    complaints = [] if (error := _kill_everything()) is None else [error]
-    complaints += detach_loops(data, lost)
+    errors = [] if (error := _kill_everything()) is None else [error]
+    errors += detach_loops(data, lost)
     unmount_below(data)
     for name in network.namespaces():
         network.remove(name)
     try:
         cgroups.remove()
     except Aborted as failure:
-        complaints.append(str(failure))
+        errors.append(str(failure))
     if state is not None:
         restore_sysctls(state.sysctls)
     remove_data(data)
-    if not complaints:
+    if not errors:
         StateFile(places.state).remove()
         shutil.rmtree(places.runtime, ignore_errors=True)
-    return complaints
+    return errors
 
 
 def file_systems_of(group: str) -> set[int]:
@@ -67,7 +67,7 @@ def file_systems_of(group: str) -> set[int]:
 def _kill_everything() -> str | None:
     try:
         cgroups.kill()
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + TIMEOUT
         while strays := network.processes_in(network.namespaces()):
             for process in strays:
                 try:
@@ -92,17 +92,17 @@ def detach_loops(data: Path, lost: set[int]) -> list[str]:
         return []
     living = loop_devices.mounted_devices(loop_devices.living_mounts())
     files = loop_devices.files_below(data, {loop.inode for loop in candidates})
-    remaining = loop_devices.detach(loop_devices.ours(candidates, files, living, lost))
+    remaining = loop_devices.detach(loop_devices.select_orphaned(candidates, files, living, lost))
     return [f"/dev/loop{loop.number} ({loop.path}) is still in use" for loop in remaining]
 
 
-def unmount_below(folder: Path) -> None:
+def unmount_below(directory: Path) -> None:
     """Unmount everything below a directory in the host's mount namespace, innermost first.
 
     Nodes have their own mount namespaces, so only an interrupted startup leaves such mounts.
     """
     for mount in reversed(mounts()):
-        if mount.target.is_relative_to(folder):
+        if mount.target.is_relative_to(directory):
             run(["umount", "--lazy", str(mount.target)])
 
 

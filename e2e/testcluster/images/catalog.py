@@ -14,7 +14,7 @@ from pathlib import Path
 from e2e.testcluster.images import gobuild, oci
 from e2e.testcluster.images.gobuild import GoBuilder
 from e2e.testcluster.kubernetes.node import PAUSE_IMAGE
-from e2e.testcluster.paths import Places
+from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
 RECIPE = "1"
@@ -70,7 +70,7 @@ def references() -> dict[str, str]:
     }
 
 
-def go_archives(places: Places, progress: Progress, images: Iterable[GoImage] = GO_IMAGES) -> list[Archive]:
+def go_archives(places: ClusterPaths, progress: Progress, images: Iterable[GoImage] = GO_IMAGES) -> list[Archive]:
     """Return the archives of the Go-based images, building any missing programs and archives."""
     wanted = list(images)
     GoBuilder(places, progress).ensure(gobuild.find({p.name for image in wanted for p in image.programs}))
@@ -85,11 +85,11 @@ def go_archives(places: Places, progress: Progress, images: Iterable[GoImage] = 
                 }
                 config = oci.ImageConfig(entrypoint=image.entrypoint)
                 oci.write_archive(archive.path, archive.reference, oci.layer(content), config)
-                forget_older(places, image.name, archive.path)
+                remove_older_archives(places, image.name, archive.path)
     return archives
 
 
-def _go_archive(places: Places, image: GoImage) -> Archive:
+def _go_archive(places: ClusterPaths, image: GoImage) -> Archive:
     parts = [RECIPE, image.tagged(), repr(image.files), *image.entrypoint]
     parts += [gobuild.source_hash(program) for program in image.programs]
     parts += [gobuild.go_version() or ""]
@@ -97,7 +97,7 @@ def _go_archive(places: Places, image: GoImage) -> Archive:
     return Archive(image.tagged(), key, places.images / f"{image.name}-{key}.tar")
 
 
-def forget_older(places: Places, name: str, newest: Path) -> None:
+def remove_older_archives(places: ClusterPaths, name: str, newest: Path) -> None:
     """Delete all cached archives of an image except `newest`."""
     for file in places.images.glob(f"{name}-{'[0-9a-f]' * 16}.tar"):
         if file != newest:

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from e2e.testcluster.command import run, stream
 from e2e.testcluster.images import oci
-from e2e.testcluster.images.catalog import PRODUCT, WORKLOAD, Archive, forget_older
-from e2e.testcluster.images.wheel import PRODUCT_SOURCES, ensure, fits_image, source_files
-from e2e.testcluster.paths import REPOSITORY, Places
+from e2e.testcluster.images.catalog import PRODUCT, WORKLOAD, Archive, remove_older_archives
+from e2e.testcluster.images.wheel import PRODUCT_SOURCES, ensure, is_compatible_with_image, source_files
+from e2e.testcluster.paths import REPOSITORY, ClusterPaths
 from e2e.testcluster.progress import Progress, Step
 
 BASE = "localhost/curve-base:python3.11-bookworm"
@@ -42,7 +42,7 @@ echo 'APT::Keep-Downloaded-Packages "false"; DPkg::Post-Invoke { "rm -f /var/cac
 ln -s /usr/bin/python3 usr/local/bin/python
 """
 APT_OPTIONS = ('Acquire::Languages "none"', 'Apt::Install-Recommends "false"')
-LEFT_OUT = ("/usr/share/man/*", "/usr/share/info/*", "/usr/share/locale/*", "/usr/share/doc/*")
+EXCLUDED_PATHS = ("/usr/share/man/*", "/usr/share/info/*", "/usr/share/locale/*", "/usr/share/doc/*")
 PIP_SETTINGS = ("index-url", "extra-index-url", "trusted-host", "proxy", "timeout", "default-timeout")
 
 
@@ -79,7 +79,7 @@ def pip_configuration(listed: str) -> str:
     return "\n".join(dict.fromkeys(lines)) + "\n"
 
 
-def archives(places: Places, progress: Progress, targets: Sequence[Target] = TARGETS) -> list[Archive]:
+def archives(places: ClusterPaths, progress: Progress, targets: Sequence[Target] = TARGETS) -> list[Archive]:
     """Return the OCI archives of the targets, rebuilding those whose sources have changed."""
     found = []
     for target in targets:
@@ -89,13 +89,13 @@ def archives(places: Places, progress: Progress, targets: Sequence[Target] = TAR
         if not archive.path.exists():
             with progress.step(f"image {target.reference}") as step:
                 _Builder(places, step).build(target, archive)
-            forget_older(places, name, archive.path)
+            remove_older_archives(places, name, archive.path)
         found.append(archive)
     return found
 
 
 class _Builder:
-    def __init__(self, places: Places, step: Step) -> None:
+    def __init__(self, places: ClusterPaths, step: Step) -> None:
         self._places = places
         self._step = step
 
@@ -105,28 +105,30 @@ class _Builder:
         # Remove the working containers that an interrupted build may have left.
         self._buildah("rm", "--all")
         self._ensure_base()
-        with tempfile.TemporaryDirectory(prefix="curve-image-") as folder:
-            secrets = self._secrets(Path(folder))
+        with tempfile.TemporaryDirectory(prefix="curve-image-") as directory:
+            secrets = self._secrets(Path(directory))
             options = ["--isolation", "chroot", "--pull=never", "--layers", "--build-arg", f"BASE={BASE}", *secrets]
-            if target.stage == "curve" and fits_image():
+            if target.stage == "curve" and is_compatible_with_image():
                 self._step.detail = "compiling the Curve wheel"
                 options += ["--build-context", f"wheels={ensure(self._places)}"]
             self._buildah("bud", *options, "--target", target.stage, "--tag", target.reference, str(REPOSITORY))
         self._step.detail = "writing the archive"
         # Skip compression, because the archive stays on this machine and is rebuilt after every source change.
-        with tempfile.TemporaryDirectory(prefix="export-", dir=self._places.layers) as folder:
+        with tempfile.TemporaryDirectory(prefix="export-", dir=self._places.layers) as directory:
             self._buildah(
-                "push", "--quiet", "--disable-compression", "--format", "oci", target.reference, f"dir:{folder}"
+                "push", "--quiet", "--disable-compression", "--format", "oci", target.reference, f"dir:{directory}"
             )
-            oci.archive_from_folder(Path(folder), archive.path, target.reference)
+            oci.archive_from_directory(Path(directory), archive.path, target.reference)
 
     def _ensure_base(self) -> None:
-        key = hashlib.sha256("\0".join((CLEAN, *BASE_PACKAGES, *APT_OPTIONS, *LEFT_OUT)).encode()).hexdigest()[:16]
+        key = hashlib.sha256("\0".join((CLEAN, *BASE_PACKAGES, *APT_OPTIONS, *EXCLUDED_PATHS)).encode()).hexdigest()[
+            :16
+        ]
         image = f"{BASE}-{key}"
         if image not in self._buildah("images", "--format", "{{.Name}}:{{.Tag}}").split():
             self._step.detail = "base image from Debian packages"
-            with tempfile.TemporaryDirectory(prefix="curve-base-", dir=self._places.cache) as folder:
-                archive = Path(folder) / "base.tar"
+            with tempfile.TemporaryDirectory(prefix="curve-base-", dir=self._places.cache) as directory:
+                archive = Path(directory) / "base.tar"
                 self._debootstrap(archive)
                 container = self._buildah("from", "scratch").strip()
                 self._buildah("add", "--quiet", container, str(archive), "/")
@@ -138,20 +140,20 @@ class _Builder:
         options = ["--mode=root", "--variant=minbase", "--format=tar", f"--include={','.join(BASE_PACKAGES)}"]
         options += ["--hook-dir=/usr/share/mmdebstrap/hooks/maybe-merged-usr"]
         options += [f"--aptopt={option}" for option in APT_OPTIONS]
-        options += [f"--dpkgopt=path-exclude={pattern}" for pattern in LEFT_OUT]
+        options += [f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED_PATHS]
         options += ["--dpkgopt=path-include=/usr/share/doc/*/copyright", f"--customize-hook={CLEAN}"]
         sources = [str(file) for file in sorted(SOURCES.glob("debian.*"))]
         command = [*OWN_MOUNTS, "mmdebstrap", *options, "bookworm", str(archive), *sources]
         run(command, env={"SOURCE_DATE_EPOCH": EPOCH}, todo="Are the machine's Debian package sources reachable?")
 
-    def _secrets(self, folder: Path) -> list[str]:
+    def _secrets(self, directory: Path) -> list[str]:
         """Return buildah's `--secret` options for the apt, pip and CA configuration that exists on the host."""
         files: dict[str, Path] = {}
         if (sources := SOURCES / "debian.sources").exists():
             files["apt"] = sources
         bundle = Path(os.environ.get("SSL_CERT_FILE", CERTIFICATES))
         if bundle.exists():
-            pip = folder / "pip.conf"
+            pip = directory / "pip.conf"
             pip.write_text(pip_configuration(run([sys.executable, "-m", "pip", "config", "list"])))
             files |= {"pip": pip, "ca": bundle}
         return [word for name, path in files.items() for word in ("--secret", f"id={name},src={path}")]

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from curve_storage.errors import FailedPrecondition, InvalidArgument, Unavailable
 from e2e.testcluster.command import CommandFailed, run, stream
-from e2e.testcluster.paths import PROGRAM_SOURCES, Places
+from e2e.testcluster.paths import PROGRAM_SOURCES, ClusterPaths
 from e2e.testcluster.progress import Progress, Step
 
 FLAGS = ("-trimpath", "-buildvcs=false", "-mod=readonly", "-p", "2")
@@ -139,12 +139,12 @@ def built_name(package: str) -> str:
 
 def source_hash(program: Program, sources: Path = PROGRAM_SOURCES) -> str:
     """Return a hash of all inputs of a program's build except the Go version."""
-    folder = sources / program.module
+    directory = sources / program.module
     digest = hashlib.sha256()
     version = version_of(program, sources)
     digest.update("\0".join((program.package, linker_flags(program, version), *FLAGS)).encode())
-    for path in sorted([folder / "go.mod", folder / "go.sum", *folder.rglob("*.go")]):
-        digest.update(f"\0{path.relative_to(folder)}\0".encode() + path.read_bytes())
+    for path in sorted([directory / "go.mod", directory / "go.sum", *directory.rglob("*.go")]):
+        digest.update(f"\0{path.relative_to(directory)}\0".encode() + path.read_bytes())
     return digest.hexdigest()
 
 
@@ -169,7 +169,7 @@ def go_version() -> str | None:
 class GoBuilder:
     """Builds missing and outdated Go programs into the cache's `bin` directory."""
 
-    def __init__(self, places: Places, progress: Progress, sources: Path = PROGRAM_SOURCES) -> None:
+    def __init__(self, places: ClusterPaths, progress: Progress, sources: Path = PROGRAM_SOURCES) -> None:
         self._places = places
         self._progress = progress
         self._sources = sources
@@ -228,21 +228,21 @@ class GoBuilder:
         names = ", ".join(program.name for program in programs)
         with (
             self._progress.step(f"Go module {module}: {names}") as step,
-            tempfile.TemporaryDirectory(prefix=".build-", dir=self._places.bin) as folder,
+            tempfile.TemporaryDirectory(prefix=".build-", dir=self._places.bin) as directory,
         ):
             # Building several packages at once requires a directory for -o and the `pattern=flags` form of -ldflags.
             flags = [f"-ldflags={p.package}={linker_flags(p, version_of(p, self._sources))}" for p in programs]
             packages = [program.package for program in programs]
             self._go(
-                ["build", "-v", *FLAGS, *flags, "-o", f"{folder}/", *packages],
+                ["build", "-v", *FLAGS, *flags, "-o", f"{directory}/", *packages],
                 module,
                 step,
                 self._count(module, packages, step),
             )
             for program in programs:
-                os.replace(Path(folder) / built_name(program.package), self._places.bin / program.name)
+                os.replace(Path(directory) / built_name(program.package), self._places.bin / program.name)
                 for alias in program.aliases:
-                    link = Path(folder) / alias
+                    link = Path(directory) / alias
                     link.symlink_to(program.name)
                     os.replace(link, self._places.bin / alias)
                 stamp = {"sources": source_hash(program, self._sources), "go": version}

@@ -86,12 +86,12 @@ def write_archive(target: Path, reference: str, content: bytes, config: ImageCon
     _write(target, reference, _json(manifest), blobs)
 
 
-def archive_from_folder(folder: Path, target: Path, reference: str) -> None:
+def archive_from_directory(directory: Path, target: Path, reference: str) -> None:
     """Convert a directory in the `dir:` transport layout (manifest.json and its blobs) into an OCI archive."""
-    manifest = (folder / "manifest.json").read_bytes()
+    manifest = (directory / "manifest.json").read_bytes()
     content = json.loads(manifest)
     digests = [part["digest"].removeprefix("sha256:") for part in (content["config"], *content["layers"])]
-    _write(target, reference, manifest, {digest: folder / digest for digest in digests})
+    _write(target, reference, manifest, {digest: directory / digest for digest in digests})
 
 
 def _write(target: Path, reference: str, manifest: bytes, blobs: Mapping[str, bytes | Path]) -> None:

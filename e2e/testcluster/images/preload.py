@@ -15,11 +15,11 @@ from e2e.testcluster.command import CommandFailed, failure, run
 from e2e.testcluster.host.supervisor import with_parent
 from e2e.testcluster.images.catalog import Archive
 from e2e.testcluster.images.oci import copy_without
-from e2e.testcluster.paths import Places
+from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
-START_PATIENCE = 30.0
-WITHOUT = (
+START_TIMEOUT = 30.0
+DISABLED_PLUGINS = (
     "io.containerd.grpc.v1.cri",
     "io.containerd.cri.v1.images",
     "io.containerd.cri.v1.runtime",
@@ -48,10 +48,10 @@ def import_archive(ctr: Path, socket: Path | str, archive: Path) -> None:
         raise failure(words, process.returncode, output)
 
 
-class Seed:
+class SeedImageStore:
     """The cached containerd image store that every node's store is cloned from."""
 
-    def __init__(self, places: Places, progress: Progress) -> None:
+    def __init__(self, places: ClusterPaths, progress: Progress) -> None:
         self._places = places
         self._progress = progress
         self._list = places.cache / "seed.json"
@@ -97,7 +97,7 @@ class Seed:
 class _Containerd:
     """A temporary containerd without CRI that serves the seed store from a private mount namespace."""
 
-    def __init__(self, places: Places, state: Path) -> None:
+    def __init__(self, places: ClusterPaths, state: Path) -> None:
         self._places = places
         self._state = state
         self._process: subprocess.Popen[bytes] | None = None
@@ -109,7 +109,7 @@ class _Containerd:
             f"""version = 3
 root = "{self._places.seed}"
 state = "{self._state}/run"
-disabled_plugins = [{", ".join(map(json.dumps, WITHOUT))}]
+disabled_plugins = [{", ".join(map(json.dumps, DISABLED_PLUGINS))}]
 [grpc]
   address = "{socket}"
 [ttrpc]
@@ -125,7 +125,7 @@ disabled_plugins = [{", ".join(map(json.dumps, WITHOUT))}]
             stderr=log,
         )
         log.close()
-        end = time.monotonic() + START_PATIENCE
+        end = time.monotonic() + START_TIMEOUT
         while time.monotonic() < end and self._process.poll() is None:
             try:
                 run([self._places.bin / "ctr", "--address", socket, "version"], timeout=10)

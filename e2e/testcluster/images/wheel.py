@@ -18,10 +18,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from e2e.testcluster.command import run
-from e2e.testcluster.paths import REPOSITORY, Places
+from e2e.testcluster.paths import REPOSITORY, ClusterPaths
 
 PRODUCT_SOURCES = ("pyproject.toml", "setup.py", "README.md", "requirements.lock", "storage_daemon", "operator", "csi")
-KEPT = 4
+MAX_CACHED_WHEELS = 4
 DAY = 86400.0
 BASE_LIBC = ("glibc", "2.36")
 """The C library of the base image, Debian 12."""
@@ -42,7 +42,7 @@ def _ignored(path: Path) -> bool:
     return path.suffix == ".pyc" or any(part == "__pycache__" or part.endswith(".egg-info") for part in path.parts)
 
 
-def fits_image() -> bool:
+def is_compatible_with_image() -> bool:
     """Return whether extensions compiled on this host run in the image: same Python ABI, and no newer glibc."""
     name, version = platform.libc_ver()
     return (
@@ -64,12 +64,12 @@ def key(repository: Path = REPOSITORY) -> str:
     return digest.hexdigest()[:16]
 
 
-def ensure(places: Places, repository: Path = REPOSITORY) -> Path:
+def ensure(places: ClusterPaths, repository: Path = REPOSITORY) -> Path:
     """Build the wheel unless it is cached, and return the directory that contains only that wheel."""
-    folder = places.wheels / key(repository)
-    if folder.exists():
-        os.utime(folder)
-        return folder
+    directory = places.wheels / key(repository)
+    if directory.exists():
+        os.utime(directory)
+        return directory
     places.wheels.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="build-", dir=places.wheels) as name:
         source, made = Path(name) / "source", Path(name) / "made"
@@ -82,29 +82,29 @@ def ensure(places: Places, repository: Path = REPOSITORY) -> Path:
         command += ["--no-index", "--no-build-isolation", "--wheel-dir", str(made), str(source)]
         environment = {"CURVE_COMPILE": "1", **_compiler(places, Path(name))}
         run(command, env=environment, timeout=3600, todo="Is a C compiler installed? See `setup.py`.")
-        made.rename(folder)
-    for old in sorted(places.wheels.glob("[0-9a-f]" * 16), key=lambda path: path.stat().st_mtime)[:-KEPT]:
+        made.rename(directory)
+    for old in sorted(places.wheels.glob("[0-9a-f]" * 16), key=lambda path: path.stat().st_mtime)[:-MAX_CACHED_WHEELS]:
         shutil.rmtree(old, ignore_errors=True)
     for killed in places.wheels.glob("build-*"):
         if killed.stat().st_mtime < time.time() - DAY:
             shutil.rmtree(killed, ignore_errors=True)
-    return folder
+    return directory
 
 
-def _compiler(places: Places, folder: Path) -> dict[str, str]:
+def _compiler(places: ClusterPaths, directory: Path) -> dict[str, str]:
     """Return the environment that enables ccache across build directories, or nothing if it is not installed."""
     if shutil.which("ccache") is None:
         return {}
     return {
         "CC": "ccache gcc",
         "CCACHE_DIR": str(places.wheels / "ccache"),
-        "CCACHE_BASEDIR": str(folder),
+        "CCACHE_BASEDIR": str(directory),
         "CCACHE_NOHASHDIR": "1",
         "CCACHE_MAXSIZE": "500M",
     }
 
 
-def unpack(places: Places, target: Path) -> None:
+def unpack(places: ClusterPaths, target: Path) -> None:
     """Install the compiled wheel into `target`, for use on PYTHONPATH."""
     (wheel,) = ensure(places).glob("*.whl")
     shutil.rmtree(target, ignore_errors=True)
@@ -113,4 +113,4 @@ def unpack(places: Places, target: Path) -> None:
 
 
 if __name__ == "__main__":
-    unpack(Places.default(), Path(sys.argv[1]).absolute())
+    unpack(ClusterPaths.default(), Path(sys.argv[1]).absolute())

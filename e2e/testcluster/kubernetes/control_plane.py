@@ -7,7 +7,7 @@ from pathlib import Path
 from e2e.testcluster.host import network
 from e2e.testcluster.host.supervisor import ProcessSpec
 from e2e.testcluster.kubernetes import pki
-from e2e.testcluster.paths import NAME, Places
+from e2e.testcluster.paths import NAME, ClusterPaths
 
 API_PORT = 6443
 API_URL = f"https://{network.CONTROL_PLANE}:{API_PORT}"
@@ -20,29 +20,29 @@ CLIENTS = {
 }
 
 
-def write_credentials(folder: Path, url: str = API_URL) -> tuple[pki.Authority, pki.Credential]:
+def write_credentials(directory: Path, url: str = API_URL) -> tuple[pki.Authority, pki.Credential]:
     """Write the control plane's keys, certificates and kubeconfigs, and return the CA and an admin credential.
 
     `url` is the API server address to put in the kubeconfigs.
     """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     authority, front = pki.Authority("curve-box"), pki.Authority("curve-box-front-proxy")
-    authority.credential.save(folder, "ca")
-    front.credential.save(folder, "front-ca")
+    authority.credential.save(directory, "ca")
+    front.credential.save(directory, "front-ca")
     service = "kubernetes.default.svc.cluster.local"
     names = [service.rsplit(".", cut)[0] if cut else service for cut in range(5)]
     addresses = [network.CONTROL_PLANE, network.API_SERVICE, "127.0.0.1", "localhost"]
-    authority.issue("kube-apiserver", alternatives=[*addresses, *names]).save(folder, "apiserver")
-    authority.issue("kube-apiserver-kubelet-client", "system:masters").save(folder, "kubelet-client")
-    front.issue("front-proxy-client").save(folder, "front-proxy")
-    pki.save_signing_key(folder, "service-accounts")
+    authority.issue("kube-apiserver", alternatives=[*addresses, *names]).save(directory, "apiserver")
+    authority.issue("kube-apiserver-kubelet-client", "system:masters").save(directory, "kubelet-client")
+    front.issue("front-proxy-client").save(directory, "front-proxy")
+    pki.save_signing_key(directory, "service-accounts")
     for file, user in CLIENTS.items():
         client = authority.issue(user)
-        pki.write_secret(folder / f"{file}.conf", pki.kubeconfig(url, authority.certificate, client))
+        pki.write_secret(directory / f"{file}.conf", pki.kubeconfig(url, authority.certificate, client))
     return authority, authority.issue("curve-box-admin", "system:masters")
 
 
-def processes(places: Places, credentials: Path) -> list[ProcessSpec]:
+def processes(places: ClusterPaths, credentials: Path) -> list[ProcessSpec]:
     """Return the control plane's processes in start order."""
     commands = [
         _etcd(places),
@@ -66,12 +66,12 @@ def _flags(values: dict[str, object]) -> list[str]:
     return [f"--{name}={value}" for name, value in values.items()]
 
 
-def _etcd(places: Places) -> list[str]:
+def _etcd(places: ClusterPaths) -> list[str]:
     return [
         str(places.bin / "etcd"),
         *_flags(
             {
-                "data-dir": places.box / "etcd",
+                "data-dir": places.cluster_dir / "etcd",
                 "listen-client-urls": ETCD_URL,
                 "advertise-client-urls": ETCD_URL,
                 "listen-peer-urls": "http://127.0.0.1:2380",
@@ -153,7 +153,7 @@ def manager(program: Path, credentials: Path) -> list[str]:
     ]
 
 
-def _scheduler(places: Places, credentials: Path) -> list[str]:
+def _scheduler(places: ClusterPaths, credentials: Path) -> list[str]:
     config = credentials / "scheduler.conf"
     return [
         str(places.bin / "kube-scheduler"),

@@ -15,7 +15,7 @@ from e2e.testcluster.host.network import NodeNetwork
 from e2e.testcluster.host.supervisor import ProcessSpec, with_parent
 from e2e.testcluster.kubernetes import pki
 from e2e.testcluster.kubernetes.control_plane import API_URL
-from e2e.testcluster.paths import Places
+from e2e.testcluster.paths import ClusterPaths
 
 CONFIG = "/etc/curve-box"
 PROGRAMS = "/opt/curve-box/bin"
@@ -41,7 +41,7 @@ BINDS = {
 class Node:
     """The static description of a node. `zone` is its zone label, or "" for none, and is used only by `prepare`."""
 
-    places: Places
+    places: ClusterPaths
     net: NodeNetwork
     zone: str = ""
 
@@ -51,7 +51,7 @@ class Node:
 
     @property
     def data(self) -> Path:
-        return self.places.box / self.name
+        return self.places.cluster_dir / self.name
 
     @property
     def kubelet_dir(self) -> str:

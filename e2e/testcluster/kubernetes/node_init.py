@@ -69,8 +69,8 @@ def build_root(config: dict[str, Any]) -> Path:
     """Mount the node's root file system below its data directory, and return its path."""
     data = Path(config["data"])
     root, upper, work = data / "root", data / "upper", data / "work"
-    for folder in (root, upper, work):
-        folder.mkdir(parents=True, exist_ok=True)
+    for directory in (root, upper, work):
+        directory.mkdir(parents=True, exist_ok=True)
     mount("none", Path("/"), flags=MS_REC | MS_PRIVATE)
     mount("overlay", root, "overlay", options=f"lowerdir=/,upperdir={upper},workdir={work}")
     for name in ("proc", "sys", "dev", "run", "tmp"):

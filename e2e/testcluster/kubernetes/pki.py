@@ -32,10 +32,10 @@ class Credential:
     certificate: str
     key: str
 
-    def save(self, folder: Path, name: str) -> None:
+    def save(self, directory: Path, name: str) -> None:
         """Write `name`.crt and `name`.key to a directory."""
-        (folder / f"{name}.crt").write_text(self.certificate)
-        write_secret(folder / f"{name}.key", self.key)
+        (directory / f"{name}.crt").write_text(self.certificate)
+        write_secret(directory / f"{name}.key", self.key)
 
 
 def write_secret(path: Path, text: str) -> None:
@@ -108,12 +108,12 @@ def _alternative(text: str) -> x509.GeneralName:
         return x509.DNSName(text)
 
 
-def save_signing_key(folder: Path, name: str) -> None:
+def save_signing_key(directory: Path, name: str) -> None:
     """Generate the RSA key pair for service account tokens, and write it to `name`.key and `name`.pub."""
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
-    write_secret(folder / f"{name}.key", pem_of_key(key))
+    write_secret(directory / f"{name}.key", pem_of_key(key))
     public = key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
-    (folder / f"{name}.pub").write_bytes(public)
+    (directory / f"{name}.pub").write_bytes(public)
 
 
 def kubeconfig(server: str, authority: str, client: Credential) -> str:

@@ -45,7 +45,7 @@ def rules(*items: dict[str, Any]) -> dict[str, Any]:
     return {"x-kubernetes-validations": list(items)}
 
 
-def fixed(*fields: str, within: str = "") -> str:
+def immutable(*fields: str, within: str = "") -> str:
     """Return a CEL expression that is true if none of `fields` was changed, added or removed.
 
     The rule belongs on a parent object, because a rule on the field itself is not evaluated when the field is added or
@@ -71,7 +71,7 @@ def fixed(*fields: str, within: str = "") -> str:
     return " && ".join(same(spellings) for spellings in fields)
 
 
-def fixed_keys(config: str, pattern: str) -> str:
+def immutable_keys(config: str, pattern: str) -> str:
     """Return a CEL expression that is true if no key of `config` matching `pattern` was changed, added or removed."""
     parts = config.split(".")
 

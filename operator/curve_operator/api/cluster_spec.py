@@ -16,8 +16,8 @@ from curve_operator.api.base import (
     SECRET_REFERENCE,
     ApiModel,
     DaemonConfig,
-    fixed,
-    fixed_keys,
+    immutable,
+    immutable_keys,
     opaque,
     rule,
     rules,
@@ -35,17 +35,17 @@ ETCD_KEYS = (
 MDS_KEYS = "^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$"
 CHUNKSERVER_KEYS = "^(name|data|listen|advertise|mds|server|zone|physical_pool)$"
 
-POOL_MADE = "has(self.status) && has(self.status.poolCreated) && self.status.poolCreated"
+POOL_CREATED = "has(self.status) && has(self.status.poolCreated) && self.status.poolCreated"
 ENDPOINTS = "spec.etcd.endpoints"
-AFTER_THE_POOL = [
+POOL_RULES = [
     rule(
-        f"!({POOL_MADE}) || ({fixed('name', 'replicas', 'zones', 'copysets', within='spec.storage.pool.')})",
+        f"!({POOL_CREATED}) || ({immutable('name', 'replicas', 'zones', 'copysets', within='spec.storage.pool.')})",
         "name, replicas, zones and copysets of storage.pool cannot change after the pool is created. Revert the change",
     ),
 ]
 """Rules on the whole resource, because they read its status. The fields can be corrected until the pool exists."""
-KEEP_ETCD = rule(
-    f"!({POOL_MADE}) || !has(self.{ENDPOINTS}) || !has(oldSelf.{ENDPOINTS}) || size(oldSelf.{ENDPOINTS}) == 0"
+ETCD_ENDPOINTS_RULE = rule(
+    f"!({POOL_CREATED}) || !has(self.{ENDPOINTS}) || !has(oldSelf.{ENDPOINTS}) || size(oldSelf.{ENDPOINTS}) == 0"
     f" || oldSelf.{ENDPOINTS}.exists(one, one in self.{ENDPOINTS})",
     "etcd.endpoints must keep one of the current addresses, or it could point to another etcd without the metadata. "
     "Add the new addresses first, then remove the old ones",
@@ -54,7 +54,7 @@ _HAD_META_POOL = (
     "has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated"
     " && has(oldSelf.spec.metaserver)"
 )
-AFTER_THE_META_POOL = [
+META_POOL_RULES = [
     rule(
         f"!({_HAD_META_POOL}) || has(self.spec.metaserver)",
         "metaserver cannot be removed after its pool is created, because it may hold file systems. Keep at least "
@@ -62,7 +62,7 @@ AFTER_THE_META_POOL = [
     ),
     rule(
         f"!({_HAD_META_POOL}) || !has(self.spec.metaserver)"
-        f" || ({fixed('replicas', 'zones', 'copysets', within='spec.metaserver.pool.')})",
+        f" || ({immutable('replicas', 'zones', 'copysets', within='spec.metaserver.pool.')})",
         "metaserver.pool cannot change after the pool is created. Revert the change",
     ),
 ]
@@ -119,21 +119,21 @@ class Etcd(Daemon):
                 "Revert the change to etcd.endpoints",
             ),
             rule(
-                fixed("port|peerPort"),
+                immutable("port|peerPort"),
                 "etcd.peerPort cannot change because members store their peers' addresses with their data. Revert "
                 "the change",
             ),
             rule(
-                fixed("listenPort|clientPort"),
+                immutable("listenPort|clientPort"),
                 "etcd.clientPort cannot change because every MDS would lose its connection to etcd. Revert the change",
             ),
             rule(
-                fixed("volumeClaim"),
+                immutable("volumeClaim"),
                 "etcd.volumeClaim cannot change: the members' data would be left behind. Revert the change; a "
                 "cluster without volumes can be deleted and recreated",
             ),
             rule(
-                fixed_keys("config", ETCD_KEYS),
+                immutable_keys("config", ETCD_KEYS),
                 "etcd.config: flags that set the members' names, addresses or data directory cannot change. Revert "
                 "the change",
             ),
@@ -182,11 +182,11 @@ class Mds(Daemon):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
-                fixed("port"),
+                immutable("port"),
                 "mds.port cannot change because chunkservers and attached volumes connect to it. Revert the change",
             ),
             rule(
-                fixed_keys("config", MDS_KEYS),
+                immutable_keys("config", MDS_KEYS),
                 "mds.config: the name, addresses, cluster ID and etcd location of the MDS cannot change. Revert the "
                 "change",
             ),
@@ -273,7 +273,7 @@ class Storage(Daemon):
                 "choose one of useAllNodes and useSelectedNodes",
             ),
             rule(
-                fixed_keys("config", CHUNKSERVER_KEYS),
+                immutable_keys("config", CHUNKSERVER_KEYS),
                 "storage.config: a chunkserver's name, addresses, topology and data directory cannot change. Revert "
                 "the change",
             ),
@@ -321,7 +321,7 @@ class Metaserver(Daemon):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
-                fixed_keys("config", CHUNKSERVER_KEYS),
+                immutable_keys("config", CHUNKSERVER_KEYS),
                 "metaserver.config: a metaserver's name, addresses, topology and data directory cannot change. "
                 "Revert the change",
             )
@@ -431,7 +431,7 @@ class ClusterSpec(_Cluster):
         json_schema_extra=rules(
             *_DATA_DIR,
             rule(
-                fixed_keys("chunkserver.config", CHUNKSERVER_KEYS),
+                immutable_keys("chunkserver.config", CHUNKSERVER_KEYS),
                 "chunkserver.config: a chunkserver's name, addresses, topology and data directory cannot change. "
                 "Revert the change",
             ),

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from curve_operator.api.base import ApiModel, fixed, rule, rules
+from curve_operator.api.base import ApiModel, immutable, rule, rules
 from curve_operator.api.cluster_spec import Daemon
 from curve_operator.api.cluster_status import Condition
 from curve_operator.api.s3 import S3Connection
@@ -33,7 +33,7 @@ class S3(S3Connection):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
-                fixed("bucket", "path"),
+                immutable("bucket", "path"),
                 "s3.bucket and s3.path cannot change because the data is stored there. Revert the change",
             )
         )
@@ -99,7 +99,7 @@ class FilesystemSpec(ApiModel):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
-                fixed("clusterName"),
+                immutable("clusterName"),
                 "clusterName cannot change because the file system is stored in that cluster. Revert the change",
             ),
             rule(
@@ -108,7 +108,7 @@ class FilesystemSpec(ApiModel):
                 "Revert the change to s3",
             ),
             rule(
-                f"has(self.s3) || {fixed('storageClassName', within='objectServer.')}",
+                f"has(self.s3) || {immutable('storageClassName', within='objectServer.')}",
                 "objectServer.storageClassName cannot change, be added or be removed: the data would be left "
                 "behind. Set it back to what kubectl get shows (curve-block was once the default); an empty file "
                 "system can be deleted and recreated",

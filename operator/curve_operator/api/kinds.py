@@ -15,7 +15,7 @@ Column = tuple[str, str, str, int]
 
 
 @dataclass(frozen=True)
-class Resource:
+class ResourceKind:
     """The definition of one custom resource kind.
 
     Attributes:
@@ -34,7 +34,7 @@ class Resource:
     short_names: tuple[str, ...] = ()
 
 
-def _short(what: str) -> Rule:
+def _name_length_rule(what: str) -> Rule:
     return {
         "rule": f"size(self.metadata.name) <= {names.MAX_CLUSTER_NAME}",
         "message": f"a {what}'s name can have at most {names.MAX_CLUSTER_NAME} characters, because pod names "
@@ -50,7 +50,7 @@ _LAST: tuple[Column, ...] = (
     ("Age", "date", ".metadata.creationTimestamp", 0),
 )
 
-CLUSTER = Resource(
+CLUSTER = ResourceKind(
     names.KIND,
     names.PLURAL,
     "A Curve storage cluster: etcd, MDS, one chunkserver per disk, and metaservers for file systems",
@@ -65,10 +65,10 @@ CLUSTER = Resource(
         _VERSION,
         *_LAST,
     ),
-    (_short("cluster"), *spec.AFTER_THE_POOL, spec.KEEP_ETCD, *spec.AFTER_THE_META_POOL),
+    (_name_length_rule("cluster"), *spec.POOL_RULES, spec.ETCD_ENDPOINTS_RULE, *spec.META_POOL_RULES),
     ("curve",),
 )
-CURVEFS = Resource(
+CURVEFS = ResourceKind(
     names.CURVEFS_KIND,
     "curvefs",
     "A Curve cluster for file systems only, in the format of the earlier operator: etcd, MDS and metaservers",
@@ -76,9 +76,9 @@ CURVEFS = Resource(
     spec.CurvefsSpec,
     ClusterStatus,
     (_PHASE, *_DAEMONS, _VERSION, *_LAST),
-    (_short("cluster"), spec.KEEP_ETCD, *spec.AFTER_THE_META_POOL),
+    (_name_length_rule("cluster"), spec.ETCD_ENDPOINTS_RULE, *spec.META_POOL_RULES),
 )
-FILESYSTEM = Resource(
+FILESYSTEM = ResourceKind(
     names.FILESYSTEM_KIND,
     "curvefilesystems",
     "A shared file system in a Curve cluster, and the object store for its data",
@@ -94,7 +94,7 @@ FILESYSTEM = Resource(
         *_LAST,
     ),
     (
-        _short("file system"),
+        _name_length_rule("file system"),
         {
             "rule": "self.metadata.name.matches('^[a-z][a-z0-9-]*$')",
             "message": "a file system's name must begin with a letter and contain no dots, because it is used "

@@ -20,14 +20,14 @@ def structural(model: type[BaseModel], *, defaults: bool = True) -> dict[str, An
     """
     document = model.model_json_schema(by_alias=True, mode="validation")
     schema = _convert(document, document.get("$defs", {}))
-    _settle_defaults(schema, defaults)
+    _normalize_defaults(schema, defaults)
     return schema
 
 
-def _settle_defaults(schema: dict[str, Any], keep: bool) -> None:
+def _normalize_defaults(schema: dict[str, Any], keep: bool) -> None:
     for child in [*schema.get("properties", {}).values(), schema.get("items"), schema.get("additionalProperties")]:
         if isinstance(child, dict):
-            _settle_defaults(child, keep)
+            _normalize_defaults(child, keep)
     if not keep:
         schema.pop("default", None)
     elif isinstance(schema.get("default"), dict):

@@ -15,18 +15,18 @@ from grpc import aio
 from curve_operator import names
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import ChangeEtcd
-from curve_operator.model.etcd_status import NO_ETCD, Answer, EtcdView, Listed
-from curve_operator.model.observed import Observed
-from curve_operator.model.settings import Settings
+from curve_operator.model.etcd_status import NO_ETCD, EtcdView, MemberStatus, ReportedMember
+from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.settings import ClusterSettings
 from curve_storage.errors import Unavailable
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.clients.etcd")
 
-LOOK_TIMEOUT = 2.0
+STATUS_TIMEOUT = 2.0
 CHANGE_TIMEOUT = 10.0
 DEFRAGMENT_TIMEOUT = 120.0
-NOT_YET = ("unhealthy cluster", "in sync with leader", "not enough started members", "not leader")
+PREMATURE_CHANGE_ERRORS = ("unhealthy cluster", "in sync with leader", "not enough started members", "not leader")
 """Parts of the errors with which etcd rejects a change as premature.
 
 For example, members must have been connected for five seconds, and a learner must have caught up.
@@ -42,15 +42,19 @@ class _Reply(NamedTuple):
     alarms: Any
 
 
-async def look(settings: Settings, observed: Observed, members: list[str]) -> EtcdView:
+async def fetch_status(settings: ClusterSettings, observed: ObservedCluster, members: list[str]) -> EtcdView:
     """Query the pods of the given members and return etcd's status. Failures are reported in its `error` field."""
     hosts = {name: (pod.get("status") or {}).get("podIP") for name in members for pod in observed.pods_of(name)}
     port = settings.etcd.client_port
-    asked = {name: f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for name, host in hosts.items() if host}
-    if not asked or (settings.tls and not _secret(settings, observed)):
+    addresses_by_member = {
+        name: f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for name, host in hosts.items() if host
+    }
+    if not addresses_by_member or (settings.tls and not _secret(settings, observed)):
         return NO_ETCD
-    found = await asyncio.gather(*(_ask(settings, observed, address) for address in asked.values()))
-    replies = {name: reply for name, reply in zip(asked, found, strict=True) if isinstance(reply, _Reply)}
+    found = await asyncio.gather(
+        *(_query_member(settings, observed, address) for address in addresses_by_member.values())
+    )
+    replies = {name: reply for name, reply in zip(addresses_by_member, found, strict=True) if isinstance(reply, _Reply)}
     if not any(reply.members for reply in replies.values()):
         return EtcdView(
             error=next((each for each in found if isinstance(each, str)), "no quorum of members is responding")
@@ -58,7 +62,7 @@ async def look(settings: Settings, observed: Observed, members: list[str]) -> Et
     return _view(settings, replies)
 
 
-def _view(settings: Settings, replies: Mapping[str, _Reply]) -> EtcdView:
+def _view(settings: ClusterSettings, replies: Mapping[str, _Reply]) -> EtcdView:
     """Combine the members' replies.
 
     A pod may be running on the directory of another cluster or another member. Its reply is ignored.
@@ -67,45 +71,47 @@ def _view(settings: Settings, replies: Mapping[str, _Reply]) -> EtcdView:
     ((cluster, _),) = Counter(reply.status.header.cluster_id for reply in voters).most_common(1)
     ours = [reply for reply in voters if reply.status.header.cluster_id == cluster]
     newest = max(ours, key=lambda reply: int(reply.status.raftAppliedIndex))
-    members, answers = [], {}
+    members, statuses = [], {}
     for each in newest.members:
-        name = each.name or member_at(str(urlsplit(each.peerURLs[0]).hostname))
+        name = each.name or member_name_from_host(str(urlsplit(each.peerURLs[0]).hostname))
         if not name.startswith(f"{settings.etcd_service}-"):
             return EtcdView(error=f"etcd member {name} was added manually: remove it with etcdctl")
-        members.append(Listed(each.ID, name, each.isLearner, bool(each.clientURLs)))
+        members.append(ReportedMember(each.ID, name, each.isLearner, bool(each.clientURLs)))
         if reply := replies.get(name):
             status = reply.status
             if (status.header.cluster_id, status.header.member_id) == (cluster, each.ID) and status.leader:
-                answers[name] = Answer(reply.address, status.leader == each.ID, status.dbSize, status.dbSizeInUse)
+                statuses[name] = MemberStatus(
+                    reply.address, status.leader == each.ID, status.dbSize, status.dbSizeInUse
+                )
     alarms = tuple((each.memberID, each.alarm) for each in newest.alarms)
-    return EtcdView(members=tuple(members), answers=answers, alarms=alarms)
+    return EtcdView(members=tuple(members), statuses=statuses, alarms=alarms)
 
 
-def member_at(host: str) -> str:
+def member_name_from_host(host: str) -> str:
     """Derive a member's name from its host name. etcd learns the name only when the member first starts."""
     return host.partition(".")[0].removesuffix("-0")
 
 
-async def _ask(settings: Settings, observed: Observed, address: str) -> _Reply | str:
+async def _query_member(settings: ClusterSettings, observed: ObservedCluster, address: str) -> _Reply | str:
     """Query one member and return its replies, or an error message."""
     try:
         async with _channel(settings, observed, address) as channel:
             maintenance = rpc.MaintenanceStub(channel)
-            status = await maintenance.Status(rpc.StatusRequest(), timeout=LOOK_TIMEOUT)
+            status = await maintenance.Status(rpc.StatusRequest(), timeout=STATUS_TIMEOUT)
             if status.isLearner or not status.leader:
                 return _Reply(address, status, (), ())
             request = rpc.MemberListRequest(linearizable=True)
-            listed = await rpc.ClusterStub(channel).MemberList(request, timeout=LOOK_TIMEOUT)
+            listed = await rpc.ClusterStub(channel).MemberList(request, timeout=STATUS_TIMEOUT)
             alarms = ()
             # Listing alarms is a Raft write, so do it only if the member reports errors.
             if status.errors:
-                alarms = (await maintenance.Alarm(rpc.AlarmRequest(), timeout=LOOK_TIMEOUT)).alarms
+                alarms = (await maintenance.Alarm(rpc.AlarmRequest(), timeout=STATUS_TIMEOUT)).alarms
             return _Reply(address, status, listed.members, alarms)
     except aio.AioRpcError as error:
         return f"{address}: {error.code().name.lower().replace('_', ' ')}"
 
 
-async def change(settings: Settings, observed: Observed, action: ChangeEtcd) -> bool:
+async def apply_change(settings: ClusterSettings, observed: ObservedCluster, action: ChangeEtcd) -> bool:
     """Apply a change to etcd. Return False if etcd rejects it as premature.
 
     Raises:
@@ -116,44 +122,44 @@ async def change(settings: Settings, observed: Observed, action: ChangeEtcd) -> 
         # Try the other voters too. After a late error from a peer's previous address, a member keeps treating that peer
         # as disconnected and rejects the change.
         voters = [each.name for each in view.members if not each.learner and each.name != action.member]
-        addresses += [view.answers[name].address for name in voters if name in view.answers]
+        addresses += [view.statuses[name].address for name in voters if name in view.statuses]
     for address in dict.fromkeys(addresses):
-        if await _ask_for(settings, observed, action, address):
+        if await _send_change(settings, observed, action, address):
             return True
     return False
 
 
-async def _ask_for(settings: Settings, observed: Observed, action: ChangeEtcd, address: str) -> bool:
+async def _send_change(settings: ClusterSettings, observed: ObservedCluster, action: ChangeEtcd, address: str) -> bool:
     try:
         async with _channel(settings, observed, address) as channel:
-            cluster, maintenance, number = rpc.ClusterStub(channel), rpc.MaintenanceStub(channel), action.id
-            disarm = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=number, alarm=action.alarm)
+            cluster, maintenance, member_id = rpc.ClusterStub(channel), rpc.MaintenanceStub(channel), action.id
+            disarm = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=member_id, alarm=action.alarm)
             url = settings.etcd_url(action.member, settings.etcd.peer_port)
             call, request = {
                 "add": (cluster.MemberAdd, rpc.MemberAddRequest(peerURLs=[url], isLearner=True)),
-                "promote": (cluster.MemberPromote, rpc.MemberPromoteRequest(ID=number)),
-                "remove": (cluster.MemberRemove, rpc.MemberRemoveRequest(ID=number)),
-                "elect": (maintenance.MoveLeader, rpc.MoveLeaderRequest(targetID=number)),
+                "promote": (cluster.MemberPromote, rpc.MemberPromoteRequest(ID=member_id)),
+                "remove": (cluster.MemberRemove, rpc.MemberRemoveRequest(ID=member_id)),
+                "elect": (maintenance.MoveLeader, rpc.MoveLeaderRequest(targetID=member_id)),
                 "defragment": (maintenance.Defragment, rpc.DefragmentRequest()),
                 "disarm": (maintenance.Alarm, disarm),
             }[action.step]
             await call(request, timeout=DEFRAGMENT_TIMEOUT if action.step == "defragment" else CHANGE_TIMEOUT)
     except aio.AioRpcError as error:
-        said = error.details() or error.code().name
-        if not any(words in said for words in NOT_YET):
-            raise Unavailable(said, where=f"etcd {address}") from error
+        details = error.details() or error.code().name
+        if not any(words in details for words in PREMATURE_CHANGE_ERRORS):
+            raise Unavailable(details, where=f"etcd {address}") from error
         log.info(
-            "etcd is not ready for the change yet; will retry", step=action.step, member=action.member, answer=said
+            "etcd is not ready for the change yet; will retry", step=action.step, member=action.member, answer=details
         )
         return False
     return True
 
 
-def _secret(settings: Settings, observed: Observed) -> Mapping[str, Any] | None:
+def _secret(settings: ClusterSettings, observed: ObservedCluster) -> Mapping[str, Any] | None:
     return observed.get("Secret", settings.tls_secret(names.ETCD_CLIENT))
 
 
-def _channel(settings: Settings, observed: Observed, address: str) -> aio.Channel:
+def _channel(settings: ClusterSettings, observed: ObservedCluster, address: str) -> aio.Channel:
     options = [("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0), ("grpc.use_local_subchannel_pool", 1)]
     if not settings.tls:
         return aio.insecure_channel(address, options=options)

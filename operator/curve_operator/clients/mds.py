@@ -10,7 +10,7 @@ from pathlib import Path
 from curve_operator import names
 from curve_operator.kube.secrets import data
 from curve_operator.model.observed import ChunkserverView, MdsView, PoolView
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.config import TlsFiles
@@ -22,7 +22,7 @@ from curve_storage.rpc.mds_client import MdsClient
 
 TIMEOUT = 5.0
 POOL_TIMEOUT = 60.0
-NAMES_SHOWN = 6
+MAX_VOLUME_NAMES = 6
 
 _DISK_STATES = {
     pb.DISK_STATE_NORMAL: "normal",
@@ -46,10 +46,10 @@ class MdsConnection:
             self._cluster = None
         self._directory.cleanup()
 
-    async def client(self, settings: Settings, secret: object) -> MdsClient:
+    async def client(self, settings: ClusterSettings, secret: object) -> MdsClient:
         return (await self.cluster(settings, secret)).mds
 
-    async def cluster(self, settings: Settings, secret: object) -> Cluster:
+    async def cluster(self, settings: ClusterSettings, secret: object) -> Cluster:
         """Return the connection, reconnecting if the addresses or certificates have changed."""
         files = {name: data(secret, name) for name in ("ca.crt", "tls.crt", "tls.key")} if settings.tls else {}  # type: ignore[arg-type]
         key = (tuple(settings.mds_addresses), tuple(sorted(files.items())))
@@ -75,7 +75,7 @@ def describe_error(error: CurveError) -> str:
     return str(error).removesuffix(f". {error.todo}") if error.retryable else str(error)
 
 
-async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> MdsView:
+async def fetch_mds_view(client: MdsClient, *, want_names: bool, volumes: bool = True) -> MdsView:
     """Query the MDS and return its status. Failures are reported in the result's `error` field.
 
     Args:
@@ -96,7 +96,7 @@ async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> 
             listing = await client.namespace.ListDirectory(
                 pb.ListDirectoryRequest(path="/", recursive=True), timeout=TIMEOUT
             )
-            paths = tuple(entry.path for entry in listing.entries if not entry.directory)[:NAMES_SHOWN]
+            paths = tuple(entry.path for entry in listing.entries if not entry.directory)[:MAX_VOLUME_NAMES]
         filesystems: tuple[str, ...] = ()
         stores: tuple[str, ...] = ()
         # An older MDS has neither metaserver pools nor the file system service.
@@ -104,7 +104,7 @@ async def look(client: MdsClient, *, want_names: bool, volumes: bool = True) -> 
             listed = await client.filesystems.List(filesystems_pb2.ListRequest(), timeout=TIMEOUT)
             filesystems = tuple(item.name for item in listed.filesystems)
             with suppress(NotFound):
-                request = pb.ListDirectoryRequest(path=names.STORE_FOLDER)
+                request = pb.ListDirectoryRequest(path=names.STORE_DIRECTORY)
                 entries = (await client.namespace.ListDirectory(request, timeout=TIMEOUT)).entries
                 stores = tuple(entry.path for entry in entries if VOLUME_LABEL in entry.labels)
     except CurveError as error:
@@ -148,7 +148,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 format_percent=item.format_percent,
                 disk_path=item.disk_path,
                 version=item.version,
-                silent=item.online != pb.ONLINE_STATE_ONLINE,
+                missed_heartbeats=item.online != pb.ONLINE_STATE_ONLINE,
                 meta=item.kind == pb.POOL_KIND_META,
                 draining=item.admin == pb.ADMIN_STATE_PENDING,
                 copysets=item.copysets,

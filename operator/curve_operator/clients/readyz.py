@@ -12,13 +12,13 @@ from curve_operator.model.observed import ready_since
 
 TIMEOUT = 2.0
 """The timeout in seconds. The queries run in parallel, and a reconcile must not wait for an unresponsive pod."""
-ASKED = 8
+MAX_PODS = 8
 """The maximum number of pods queried in one reconcile. The status shows fewer than that."""
-LENGTH = 400
+MAX_REASON_LENGTH = 400
 """The maximum length of a reason, in characters."""
 
 
-def unready(pods: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
+def unready_pods(pods: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
     """Return the name and IP address of each pod that is running but not ready."""
     found = []
     for pod in pods:
@@ -28,23 +28,23 @@ def unready(pods: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
     return found
 
 
-async def complaints(pods: Sequence[Mapping[str, Any]], port: int) -> dict[str, str]:
+async def fetch_readiness_errors(pods: Sequence[Mapping[str, Any]], port: int) -> dict[str, str]:
     """Return the reason that each unready pod gives, by pod name. Pods that fail to give one are omitted."""
-    asked = unready(pods)[:ASKED]
-    if not asked:
+    targets = unready_pods(pods)[:MAX_PODS]
+    if not targets:
         return {}
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=TIMEOUT)) as session:
-        answers = await asyncio.gather(*(_ask(session, address, port) for _, address in asked))
-    return {name: text for (name, _), text in zip(asked, answers, strict=True) if text}
+        reasons = await asyncio.gather(*(_query_readyz(session, address, port) for _, address in targets))
+    return {name: text for (name, _), text in zip(targets, reasons, strict=True) if text}
 
 
-async def _ask(session: aiohttp.ClientSession, address: str, port: int) -> str:
+async def _query_readyz(session: aiohttp.ClientSession, address: str, port: int) -> str:
     host = f"[{address}]" if ":" in address else address
     try:
-        async with session.get(f"http://{host}:{port}/readyz") as answer:
-            if answer.status != 503:
+        async with session.get(f"http://{host}:{port}/readyz") as response:
+            if response.status != 503:
                 return ""
-            text = (await answer.content.read(4 * LENGTH)).decode(errors="replace").strip()
+            text = (await response.content.read(4 * MAX_REASON_LENGTH)).decode(errors="replace").strip()
     except (aiohttp.ClientError, TimeoutError, OSError):
         return ""
-    return text.splitlines()[0][:LENGTH] if text else ""
+    return text.splitlines()[0][:MAX_REASON_LENGTH] if text else ""

@@ -13,12 +13,12 @@ import yaml
 
 from curve_operator import names
 from curve_operator.api import kinds
-from curve_operator.api.kinds import CLUSTER, Resource
+from curve_operator.api.kinds import CLUSTER, ResourceKind
 from curve_operator.api.openapi import structural
 from curve_operator.codegen import values_schema
 
 HEADER = "# Generated from the models of curve_operator: change those, then run `make crds`.\n"
-UNSEEN = {
+DEFAULT_STATUS = {
     "observedGeneration": 0,
     "phase": "Pending",
     "message": "no operator has reconciled this resource yet. If this persists, the namespace is not watched: "
@@ -28,7 +28,7 @@ UNSEEN = {
 """The default status. The API server supplies it, so it appears even in namespaces that no operator watches."""
 
 
-def definition(resource: Resource = CLUSTER) -> dict[str, Any]:
+def definition(resource: ResourceKind = CLUSTER) -> dict[str, Any]:
     schema = {
         "type": "object",
         "required": ["spec"],
@@ -38,7 +38,7 @@ def definition(resource: Resource = CLUSTER) -> dict[str, Any]:
             "kind": {"type": "string"},
             "metadata": {"type": "object"},
             "spec": structural(resource.spec),
-            "status": {**structural(resource.status, defaults=False), "default": UNSEEN},
+            "status": {**structural(resource.status, defaults=False), "default": DEFAULT_STATUS},
         },
         "x-kubernetes-validations": list(resource.rules),
     }
@@ -77,7 +77,7 @@ def definition(resource: Resource = CLUSTER) -> dict[str, Any]:
     }
 
 
-def render(resource: Resource = CLUSTER) -> str:
+def render(resource: ResourceKind = CLUSTER) -> str:
     return HEADER + yaml.safe_dump(definition(resource), sort_keys=False, width=110)
 
 
@@ -86,8 +86,8 @@ def files() -> dict[Path, str]:
     found = {Path("charts/curve-cluster/values.schema.json"): values_schema.render()}
     for resource in kinds.ALL:
         text = render(resource)
-        for folder in ("crds", "charts/curve-operator/files"):
-            found[Path(folder) / f"{names.GROUP}_{resource.plural}.yaml"] = text
+        for directory in ("crds", "charts/curve-operator/files"):
+            found[Path(directory) / f"{names.GROUP}_{resource.plural}.yaml"] = text
     return found
 
 

@@ -7,7 +7,7 @@ PodDisruptionBudget of all daemons with data on a node.
 """
 
 from curve_operator.components import chunkserver, etcd, mds, metaserver
-from curve_operator.components.base import Role
+from curve_operator.components.base import Component
 
-ROLES: tuple[Role, ...] = (etcd, mds, chunkserver, metaserver)
+COMPONENTS: tuple[Component, ...] = (etcd, mds, chunkserver, metaserver)
 """All components, in the order in which they are upgraded."""

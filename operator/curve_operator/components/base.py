@@ -9,48 +9,55 @@ from functools import cached_property
 from typing import NamedTuple, Protocol
 
 from curve_operator.api.cluster_status import DaemonCount
-from curve_operator.etcd.member_list import Roster
-from curve_operator.etcd.member_sync import Scene, current
-from curve_operator.etcd.next_change import Next, next_change
-from curve_operator.model.actions import Finding, Plan
-from curve_operator.model.observed import Observed, component_of, containers_ready, ready_replicas, ready_since, trouble
-from curve_operator.model.placement import Layout
-from curve_operator.model.settings import Settings
+from curve_operator.etcd.member_list import MemberList
+from curve_operator.etcd.member_sync import EtcdContext, sync_members
+from curve_operator.etcd.next_change import NextChange, next_change
+from curve_operator.model.actions import ConditionUpdate, Plan
+from curve_operator.model.observed import (
+    ObservedCluster,
+    component_of,
+    containers_ready,
+    pod_failure,
+    ready_replicas,
+    ready_since,
+)
+from curve_operator.model.placement import ClusterLayout
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning.manifests import Manifest
 from curve_storage.wire.tls import SERVER_NAME
 
 CLUSTER_DOMAIN = "cluster.local"
-REASONS_SHOWN = 3
+MAX_REASONS_SHOWN = 3
 """The maximum number of failing pods that a condition's message lists."""
-MISSING = "SomeMissing"
+SOME_MISSING = "SomeMissing"
 """The condition reason of a component that serves with fewer daemons than desired, which degrades the cluster."""
 
 
 @dataclass(frozen=True)
-class Situation:
+class PlanContext:
     """The inputs of planning one reconcile, with derived etcd state that is computed once."""
 
-    settings: Settings
-    observed: Observed
-    where: Layout
+    settings: ClusterSettings
+    observed: ObservedCluster
+    layout: ClusterLayout
     now: datetime
 
     @cached_property
-    def etcd(self) -> Scene:
-        return Scene(self.settings, self.observed, self.where, self.now)
+    def etcd(self) -> EtcdContext:
+        return EtcdContext(self.settings, self.observed, self.layout, self.now)
 
     @cached_property
-    def roster(self) -> Roster:
-        return current(self.etcd)
+    def membership(self) -> MemberList:
+        return sync_members(self.etcd)
 
     @cached_property
-    def etcd_next(self) -> Next:
-        return next_change(self.etcd, self.roster) if self.roster.members else Next()
+    def etcd_next(self) -> NextChange:
+        return next_change(self.etcd, self.membership) if self.membership.members else NextChange()
 
     @property
-    def etcd_of_two(self) -> bool:
+    def etcd_has_two_voters(self) -> bool:
         """Whether etcd has two voters now or after the next change, in which case the quorum needs both."""
-        change, voters = self.etcd_next.change, [each.name for each in self.roster.voters]
+        change, voters = self.etcd_next.change, [each.name for each in self.membership.voters]
         after = len(voters)
         if change is not None:
             after += (change.step == "promote") - (change.step == "remove" and change.member in voters)
@@ -59,12 +66,12 @@ class Situation:
     @property
     def etcd_endpoints(self) -> list[str]:
         """The client URLs of etcd. Learners are excluded because they reject almost all requests."""
-        return self.settings.etcd_endpoints(each.name for each in self.roster.voters)
+        return self.settings.etcd_endpoints(each.name for each in self.membership.voters)
 
     def workload(self, name: str) -> Mapping[str, object] | None:
         return self.observed.get("StatefulSet", name)
 
-    def ready(self, workloads: Sequence[str]) -> int:
+    def count_ready(self, workloads: Sequence[str]) -> int:
         """Return the total number of ready pods in these StatefulSets."""
         return sum(ready_replicas(self.workload(name)) for name in workloads)
 
@@ -81,7 +88,7 @@ class Progress(NamedTuple):
     done: bool
 
 
-class Certificate(NamedTuple):
+class CertificateRequest(NamedTuple):
     """A certificate that a component needs.
 
     Attributes:
@@ -89,11 +96,11 @@ class Certificate(NamedTuple):
             client certificate.
     """
 
-    role: str
+    component: str
     sans: list[str]
 
 
-class Role(Protocol):
+class Component(Protocol):
     """The interface of a component's module.
 
     Attributes:
@@ -102,40 +109,40 @@ class Role(Protocol):
     """
 
     NAME: str
-    WIPE: str
+    WIPE_OPTION: str
 
-    def certificates(self, settings: Settings) -> list[Certificate]:
+    def certificates(self, settings: ClusterSettings) -> list[CertificateRequest]:
         """Return the certificates that the cluster CA must issue for the component."""
 
-    def objects(self, here: Situation) -> list[Manifest]:
+    def objects(self, context: PlanContext) -> list[Manifest]:
         """Return the objects that can be updated at any time: Services, ConfigMaps and PodDisruptionBudgets."""
 
-    def advance(self, here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    def advance(self, context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
         """Plan the component's workloads and conditions. `earlier` has the progress of the components before it."""
 
-    def count(self, here: Situation) -> DaemonCount:
+    def count(self, context: PlanContext) -> DaemonCount:
         """Return the number of ready and desired daemons."""
 
-    def host_paths(self, settings: Settings, where: Layout) -> list[tuple[str, str]]:
+    def host_paths(self, settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
         """Return the (node, directory or device) pairs that the component requests."""
 
 
-def names_of(hosts: Sequence[str], *, ours: bool = True) -> list[str]:
+def server_sans(hosts: Sequence[str], *, ours: bool = True) -> list[str]:
     """Return a server's subject alternative names. `ours` adds the fixed name that Curve clients verify."""
     both = [name for host in hosts for name in (host, f"{host}.{CLUSTER_DOMAIN}")]
     return [*([SERVER_NAME] if ours else []), *both, "localhost", "127.0.0.1"]
 
 
-def report(
+def report_readiness(
     plan: Plan,
-    observed: Observed,
+    observed: ObservedCluster,
     type_: str,
     component: str,
     what: str,
     ready: int,
-    wanted: int,
+    desired: int,
     good: bool,
-    todo: str = "",
+    hint: str = "",
 ) -> None:
     """Set a component's readiness condition, listing the failing pods, and wait for those that are not ready.
 
@@ -144,26 +151,26 @@ def report(
         good: Whether enough daemons are ready for the component to work.
         hint: Advice to append to the message.
     """
-    if ready >= wanted and good:
-        plan.findings.append(Finding(type_, True, "AllReady", f"{ready}/{wanted} {what} ready"))
+    if ready >= desired and good:
+        plan.conditions.append(ConditionUpdate(type_, True, "AllReady", f"{ready}/{desired} {what} ready"))
         return
     reasons = []
     for pod in observed.pods:
         if component_of(pod) == component:
-            why = trouble(pod) or observed.answers.get(pod["metadata"]["name"], "")
+            why = pod_failure(pod) or observed.readiness_errors.get(pod["metadata"]["name"], "")
             node = observed.nodes_by_name.get((pod.get("spec") or {}).get("nodeName", ""))
             if not why and node is not None and not node.ready and not ready_since(pod):
                 why = f"node {node.name} is not ready"
             if why:
                 reasons.append(f"{pod['metadata']['name']}: {why}")
-    text = f"{ready}/{wanted} {what} ready" + (f" ({'; '.join(reasons[:REASONS_SHOWN])})" if reasons else "")
-    text += f": {todo}" if todo else ""
-    plan.wait(text)
-    some = MISSING if ready + _forgotten(observed, component) < wanted else "SomeReady"
-    plan.findings.append(Finding(type_, good, some if good else "NotReady", text))
+    text = f"{ready}/{desired} {what} ready" + (f" ({'; '.join(reasons[:MAX_REASONS_SHOWN])})" if reasons else "")
+    text += f": {hint}" if hint else ""
+    plan.wait_for(text)
+    some = SOME_MISSING if ready + _count_wrongly_unready(observed, component) < desired else "SomeReady"
+    plan.conditions.append(ConditionUpdate(type_, good, some if good else "NotReady", text))
 
 
-def _forgotten(observed: Observed, component: str) -> int:
+def _count_wrongly_unready(observed: ObservedCluster, component: str) -> int:
     """Count the running pods that Kubernetes has wrongly left unready after their node recovered.
 
     See `NODE_RECOVERY_GRACE`.

@@ -7,27 +7,27 @@ from collections.abc import Mapping
 
 from curve_operator.api.cluster_spec import Device, Directory, Storage
 from curve_operator.api.cluster_status import DaemonCount
-from curve_operator.components.base import Certificate, Progress, Situation
-from curve_operator.components.replica_server import PoolWish, Replicas
+from curve_operator.components.base import CertificateRequest, PlanContext, Progress
+from curve_operator.components.replica_server import PoolSpec, ReplicaServers
 from curve_operator.model.actions import CreatePool, Plan
-from curve_operator.model.placement import Layout
-from curve_operator.model.settings import DiskRequest, NodeRequest, Settings, StorageSettings, options_of
-from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, Reader
+from curve_operator.model.placement import ClusterLayout
+from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest, StorageSettings, options_of
+from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.planning.manifests import Manifest
-from curve_operator.planning.scale_in import Disks, plan_scale_in
+from curve_operator.planning.scale_in import DiskSet, plan_scale_in
 
 NAME = "chunkserver"
-USUAL_COPYSETS = 24
+DEFAULT_COPYSETS = 24
 """The MDS's default number of copysets per chunkserver."""
-WIPE = "--directory"
+WIPE_OPTION = "--directory"
 REQUESTS = {"requests": {"cpu": "200m", "memory": "512Mi"}}
-EARLIER_DIRECTORY = "/var/lib/curve/disk0"
+LEGACY_DIRECTORY = "/var/lib/curve/disk0"
 """The directory that the chart set for every cluster before the path became optional."""
 
 
-def _replicas(settings: Settings) -> Replicas:
+def _replicas(settings: ClusterSettings) -> ReplicaServers:
     storage = settings.storage
-    return Replicas(
+    return ReplicaServers(
         settings,
         NAME,
         "ChunkserverReady",
@@ -40,14 +40,14 @@ def _replicas(settings: Settings) -> Replicas:
     )
 
 
-def certificates(settings: Settings) -> list[Certificate]:
-    return [_replicas(settings).certificate()] if settings.storage.wanted else []
+def certificates(settings: ClusterSettings) -> list[CertificateRequest]:
+    return [_replicas(settings).certificate()] if settings.storage.enabled else []
 
 
-def objects(here: Situation) -> list[Manifest]:
-    if not here.settings.storage.wanted:
+def objects(context: PlanContext) -> list[Manifest]:
+    if not context.settings.storage.enabled:
         return []
-    return _replicas(here.settings).objects(here, here.where.slots)
+    return _replicas(context.settings).objects(context, context.layout.slots)
 
 
 def pool_of(storage: StorageSettings) -> CreatePool:
@@ -57,55 +57,59 @@ def pool_of(storage: StorageSettings) -> CreatePool:
     )
 
 
-def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-    storage, where = here.settings.storage, here.where
-    if not storage.wanted:
+def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    storage, layout = context.settings.storage, context.layout
+    if not storage.enabled:
         return Progress(True, True)
-    if not where.slots:
-        plan.wait("a storage node: no node matches spec.storage, or all matching nodes are tainted or cordoned")
-    daemons = _replicas(here.settings)
-    first = "" if all(each.done for each in earlier.values()) else "etcd and the MDS must be updated first"
-    wanted = PoolWish(
+    if not layout.slots:
+        plan.wait_for("a storage node: no node matches spec.storage, or all matching nodes are tainted or cordoned")
+    daemons = _replicas(context.settings)
+    blocker = "" if all(each.done for each in earlier.values()) else "etcd and the MDS must be updated first"
+    desired = PoolSpec(
         pool_of(storage),
         "PoolReady",
         "add disks or nodes in spec.storage, or reduce the replicas or zones in spec.storage.pool",
         storage.copysets_per_chunkserver,
     )
-    disks = Disks("DisksRemoved", where.slots, where.removed, wanted.pool, where.missing_nodes)
-    progress = daemons.roll(here, plan, where.slots, plan_scale_in(here.observed, disks, here.now, plan), first)
-    daemons.plan_pool(here, plan, where.slots, wanted, mds_serves=earlier["mds"].serves)
+    disks = DiskSet("DisksRemoved", layout.slots, layout.removed, desired.pool, layout.missing_nodes)
+    progress = daemons.plan_rollout(
+        context, plan, layout.slots, plan_scale_in(context.observed, disks, context.now, plan), blocker
+    )
+    daemons.plan_pool(context, plan, layout.slots, desired, mds_serves=earlier["mds"].serves)
     return progress
 
 
-def count(here: Situation) -> DaemonCount:
-    return DaemonCount(ready=here.ready([slot.name for slot in here.where.slots]), desired=len(here.where.slots))
+def count(context: PlanContext) -> DaemonCount:
+    return DaemonCount(
+        ready=context.count_ready([slot.name for slot in context.layout.slots]), desired=len(context.layout.slots)
+    )
 
 
-def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
-    return [(slot.node, slot.disk.path) for slot in where.slots]
+def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
+    return [(slot.node, slot.disk.path) for slot in layout.slots]
 
 
-def none(reader: Reader) -> StorageSettings:
+def disabled_settings(reader: SpecReader) -> StorageSettings:
     """Return the storage settings of a cluster without block storage."""
     empty = Storage()
     pods = options_of(empty, reader.common, {})
-    return StorageSettings(False, {}, (), (), empty.port, empty.http_port, 0, False, empty.pool, pods, wanted=False)
+    return StorageSettings(False, {}, (), (), empty.port, empty.http_port, 0, False, empty.pool, pods, enabled=False)
 
 
-def read(reader: Reader) -> StorageSettings:
+def parse_spec(reader: SpecReader) -> StorageSettings:
     """Parse and validate `spec.storage` and its deprecated equivalents."""
     storage = reader.spec.storage
     older = reader.spec.chunkserver
-    copysets = reader.one_of(
+    copysets = reader.resolve_alias(
         "storage.copySets",
         storage.copy_sets,
         ("storage.copysets", storage.copysets),
         ("copysets", reader.spec.copysets),
     )
-    if copysets and copysets > 2 * USUAL_COPYSETS:
+    if copysets and copysets > 2 * DEFAULT_COPYSETS:
         reader.notes.append(
             f"{copysets} copysets per chunkserver is a high number: the default of storage.copySets is "
-            f"{USUAL_COPYSETS}, and each copyset is a Raft group that costs memory and CPU time. The value applies "
+            f"{DEFAULT_COPYSETS}, and each copyset is a Raft group that costs memory and CPU time. The value applies "
             "when the pool is created"
         )
     port = storage.port
@@ -117,12 +121,12 @@ def read(reader: Reader) -> StorageSettings:
     disks = _disks(reader, "storage", storage.devices, storage.directories)
     if older and not disks and not storage.selected_nodes:
         given = reader.given_data_dir()
-        base = f"{DEFAULT_DATA_DIR}/{reader.folder}" if given is None else given
+        base = f"{DEFAULT_DATA_DIR}/{reader.subdirectory}" if given is None else given
         disks = tuple(
             DiskRequest(
                 f"{base}/chunkserver{index}",
                 device=False,
-                earlier=f"{DEFAULT_DATA_DIR}/chunkserver{index}" if given is None else "",
+                legacy_path=f"{DEFAULT_DATA_DIR}/chunkserver{index}" if given is None else "",
             )
             for index in range(older.instances or 1)
         )
@@ -160,7 +164,7 @@ def read(reader: Reader) -> StorageSettings:
     )
 
 
-def _requests(reader: Reader, storage: Storage, disks: tuple[DiskRequest, ...]) -> tuple[NodeRequest, ...]:
+def _requests(reader: SpecReader, storage: Storage, disks: tuple[DiskRequest, ...]) -> tuple[NodeRequest, ...]:
     selected = {item.node: item for item in storage.selected_nodes or ()}
     if len(selected) < len(storage.selected_nodes or ()):
         reader.problems.append("storage.selectedNodes names a node twice: give each node one entry")
@@ -180,16 +184,16 @@ def _requests(reader: Reader, storage: Storage, disks: tuple[DiskRequest, ...]) 
 
 
 def _disks(
-    reader: Reader, where: str, devices: list[Device] | None, directories: list[Directory] | None
+    reader: SpecReader, section: str, devices: list[Device] | None, directories: list[Directory] | None
 ) -> tuple[DiskRequest, ...]:
     found: dict[str, DiskRequest] = {}
     for device in devices or ():
         path = device.name if device.name.startswith("/") else f"/dev/{device.name}"
         if not path.startswith("/dev/"):
-            reader.problems.append(f"{where}.devices: {path} is not under /dev: use directories for a directory")
+            reader.problems.append(f"{section}.devices: {path} is not under /dev: use directories for a directory")
             continue
         if path in found:
-            reader.problems.append(f"{where}.devices: {path} is listed twice: list it once")
+            reader.problems.append(f"{section}.devices: {path} is listed twice: list it once")
         found[path] = DiskRequest(path, device=True, percent=device.percentage)
     named = {(directory.path or "").rstrip("/") for directory in directories or ()}
     for directory in directories or ():
@@ -197,20 +201,20 @@ def _disks(
         path = (given or f"{reader.own_directory}/disk0").rstrip("/")
         if path in SYSTEM_DIRECTORIES:
             reader.problems.append(
-                f"{where}.directories: {directory.path} is a system directory: use a dedicated directory"
+                f"{section}.directories: {directory.path} is a system directory: use a dedicated directory"
             )
             continue
         if path in found:
-            reader.problems.append(f"{where}.directories: {path} is listed twice: list it once")
+            reader.problems.append(f"{section}.directories: {path} is listed twice: list it once")
         found[path] = DiskRequest(
             path,
             device=False,
             percent=directory.percentage or 0,
             size=directory.size or "",
-            earlier="" if given or EARLIER_DIRECTORY in named else EARLIER_DIRECTORY,
+            legacy_path="" if given or LEGACY_DIRECTORY in named else LEGACY_DIRECTORY,
         )
     paths = sorted(item.path for item in found.values() if not item.device)
     for shorter, longer in itertools.pairwise(paths):
         if longer.startswith(shorter + "/"):
-            reader.problems.append(f"{where}.directories: {longer} is inside {shorter}: use separate directories")
+            reader.problems.append(f"{section}.directories: {longer} is inside {shorter}: use separate directories")
     return tuple(found.values())

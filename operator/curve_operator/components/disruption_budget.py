@@ -15,16 +15,16 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import NamedTuple
 
-from curve_operator.components.base import Situation
+from curve_operator.components.base import PlanContext
 from curve_operator.model.actions import Delete, Plan
-from curve_operator.model.daemon_ids import Identity, identities
+from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
 from curve_operator.model.observed import ChunkserverView, component_of, is_up, ready_since
-from curve_operator.model.placement import Existing
-from curve_operator.model.settings import Settings
+from curve_operator.model.placement import ExistingDaemon
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests
-from curve_operator.planning.rollout import keep
+from curve_operator.planning.rollout import plan_objects
 
-CAUGHT_UP = timedelta(minutes=10)
+CATCH_UP_TIME = timedelta(minutes=10)
 """While the MDS is unreachable, a daemon that has been ready for this long is assumed to be up to date."""
 
 
@@ -36,8 +36,8 @@ class Budget(NamedTuple):
         exempt: Daemons that may be evicted regardless of the others.
     """
 
-    away: int
-    free: tuple[str, ...]
+    max_unavailable: int
+    exempt: tuple[str, ...]
 
 
 class _Domain(NamedTuple):
@@ -51,7 +51,7 @@ class _Domain(NamedTuple):
 
 
 @dataclass(frozen=True)
-class _Role:
+class _Availability:
     """The availability of one component.
 
     Attributes:
@@ -63,25 +63,27 @@ class _Role:
 
     domains: Mapping[str, _Domain]
     down: frozenset[str]
-    missed: frozenset[_Domain]
-    whole: bool
+    degraded: frozenset[_Domain]
+    otherwise_healthy: bool
 
 
-def pinned(settings: Settings) -> list[str]:
+def pinned_components(settings: ClusterSettings) -> list[str]:
     """Return the components with data on nodes.
 
     The budget is named after the first, which is the name that it had when each component had its own budget.
     """
     own_etcd = not settings.etcd.external and settings.etcd.claim is None
-    wanted = {"chunkserver": settings.storage.wanted, "metaserver": settings.metaserver is not None, "etcd": own_etcd}
-    return [role for role, there in wanted.items() if there]
+    enabled = {"chunkserver": settings.storage.enabled, "metaserver": settings.metaserver is not None, "etcd": own_etcd}
+    return [component for component, there in enabled.items() if there]
 
 
-def plan_budget(here: Situation, plan: Plan) -> None:
-    settings, observed = here.settings, here.observed
-    first, *others = roles = pinned(settings)
-    keep(plan, [manifests.disruption_budget(settings, first, *budget(here), roles)], observed.get)
-    for name in (f"{settings.name}-{role}" for role in others):
+def plan_budget(context: PlanContext, plan: Plan) -> None:
+    settings, observed = context.settings, context.observed
+    first, *others = components = pinned_components(settings)
+    plan_objects(
+        plan, [manifests.disruption_budget(settings, first, *compute_budget(context), components)], observed.get
+    )
+    for name in (f"{settings.name}-{component}" for component in others):
         # Kubernetes never evicts a pod that two budgets select.
         if observed.get("PodDisruptionBudget", name):
             plan.add(
@@ -94,68 +96,83 @@ def plan_budget(here: Situation, plan: Plan) -> None:
             )
 
 
-def budget(here: Situation) -> Budget:
+def compute_budget(context: PlanContext) -> Budget:
     """Return how many daemons may be evicted now, and which ones are exempt from the limit."""
-    known = identities(here.observed)
-    roles = [_etcd(here) if role == "etcd" else _replicas(here, role, known) for role in pinned(here.settings)]
+    known = match_daemon_ids(context.observed)
+    components = [
+        _etcd(context) if component == "etcd" else _replicas(context, component, known)
+        for component in pinned_components(context.settings)
+    ]
     # Daemons that are down and hold no replicas can always be evicted.
-    free = {name for role in roles for name in role.down if role.domains[name] not in role.missed}
-    nodes = {domain.node for role in roles for domain in role.missed}
-    usable = {node.name for node in here.observed.nodes if node.ready and not node.unschedulable}
+    exempt = {
+        name for component in components for name in component.down if component.domains[name] not in component.degraded
+    }
+    nodes = {domain.node for component in components for domain in component.degraded}
+    usable = {node.name for node in context.observed.nodes if node.ready and not node.unschedulable}
     if len(nodes) == 1 and not nodes & usable:
-        for role in roles:
-            going = role.missed or {domain for domain in role.domains.values() if domain.node in nodes}
+        for component in components:
+            going = component.degraded or {domain for domain in component.domains.values() if domain.node in nodes}
             if len(going) == 1:
-                free.update(name for name in (role.domains if role.whole else role.down) if role.domains[name] in going)
-    return Budget(int(not nodes and all(role.whole for role in roles)), tuple(sorted(free)))
+                exempt.update(
+                    name
+                    for name in (component.domains if component.otherwise_healthy else component.down)
+                    if component.domains[name] in going
+                )
+    return Budget(
+        int(not nodes and all(component.otherwise_healthy for component in components)), tuple(sorted(exempt))
+    )
 
 
-def _down(here: Situation, daemons: Mapping[str, _Domain]) -> frozenset[str]:
-    return frozenset(name for name in daemons if not any(map(is_up, here.observed.pods_of(name))))
+def _down(context: PlanContext, daemons: Mapping[str, _Domain]) -> frozenset[str]:
+    return frozenset(name for name in daemons if not any(map(is_up, context.observed.pods_of(name))))
 
 
-def _etcd(here: Situation) -> _Role:
-    domains = {each.name: _Domain(each.node, each.name) for each in here.roster.members}
-    down, whole = _down(here, domains), not here.etcd_of_two
-    return _Role(domains, down, frozenset(domains[name] for name in down), whole)
+def _etcd(context: PlanContext) -> _Availability:
+    domains = {each.name: _Domain(each.node, each.name) for each in context.membership.members}
+    down, whole = _down(context, domains), not context.etcd_has_two_voters
+    return _Availability(domains, down, frozenset(domains[name] for name in down), whole)
 
 
-def _replicas(here: Situation, role: str, known: Mapping[str, Identity]) -> _Role:
+def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonIds]) -> _Availability:
     """Return the availability of the chunkservers or metaservers.
 
     Pods are checked too, because the MDS considers a daemon online for some seconds after its pod has gone.
     """
-    mds, daemons = here.observed.mds, here.observed.existing(role)
+    mds, daemons = context.observed.mds, context.observed.existing(component)
     domains = {each.name: _Domain(each.node, each.zone) for each in daemons}
-    down = _down(here, domains)
-    missed = set() if mds.known else {domains[name] for name in down}
+    down = _down(context, domains)
+    degraded = set() if mds.known else {domains[name] for name in down}
     owners = {n: each.name for each in daemons if (i := known.get(each.name)) for n in (i.id, *i.replaces)}
     for view in mds.chunkservers:
-        if view.meta == (role == "metaserver") and view.copysets:
-            whose = [owners[view.id]] if view.id in owners else [each.name for each in daemons if _may_be(each, view)]
-            if _away(view):
-                missed |= {domains[name] for name in whose} or {_Domain("", view.server)}
+        if view.meta == (component == "metaserver") and view.copysets:
+            candidates = (
+                [owners[view.id]] if view.id in owners else [each.name for each in daemons if _may_match(each, view)]
+            )
+            if _is_unavailable(view):
+                degraded |= {domains[name] for name in candidates} or {_Domain("", view.server)}
             else:
-                missed |= {domains[name] for name in whose if name in down}
-    return _Role(domains, down, frozenset(missed), _otherwise_whole(here, role))
+                degraded |= {domains[name] for name in candidates if name in down}
+    return _Availability(domains, down, frozenset(degraded), _is_otherwise_healthy(context, component))
 
 
-def _may_be(daemon: Existing, view: ChunkserverView) -> bool:
+def _may_match(daemon: ExistingDaemon, view: ChunkserverView) -> bool:
     """Return whether the MDS's entry could be this daemon's, judging by zone and server."""
-    return (view.zone, view.server) in ((daemon.zone, daemon.server or daemon.node), (daemon.joins, daemon.node))
+    return (view.zone, view.server) in ((daemon.zone, daemon.server or daemon.node), (daemon.target_zone, daemon.node))
 
 
-def _away(view: ChunkserverView) -> bool:
+def _is_unavailable(view: ChunkserverView) -> bool:
     return not view.serving or view.state == "error"
 
 
-def _otherwise_whole(here: Situation, role: str) -> bool:
+def _is_otherwise_healthy(context: PlanContext, component: str) -> bool:
     """Return whether every unhealthy copyset can be explained by the daemons that are unavailable."""
-    observed, meta = here.observed, role == "metaserver"
+    observed, meta = context.observed, component == "metaserver"
     if observed.mds.known:
         lacking = sum(pool.copysets - pool.copysets_healthy for pool in observed.mds.pools if pool.meta == meta)
-        return lacking <= sum(view.copysets for view in observed.mds.chunkservers if view.meta == meta and _away(view))
+        return lacking <= sum(
+            view.copysets for view in observed.mds.chunkservers if view.meta == meta and _is_unavailable(view)
+        )
     if not observed.status.get("metaPoolCreated" if meta else "poolCreated"):
         return True
-    up = (pod for pod in observed.pods if component_of(pod) == role and is_up(pod))
-    return all(here.now - (ready_since(pod) or here.now) >= CAUGHT_UP for pod in up)
+    up = (pod for pod in observed.pods if component_of(pod) == component and is_up(pod))
+    return all(context.now - (ready_since(pod) or context.now) >= CATCH_UP_TIME for pod in up)

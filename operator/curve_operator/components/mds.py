@@ -7,24 +7,24 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.api.cluster_status import DaemonCount
-from curve_operator.components.base import Certificate, Progress, Situation, names_of, report
-from curve_operator.model.actions import Delete, Finding, Plan
+from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
+from curve_operator.model.actions import ConditionUpdate, Delete, Plan
 from curve_operator.model.daemon_config import ETCD_TLS, KEYRING, TLS, dump, merge
 from curve_operator.model.observed import component_of
-from curve_operator.model.placement import Layout, Spread
-from curve_operator.model.settings import MdsSettings, Settings, options_of
-from curve_operator.model.spec_reader import Reader
+from curve_operator.model.placement import ClusterLayout, SpreadProgress
+from curve_operator.model.settings import ClusterSettings, MdsSettings, options_of
+from curve_operator.model.spec_reader import SpecReader
 from curve_operator.planning import legacy_certificate, manifests
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.mds_spread import plan_mds_spread
-from curve_operator.planning.rollout import roll
+from curve_operator.planning.rollout import plan_rollout
 from curve_operator.planning.zone_spread import MOVING
 from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 NAME = "mds"
-WIPE = ""
+WIPE_OPTION = ""
 HTTP_PORT = 6701
-NO_ETCD = "etcd does not answer at "
+ETCD_UNREACHABLE_PREFIX = "etcd does not answer at "
 """The start of an MDS's /readyz reply when it cannot reach etcd. The wording is the same in all releases.
 
 Its etcd endpoints follow. An MDS of an older release reads the endpoints only at startup, and must be
@@ -33,10 +33,10 @@ restarted if all have changed.
 REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 
 
-def read(reader: Reader) -> MdsSettings:
+def parse_spec(reader: SpecReader) -> MdsSettings:
     """Parse and validate `spec.mds`."""
     mds = reader.spec.mds
-    http = reader.one_of("mds.httpPort", mds.http_port, ("mds.dummyPort", mds.dummy_port)) or HTTP_PORT
+    http = reader.resolve_alias("mds.httpPort", mds.http_port, ("mds.dummyPort", mds.dummy_port)) or HTTP_PORT
     if http == mds.port:
         reader.problems.append(f"mds.port and mds.httpPort are both {http}: give two ports")
     return MdsSettings(
@@ -47,71 +47,77 @@ def read(reader: Reader) -> MdsSettings:
     )
 
 
-def certificates(settings: Settings) -> list[Certificate]:
+def certificates(settings: ClusterSettings) -> list[CertificateRequest]:
     service = f"{settings.mds_service}.{settings.namespace}.svc"
     hosts = [*(settings.mds_host(index) for index in range(settings.mds.count)), service, f"*.{service}"]
     # The MDS gets the administrator role because it forwards requests. It has full access to etcd anyway.
-    return [Certificate(NAME, [*names_of(hosts), ADMINISTRATOR.uri])]
+    return [CertificateRequest(NAME, [*server_sans(hosts), ADMINISTRATOR.uri])]
 
 
-def objects(here: Situation) -> list[Manifest]:
-    settings = here.settings
+def objects(context: PlanContext) -> list[Manifest]:
+    settings = context.settings
     return [
         manifests.service(settings, NAME, {"rpc": settings.mds.port, "http": settings.mds.http_port}),
         manifests.disruption_budget(settings, NAME),
         manifests.config_map(
-            settings, settings.mds_service, NAME, {"mds.yaml": configuration(settings, here.etcd_endpoints)}
+            settings, settings.mds_service, NAME, {"mds.yaml": configuration(settings, context.etcd_endpoints)}
         ),
     ]
 
 
-def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-    settings, observed = here.settings, here.observed
+def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    settings, observed = context.settings, context.observed
     known = {node.name for node in observed.nodes}
-    ready = count(here).ready
-    require_role = settings.tls and not legacy_certificate.wanted(settings, observed)
-    done = roll(
+    ready = count(context).ready
+    require_role = settings.tls and not legacy_certificate.is_needed(settings, observed)
+    done = plan_rollout(
         plan,
         "MDS",
         [
             workload(
                 settings,
                 tuple(name for name in settings.nodes if name in known),
-                here.roster.origin + here.roster.told,
+                context.membership.origin + context.membership.told,
                 require_role=require_role,
             )
         ],
-        here.workload,
+        context.workload,
         gate="" if earlier["etcd"].done else "etcd must be updated first",
-        may_create="" if earlier["etcd"].serves else "etcd to have a quorum before the MDS starts",
-        unseen=lambda name: observed.unseen([pod for pod in observed.pods if component_of(pod) == NAME], here.now),
+        creation_blocker="" if earlier["etcd"].serves else "etcd to have a quorum before the MDS starts",
+        unknown_state=lambda name: observed.unknown_state_reason(
+            [pod for pod in observed.pods if component_of(pod) == NAME], context.now
+        ),
     )
-    if plan_mds_spread(settings, observed, here.now, plan, may_act=done and earlier["etcd"].done):
-        plan.spread.append(Spread(MOVING, "MDS pods that share a node are being moved, one at a time"))
+    if plan_mds_spread(settings, observed, context.now, plan, may_act=done and earlier["etcd"].done):
+        plan.spread.append(SpreadProgress(MOVING, "MDS pods that share a node are being moved, one at a time"))
     if earlier["etcd"].serves and not settings.etcd.external:
-        for pod, text in observed.answers.items():
-            if text.startswith(NO_ETCD) and not any(endpoint in text for endpoint in here.etcd_endpoints):
+        for pod, text in observed.readiness_errors.items():
+            if text.startswith(ETCD_UNREACHABLE_PREFIX) and not any(
+                endpoint in text for endpoint in context.etcd_endpoints
+            ):
                 plan.add(Delete("v1", "Pod", pod, f"{pod} knows none of the current etcd members"))
-    if not ready and settings.etcd.external and observed.answers:
+    if not ready and settings.etcd.external and observed.readiness_errors:
         endpoints = ", ".join(settings.etcd.external)
-        todo = f"if etcd at {endpoints} is not reachable, start it or correct spec.etcd.endpoints"
+        hint = f"if etcd at {endpoints} is not reachable, start it or correct spec.etcd.endpoints"
     else:
-        todo = ""
-    report(plan, observed, "MdsReady", NAME, "MDS", ready, settings.mds.count, ready > 0, todo)
-    if observed.another_cluster:
-        plan.findings.append(Finding("MdsReady", False, "AnotherCluster", observed.another_cluster))
+        hint = ""
+    report_readiness(plan, observed, "MdsReady", NAME, "MDS", ready, settings.mds.count, ready > 0, hint)
+    if observed.cluster_id_mismatch:
+        plan.conditions.append(ConditionUpdate("MdsReady", False, "AnotherCluster", observed.cluster_id_mismatch))
     return Progress(ready > 0, done)
 
 
-def count(here: Situation) -> DaemonCount:
-    return DaemonCount(ready=here.ready([here.settings.mds_service]), desired=here.settings.mds.count)
+def count(context: PlanContext) -> DaemonCount:
+    return DaemonCount(ready=context.count_ready([context.settings.mds_service]), desired=context.settings.mds.count)
 
 
-def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
+def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
     return []
 
 
-def workload(settings: Settings, nodes: tuple[str, ...], origin: str = "", *, require_role: bool = False) -> Manifest:
+def workload(
+    settings: ClusterSettings, nodes: tuple[str, ...], origin: str = "", *, require_role: bool = False
+) -> Manifest:
     """Return the MDS's StatefulSet.
 
     Args:
@@ -143,7 +149,7 @@ def workload(settings: Settings, nodes: tuple[str, ...], origin: str = "", *, re
         require_role=legacy_certificate.REQUIRE_ROLE if require_role else "",
         port=options.port,
         http_port=options.http_port,
-        sources=manifests.sources(settings, f"{settings.name}-mds", "mds.yaml", "mds"),
+        sources=manifests.projected_sources(settings, f"{settings.name}-mds", "mds.yaml", "mds"),
         etcd_secret=own or settings.etcd.external_secret,
         # These paths are passed in the environment. Pods from before etcd had its own CA read the same configuration
         # file but lack the volume.
@@ -151,7 +157,7 @@ def workload(settings: Settings, nodes: tuple[str, ...], origin: str = "", *, re
     )
 
 
-def configuration(settings: Settings, endpoints: list[str]) -> str:
+def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
     etcd: dict[str, Any] = {"endpoints": endpoints}
     if settings.etcd.external:
         etcd["prefix"] = f"/curve/{settings.namespace}/{settings.name}/"

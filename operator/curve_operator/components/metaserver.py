@@ -5,36 +5,36 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from curve_operator.api.cluster_status import DaemonCount
-from curve_operator.components.base import Certificate, Progress, Situation, names_of
-from curve_operator.components.replica_server import PoolWish, Replicas
-from curve_operator.model.actions import CreatePool, Finding, Plan, RaiseFeatureLevel
-from curve_operator.model.placement import Layout
-from curve_operator.model.settings import MetaserverSettings, Settings, StorageSettings, options_of
-from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, Reader
+from curve_operator.components.base import CertificateRequest, PlanContext, Progress, server_sans
+from curve_operator.components.replica_server import PoolSpec, ReplicaServers
+from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan, RaiseFeatureLevel
+from curve_operator.model.placement import ClusterLayout
+from curve_operator.model.settings import ClusterSettings, MetaserverSettings, StorageSettings, options_of
+from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SYSTEM_DIRECTORIES, SpecReader
 from curve_operator.names import META_POOL, OBJECT_SERVER
 from curve_operator.planning.manifests import Manifest
-from curve_operator.planning.scale_in import Disks, plan_scale_in
+from curve_operator.planning.scale_in import DiskSet, plan_scale_in
 from curve_storage.feature_level import Feature
 
 NAME = "metaserver"
-WIPE = "--directory"
+WIPE_OPTION = "--directory"
 REQUESTS = {"requests": {"cpu": "100m", "memory": "512Mi"}}
-LEVEL = Feature.FILE_SYSTEMS.level
-BESIDE_DISKS = f"{DEFAULT_DATA_DIR}-meta"
+REQUIRED_FEATURE_LEVEL = Feature.FILE_SYSTEMS.level
+FALLBACK_DATA_DIR = f"{DEFAULT_DATA_DIR}-meta"
 """The default parent directory if dataDir is a chunkserver's disk.
 
 A default must always work, because a chart upgrade alone can add metaservers to a cluster.
 """
 
 
-def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
+def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettings | None:
     """Parse and validate `spec.metaserver`. Return None if the cluster has no metaservers."""
     spec = reader.spec
     given = spec.metaserver
     if given is None:
         return None
-    nodes = tuple(dict.fromkeys(given.nodes or (() if storage.wanted else spec.nodes) or ()))
-    if not nodes and not storage.wanted:
+    nodes = tuple(dict.fromkeys(given.nodes or (() if storage.enabled else spec.nodes) or ()))
+    if not nodes and not storage.enabled:
         reader.problems.append("no nodes for metaservers: list them in spec.nodes")
     replicas = given.pool.replicas or storage.pool.replicas
     zones = given.pool.zones or (replicas if given.pool.replicas else storage.pool.zones or replicas)
@@ -49,17 +49,17 @@ def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
         reader.problems.append(f"metaserver.port and metaserver.httpPort are both {given.port}: give two ports")
     disks = {disk.path for request in storage.requests for disk in request.disks} | {d.path for d in storage.disks}
     directory = (given.directory or reader.own_directory).rstrip("/")
-    if not given.directory and (around := _overlapped(directory, disks)):
-        directory = f"{BESIDE_DISKS}/{reader.folder}"
+    if not given.directory and (overlapping := _overlapping_disks(directory, disks)):
+        directory = f"{FALLBACK_DATA_DIR}/{reader.subdirectory}"
         reader.notes.append(
-            f"new metaservers store their data in {directory}, outside the disk {around[0]}: set "
+            f"new metaservers store their data in {directory}, outside the disk {overlapping[0]}: set "
             "metaserver.directory to choose another location"
         )
     if directory in SYSTEM_DIRECTORIES or directory.startswith("/dev/"):
         reader.problems.append(
             f"metaserver.directory: {given.directory} is a system directory: use a dedicated directory"
         )
-    for path in _overlapped(directory, disks):
+    for path in _overlapping_disks(directory, disks):
         reader.problems.append(
             f"metaservers in {directory} would overlap the disk {path}: set another metaserver.directory"
         )
@@ -87,7 +87,7 @@ def read(reader: Reader, storage: StorageSettings) -> MetaserverSettings | None:
     )
 
 
-def _overlapped(directory: str, disks: Iterable[str]) -> list[str]:
+def _overlapping_disks(directory: str, disks: Iterable[str]) -> list[str]:
     """Return the disks that contain `directory` or are inside one of its metaserver subdirectories."""
     return [
         path
@@ -96,90 +96,104 @@ def _overlapped(directory: str, disks: Iterable[str]) -> list[str]:
     ]
 
 
-def _replicas(settings: Settings, wanted: MetaserverSettings) -> Replicas:
-    return Replicas(settings, NAME, "MetaserverReady", wanted.port, wanted.http_port, META_POOL, wanted.pods, REQUESTS)
+def _replicas(settings: ClusterSettings, desired: MetaserverSettings) -> ReplicaServers:
+    return ReplicaServers(
+        settings, NAME, "MetaserverReady", desired.port, desired.http_port, META_POOL, desired.pods, REQUESTS
+    )
 
 
-def certificates(settings: Settings) -> list[Certificate]:
+def certificates(settings: ClusterSettings) -> list[CertificateRequest]:
     """Return the certificates of metaservers and object servers. Only the cluster's reconcile may use its CA."""
     if settings.metaserver is None:
         return []
-    return [_replicas(settings, settings.metaserver).certificate(), Certificate(OBJECT_SERVER, names_of([]))]
+    return [_replicas(settings, settings.metaserver).certificate(), CertificateRequest(OBJECT_SERVER, server_sans([]))]
 
 
-def objects(here: Situation) -> list[Manifest]:
-    wanted = here.settings.metaserver
-    if wanted is None:
+def objects(context: PlanContext) -> list[Manifest]:
+    desired = context.settings.metaserver
+    if desired is None:
         return []
-    return _replicas(here.settings, wanted).objects(here, here.where.metaservers)
+    return _replicas(context.settings, desired).objects(context, context.layout.metaservers)
 
 
-def _may_start(here: Situation) -> bool:
+def _may_start(context: PlanContext) -> bool:
     """Return whether metaservers exist or the feature level allows them.
 
     Below that level they could only wait, and the previous release would not recognize them after a downgrade.
     """
-    observed = here.observed
-    return bool(observed.existing(NAME) or observed.remembered(NAME)) or observed.mds.level >= LEVEL
-
-
-def pool_of(wanted: MetaserverSettings) -> CreatePool:
-    return CreatePool(META_POOL, wanted.replicas, wanted.zones, wanted.copysets, 0, meta=True)
-
-
-def advance(here: Situation, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-    wanted, where = here.settings.metaserver, here.where
-    create = pool_of(wanted) if wanted else None
-    disks = Disks(
-        "MetaserversRemoved", where.metaservers, where.metaservers_removed, create, where.missing_nodes, where.crowding
+    observed = context.observed
+    return (
+        bool(observed.existing(NAME) or observed.recorded_in_status(NAME))
+        or observed.mds.level >= REQUIRED_FEATURE_LEVEL
     )
-    leaving = plan_scale_in(here.observed, disks, here.now, plan)
-    if wanted is None or create is None:
+
+
+def pool_of(desired: MetaserverSettings) -> CreatePool:
+    return CreatePool(META_POOL, desired.replicas, desired.zones, desired.copysets, 0, meta=True)
+
+
+def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    desired, layout = context.settings.metaserver, context.layout
+    create = pool_of(desired) if desired else None
+    disks = DiskSet(
+        "MetaserversRemoved",
+        layout.metaservers,
+        layout.metaservers_removed,
+        create,
+        layout.missing_nodes,
+        layout.crowding,
+    )
+    leaving = plan_scale_in(context.observed, disks, context.now, plan)
+    if desired is None or create is None:
         return Progress(True, True)
-    if not _may_start(here):
-        _plan_level(here, plan)
+    if not _may_start(context):
+        _plan_level(context, plan)
         return Progress(False, True)
-    if len(where.metaservers) < wanted.count:
-        plan.wait(
-            f"nodes for metaservers: only {len(where.metaservers)} of {wanted.count} can be placed; add nodes, or "
+    if len(layout.metaservers) < desired.count:
+        plan.wait_for(
+            f"nodes for metaservers: only {len(layout.metaservers)} of {desired.count} can be placed; add nodes, or "
             "list them in spec.metaserver.nodes"
         )
-    daemons = _replicas(here.settings, wanted)
-    first = "" if all(each.done for each in earlier.values()) else "the other daemons must be updated first"
-    progress = daemons.roll(here, plan, where.metaservers, leaving, first)
-    pool = PoolWish(
+    daemons = _replicas(context.settings, desired)
+    blocker = "" if all(each.done for each in earlier.values()) else "the other daemons must be updated first"
+    progress = daemons.plan_rollout(context, plan, layout.metaservers, leaving, blocker)
+    pool = PoolSpec(
         create,
         "MetaPoolReady",
         "add nodes, list them in spec.metaserver.nodes, or reduce the replicas or zones in spec.metaserver.pool",
     )
-    daemons.plan_pool(here, plan, where.metaservers, pool, mds_serves=earlier["mds"].serves)
+    daemons.plan_pool(context, plan, layout.metaservers, pool, mds_serves=earlier["mds"].serves)
     return progress
 
 
-def _plan_level(here: Situation, plan: Plan) -> None:
+def _plan_level(context: PlanContext, plan: Plan) -> None:
     """Raise the feature level of a new cluster, or report that file systems need a higher level.
 
     A cluster that has a pool may have been upgraded from the previous release. Only its administrator may rule out a
     downgrade.
     """
-    mds = here.observed.mds
+    mds = context.observed.mds
     if not mds.known:
-        plan.findings.append(Finding("MetaserverReady", None, "NoMds", mds.error))
+        plan.conditions.append(ConditionUpdate("MetaserverReady", None, "NoMds", mds.error))
         return
-    if not mds.pools and mds.next_level >= LEVEL and not here.observed.status.get("poolCreated"):
-        plan.require(RaiseFeatureLevel("the cluster is new, and file systems need a higher feature level"))
-        plan.findings.append(
-            Finding("MetaserverReady", False, "Starting", "raising the feature level before starting the metaservers")
+    if not mds.pools and mds.next_level >= REQUIRED_FEATURE_LEVEL and not context.observed.status.get("poolCreated"):
+        plan.require_feature_level(
+            RaiseFeatureLevel("the cluster is new, and file systems need a higher feature level")
+        )
+        plan.conditions.append(
+            ConditionUpdate(
+                "MetaserverReady", False, "Starting", "raising the feature level before starting the metaservers"
+            )
         )
         return
-    text = f"file systems need feature level {LEVEL}: {mds.level_note or 'the MDS must be upgraded first'}"
-    plan.findings.append(Finding("MetaserverReady", None, "FeatureLevel", text))
+    text = f"file systems need feature level {REQUIRED_FEATURE_LEVEL}: {mds.level_note or 'the MDS must be upgraded first'}"
+    plan.conditions.append(ConditionUpdate("MetaserverReady", None, "FeatureLevel", text))
 
 
-def count(here: Situation) -> DaemonCount:
-    slots = [slot.name for slot in here.where.metaservers] if _may_start(here) else []
-    return DaemonCount(ready=here.ready(slots), desired=len(slots))
+def count(context: PlanContext) -> DaemonCount:
+    slots = [slot.name for slot in context.layout.metaservers] if _may_start(context) else []
+    return DaemonCount(ready=context.count_ready(slots), desired=len(slots))
 
 
-def host_paths(settings: Settings, where: Layout) -> list[tuple[str, str]]:
-    return [(slot.node, slot.disk.path) for slot in where.metaservers]
+def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
+    return [(slot.node, slot.disk.path) for slot in layout.metaservers]

@@ -8,26 +8,26 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from curve_operator import names
-from curve_operator.components.base import Certificate, Progress, Situation, names_of, report
+from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
 from curve_operator.model import daemon_config
-from curve_operator.model.actions import CreatePool, Finding, Plan
-from curve_operator.model.daemon_config import DATA, KEYRING, TLS
-from curve_operator.model.daemon_ids import identities
-from curve_operator.model.observed import Observed, component_of, ready_since
-from curve_operator.model.placement import Existing, Slot
-from curve_operator.model.settings import DiskRequest, PodOptions, Settings
+from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
+from curve_operator.model.daemon_config import DATA_PATH, KEYRING, TLS
+from curve_operator.model.daemon_ids import match_daemon_ids
+from curve_operator.model.observed import ObservedCluster, component_of, ready_since
+from curve_operator.model.placement import ExistingDaemon, Slot
+from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptions
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
-from curve_operator.planning.rollout import keep, roll, template_of
+from curve_operator.planning.rollout import plan_objects, plan_rollout, template_hash
 
-CATCH_UP = timedelta(seconds=15)
+CATCH_UP_DELAY = timedelta(seconds=15)
 """The delay between one daemon becoming ready and the next restart, in which the MDS notices any effects."""
-PATIENCE = timedelta(minutes=10)
+REGISTRATION_TIMEOUT = timedelta(minutes=10)
 """The cluster's age after which a pool is created without the missing disks, if the others suffice."""
 
 
 @dataclass(frozen=True)
-class Replicas:
+class ReplicaServers:
     """The chunkservers or the metaservers of a cluster.
 
     Attributes:
@@ -36,8 +36,8 @@ class Replicas:
         resources: The default resource requests.
     """
 
-    settings: Settings
-    role: str
+    settings: ClusterSettings
+    component: str
     condition: str
     port: int
     http_port: int
@@ -46,33 +46,37 @@ class Replicas:
     resources: dict[str, Any]
     wipe_devices: bool = False
 
-    def certificate(self) -> Certificate:
-        return Certificate(self.role, names_of([f"*.{self.settings.name}-{self.role}.{self.settings.namespace}.svc"]))
+    def certificate(self) -> CertificateRequest:
+        return CertificateRequest(
+            self.component, server_sans([f"*.{self.settings.name}-{self.component}.{self.settings.namespace}.svc"])
+        )
 
-    def objects(self, here: Situation, slots: Sequence[Slot]) -> list[Manifest]:
-        settings, cluster_id = self.settings, here.observed.cluster_id
-        service = manifests.service(settings, self.role, {"data": self.port, "http": self.http_port})
-        served = {name for name, each in identities(here.observed).items() if each.id} if self.wipe_devices else ()
+    def objects(self, context: PlanContext, slots: Sequence[Slot]) -> list[Manifest]:
+        settings, cluster_id = self.settings, context.observed.cluster_id
+        service = manifests.service(settings, self.component, {"data": self.port, "http": self.http_port})
+        served = (
+            {name for name, each in match_daemon_ids(context.observed).items() if each.id} if self.wipe_devices else ()
+        )
         return [service, *(self.config_map(slot, cluster_id, served=slot.name in served) for slot in slots)]
 
     def config_map(self, slot: Slot, cluster_id: str, *, served: bool) -> Manifest:
         files = {
-            f"{self.role}.yaml": self.configuration(slot),
-            manifests.OWNER: daemon_config.owner_json(self.settings, cluster_id, served=served),
+            f"{self.component}.yaml": self.configuration(slot),
+            manifests.OWNER_FILE: daemon_config.owner_json(self.settings, cluster_id, served=served),
         }
-        return manifests.config_map(self.settings, slot.name, self.role, files)
+        return manifests.config_map(self.settings, slot.name, self.component, files)
 
     def configuration(self, slot: Slot) -> str:
         config: dict[str, Any] = {
             "name": slot.name,
             # The store is a subdirectory, next to the marker that `disk prepare` writes.
-            "data": f"{DATA}/store",
+            "data": f"{DATA_PATH}/store",
             "listen": f"0.0.0.0:{self.port}",
             "advertise": f"127.0.0.1:{self.port}",
             "http": f"0.0.0.0:{self.http_port}",
             "mds": self.settings.mds_addresses,
-            "server": slot.told[1],
-            "zone": slot.told[0],
+            "server": slot.reported_domain[1],
+            "zone": slot.reported_domain[0],
             "physical_pool": self.pool,
             "keyring": KEYRING,
             "log_level": self.settings.log_level,
@@ -80,30 +84,34 @@ class Replicas:
         if slot.disk.size:
             config["pool"] = {"size": slot.disk.size}
         elif slot.disk.percent:
-            config["pool"] = {"size": f"{min(slot.disk.percent, daemon_config.MAX_PERCENT)}%"}
+            config["pool"] = {"size": f"{min(slot.disk.percent, daemon_config.MAX_POOL_PERCENT)}%"}
         if self.settings.tls:
             config["tls"] = TLS
         return daemon_config.dump(daemon_config.merge(config, self.pods.config))
 
     def workload(self, slot: Slot) -> Manifest:
-        settings, role = self.settings, self.role
+        settings, role = self.settings, self.component
         labels = names.labels(settings.name, role)
         device = slot.disk.device
         serve = [f"curve-{role}", "--config", f"/etc/curve/{role}.yaml"]
-        prepare = ["curve-operator", "disk", "prepare", "--cluster", settings.uid, "--mount", DATA]
+        prepare = ["curve-operator", "disk", "prepare", "--cluster", settings.uid, "--mount", DATA_PATH]
         mounts: list[dict[str, Any]] = [
             {"name": "config", "mountPath": "/etc/curve", "readOnly": True},
-            {"name": "data", "mountPath": DATA},
+            {"name": "data", "mountPath": DATA_PATH},
             {"name": "tmp", "mountPath": "/tmp"},
         ]
         if device:
             prepare += ["--device", slot.disk.path, *(["--wipe"] if self.wipe_devices else [])]
-            serve = ["curve-operator", "disk", "serve", "--device", slot.disk.path, "--mount", DATA, "--", *serve]
+            serve = ["curve-operator", "disk", "serve", "--device", slot.disk.path, "--mount", DATA_PATH, "--", *serve]
             mounts.append({"name": "dev", "mountPath": "/dev"})
         # Mounting a device requires a privileged container. A directory requires only root's file access.
-        security = {"privileged": True} if device else manifests.OWNER_OF_FILES
+        security = {"privileged": True} if device else manifests.HOST_PATH_SECURITY_CONTEXT
         # The file is optional, so that the pod can also start with an older operator's ConfigMap after a downgrade.
-        owner = {"name": slot.name, "items": [{"key": manifests.OWNER, "path": manifests.OWNER}], "optional": True}
+        owner = {
+            "name": slot.name,
+            "items": [{"key": manifests.OWNER_FILE, "path": manifests.OWNER_FILE}],
+            "optional": True,
+        }
         return manifests.render(
             settings,
             "replicas.yaml.j2",
@@ -118,7 +126,7 @@ class Replicas:
                 names.ANNOTATION_PATH: slot.disk.path,
                 names.ANNOTATION_ZONE: slot.zone,
                 names.ANNOTATION_SERVER: slot.server,
-                **({names.ANNOTATION_JOINS: slot.joins} if slot.joins else {}),
+                **({names.ANNOTATION_TARGET_ZONE: slot.target_zone} if slot.target_zone else {}),
             },
             service=f"{settings.name}-{role}",
             image=settings.image,
@@ -133,11 +141,11 @@ class Replicas:
             http_port=self.http_port,
             device=device,
             path=slot.disk.path,
-            sources=[*manifests.sources(settings, slot.name, f"{role}.yaml", role), {"configMap": owner}],
+            sources=[*manifests.projected_sources(settings, slot.name, f"{role}.yaml", role), {"configMap": owner}],
         )
 
-    def roll(
-        self, here: Situation, plan: Plan, slots: Sequence[Slot], removed: Sequence[Existing], first: str
+    def plan_rollout(
+        self, context: PlanContext, plan: Plan, slots: Sequence[Slot], removed: Sequence[ExistingDaemon], blocker: str
     ) -> Progress:
         """Plan the daemons' StatefulSets and set their readiness condition.
 
@@ -145,49 +153,51 @@ class Replicas:
             removed: Daemons that are no longer in the spec and keep running until they are drained.
             blocker: A message about the components that must be updated first, or "".
         """
-        observed = here.observed
-        leaving = [self._leaving(here, plan, item) for item in removed]
-        ready = here.ready([slot.name for slot in slots])
+        observed = context.observed
+        leaving = [self._removed_workload(context, plan, item) for item in removed]
+        ready = context.count_ready([slot.name for slot in slots])
         # If only one failure domain is unready, it gets the new settings immediately, since they may be the fix. If
         # several are, the daemons that still send heartbeats are restarted in turn.
         domains = {slot.name: (slot.node, slot.zone) for slot in slots}
         domains |= {item.name: (item.node, item.zone) for item in removed}
-        several = len({domains[name] for name in domains if not here.ready([name])}) > 1
-        done = roll(
+        several = len({domains[name] for name in domains if not context.count_ready([name])}) > 1
+        done = plan_rollout(
             plan,
-            f"{self.role}(s)",
+            f"{self.component}(s)",
             [*(self.workload(slot) for slot in slots), *leaving],
-            here.workload,
-            gate=first or self._gate(observed, here.now),
+            context.workload,
+            gate=blocker or self._restart_blocker(observed, context.now),
             pods=observed.pods_of,
-            unseen=lambda name: observed.unseen(observed.pods_of(name), here.now),
+            unknown_state=lambda name: observed.unknown_state_reason(observed.pods_of(name), context.now),
             serving={name for name in domains if several and (view := observed.view_of(name)) and view.serving},
         )
         good = ready == len(slots) > 0
-        report(plan, observed, self.condition, self.role, f"{self.role}s", ready, len(slots), good)
+        report_readiness(plan, observed, self.condition, self.component, f"{self.component}s", ready, len(slots), good)
         return Progress(good, done)
 
-    def _leaving(self, here: Situation, plan: Plan, item: Existing) -> Manifest:
+    def _removed_workload(self, context: PlanContext, plan: Plan, item: ExistingDaemon) -> Manifest:
         """Return the StatefulSet of a daemon that was removed from the spec, and plan its ConfigMap.
 
         The disk settings are taken from the live objects.
         """
-        live: Any = here.workload(item.name)
+        live: Any = context.workload(item.name)
         pod = live["spec"]["template"]["spec"]
-        pool = here.observed.configuration(item.name, self.role).get("pool")
+        pool = context.observed.configuration(item.name, self.component).get("pool")
         size = pool.get("size", "") if isinstance(pool, dict) else ""
         disk = DiskRequest(item.path, device=any(each["name"] == "dev" for each in pod["volumes"]), size=size)
-        slot = Slot(item.name, item.node, disk, item.zone, item.server or item.node, item.joins)
-        keep(plan, [self.config_map(slot, here.observed.cluster_id, served=self.wipe_devices)], here.observed.get)
+        slot = Slot(item.name, item.node, disk, item.zone, item.server or item.node, item.target_zone)
+        plan_objects(
+            plan, [self.config_map(slot, context.observed.cluster_id, served=self.wipe_devices)], context.observed.get
+        )
         same = self.workload(slot)
-        if template_of(same) == template_of(live):
+        if template_hash(same) == template_hash(live):
             return same
         # The pod must be able to restart on the node with its data, whatever the spec selects now, and its device must
         # not be wiped.
         pods = replace(self.pods, node_selector={}, node_affinity={}, tolerations=pod.get("tolerations") or [])
         return replace(self, pods=pods, wipe_devices=False).workload(slot)
 
-    def _gate(self, observed: Observed, now: datetime) -> str:
+    def _restart_blocker(self, observed: ObservedCluster, now: datetime) -> str:
         """Return why a healthy daemon must not be restarted now, or "" if one may be."""
         mds = observed.mds
         if not mds.known:
@@ -199,57 +209,59 @@ class Replicas:
             return f"{'metaserver' if offline[0].meta else 'chunkserver'} {offline[0].id} is offline"
         for pod in observed.pods:
             since = ready_since(pod)
-            if since is not None and now - since < CATCH_UP and component_of(pod) == self.role:
+            if since is not None and now - since < CATCH_UP_DELAY and component_of(pod) == self.component:
                 return f"{pod['metadata']['name']} has just become ready, and its copysets must catch up first"
         return ""
 
     def plan_pool(
-        self, here: Situation, plan: Plan, slots: Sequence[Slot], wanted: PoolWish, *, mds_serves: bool
+        self, context: PlanContext, plan: Plan, slots: Sequence[Slot], desired: PoolSpec, *, mds_serves: bool
     ) -> None:
         """Plan the creation of the pool once enough daemons have registered, and set the pool's condition."""
-        mds, pool = here.observed.mds, wanted.pool
+        mds, pool = context.observed.mds, desired.pool
 
-        def found(ok: bool | None, reason: str, text: str) -> None:
-            plan.findings.append(Finding(wanted.condition, ok, reason, text))
+        def set_condition(ok: bool | None, reason: str, text: str) -> None:
+            plan.conditions.append(ConditionUpdate(desired.condition, ok, reason, text))
 
         if not mds_serves or not mds.known:
-            found(None, "NoMds", f"pool {pool.name}: {mds.error}")
+            set_condition(None, "NoMds", f"pool {pool.name}: {mds.error}")
             if mds_serves:
-                plan.wait(f"the MDS to respond: {mds.error}")
+                plan.wait_for(f"the MDS to respond: {mds.error}")
             return
         present = mds.pool(pool.name)
         if present is not None:
             healthy = present.copysets_healthy == present.copysets
             text = f"{present.copysets_healthy} of {present.copysets} copysets healthy"
-            found(True, "Healthy" if healthy else "CopysetsDegraded", text)
+            set_condition(True, "Healthy" if healthy else "CopysetsDegraded", text)
             return
-        views = {slot.name: here.observed.view_of(slot.name) for slot in slots}
+        views = {slot.name: context.observed.view_of(slot.name) for slot in slots}
         online = {name: view for name, view in views.items() if view is not None and view.online}
         missing = [slot.name for slot in slots if slot.name not in online]
         zones = {view.zone for view in online.values()}
         enough = len(online) >= pool.replicas and len(zones) >= pool.zones
-        many = f"{self.role}s"
-        if missing and not (enough and here.now - here.observed.created > PATIENCE):
-            text = f"pool {pool.name}: {len(online)} of {len(slots)} {many} registered; missing {missing[0]}"
-            plan.wait(text)
-            found(False, f"WaitingFor{many.capitalize()}", text)
+        plural = f"{self.component}s"
+        if missing and not (enough and context.now - context.observed.created > REGISTRATION_TIMEOUT):
+            text = f"pool {pool.name}: {len(online)} of {len(slots)} {plural} registered; missing {missing[0]}"
+            plan.wait_for(text)
+            set_condition(False, f"WaitingFor{plural.capitalize()}", text)
             return
         if not enough:
             text = (
-                f"pool {pool.name} needs {pool.replicas} {many} in {pool.zones} zones, but there are {len(online)} "
-                f"in {len(zones)}: {wanted.todo}"
+                f"pool {pool.name} needs {pool.replicas} {plural} in {pool.zones} zones, but there are {len(online)} "
+                f"in {len(zones)}: {desired.hint}"
             )
-            plan.wait(text)
-            found(False, f"TooFew{many.capitalize()}", text)
+            plan.wait_for(text)
+            set_condition(False, f"TooFew{plural.capitalize()}", text)
             return
-        copysets = pool.copysets or max(wanted.each * len(online) // pool.replicas, 1 if wanted.each else 0)
-        why = f"{len(online)} {many} in {len(zones)} zones are registered"
+        copysets = pool.copysets or max(
+            desired.copysets_per_daemon * len(online) // pool.replicas, 1 if desired.copysets_per_daemon else 0
+        )
+        why = f"{len(online)} {plural} in {len(zones)} zones are registered"
         plan.add(replace(pool, copysets=copysets, reason=why))
-        found(False, "Creating", f"pool {pool.name} is being created")
+        set_condition(False, "Creating", f"pool {pool.name} is being created")
 
 
 @dataclass(frozen=True)
-class PoolWish:
+class PoolSpec:
     """A desired pool and how to report on it.
 
     Attributes:
@@ -260,5 +272,5 @@ class PoolWish:
 
     pool: CreatePool
     condition: str
-    todo: str
-    each: int = 0
+    hint: str
+    copysets_per_daemon: int = 0

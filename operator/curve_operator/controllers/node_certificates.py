@@ -19,41 +19,41 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from curve_operator import names
 from curve_operator.controllers.cluster.secrets import parse_authority
-from curve_operator.kube.client import Kube, Manifest
+from curve_operator.kube.client import KubeClient, Manifest
 from curve_operator.pki import authority as tls
 from curve_storage.errors import CurveError, PermissionDenied, Unavailable
-from curve_storage.rpc.caller_identity import Caller, Role
+from curve_storage.rpc.caller_identity import Caller, CallerRole
 from curve_storage.telemetry import logs
 
 LIFETIME = timedelta(days=90)
 ACCOUNT = "curve-csi-node"
 _REQUESTS = ("certificates.k8s.io/v1", "CertificateSigningRequest")
 _SELECTOR = f"{names.LABEL_NAME}=curve-csi"
-_AGAIN = 20
+_WATCH_SECONDS = 20
 """Seconds after which the watch restarts, which retries the CSRs that could not be processed."""
-_PAUSE = 2.0
+_RETRY_SECONDS = 2.0
 """Seconds to wait after the watch has failed."""
 
 log = logs.get("curve_operator.controllers.node_certificates")
 
 
-class Addressee(NamedTuple):
+class SignerCluster(NamedTuple):
     """The cluster that a CSR's signer name refers to."""
 
     namespace: str
     cluster: str
 
 
-def addressee(request: Mapping[str, Any]) -> Addressee | None:
+def signer_cluster(request: Mapping[str, Any]) -> SignerCluster | None:
     """Return the cluster that should sign the CSR, or None if it is for another signer or already finished."""
     domain, _, path = request["spec"]["signerName"].partition("/")
     namespace, _, cluster = path.partition(".")
     status = request.get("status") or {}
     ended = status.get("certificate") or any(each["type"] != "Approved" for each in status.get("conditions") or ())
-    return Addressee(namespace, cluster) if domain == names.GROUP and cluster and not ended else None
+    return SignerCluster(namespace, cluster) if domain == names.GROUP and cluster and not ended else None
 
 
-def asking_pod(request: Mapping[str, Any], namespace: str) -> tuple[str, str]:
+def requesting_pod(request: Mapping[str, Any], namespace: str) -> tuple[str, str]:
     """Return the name and UID of the pod that submitted the CSR.
 
     Raises:
@@ -89,10 +89,10 @@ def certify(request: Mapping[str, Any], node: str, authority: tls.Authority, now
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise PermissionDenied("the request has no ECDSA key")
-    return tls.certify(authority, f"node {node}"[:64], [Caller(Role.NODE, node).uri], key, now, LIFETIME)
+    return tls.certify(authority, f"node {node}"[:64], [Caller(CallerRole.NODE, node).uri], key, now, LIFETIME)
 
 
-async def answer(kube: Kube, request: Manifest, to: Addressee, now: datetime) -> None:
+async def process_request(kube: KubeClient, request: Manifest, signer: SignerCluster, now: datetime) -> None:
     """Approve and sign the CSR, or deny it.
 
     Raises:
@@ -100,58 +100,59 @@ async def answer(kube: Kube, request: Manifest, to: Addressee, now: datetime) ->
     """
     name = request["metadata"]["name"]
 
-    async def conclude(verdict: str, message: str) -> None:
+    async def add_condition(condition_type: str, message: str) -> None:
         # The CSR is already approved. An approval cannot be withdrawn, so a denial is recorded as Failed.
         if (request.get("status") or {}).get("conditions"):
-            if verdict == "Approved":
+            if condition_type == "Approved":
                 return
-            verdict = "Failed"
-        condition = {"type": verdict, "status": "True", "reason": "CurveOperator", "message": message}
+            condition_type = "Failed"
+        condition = {"type": condition_type, "status": "True", "reason": "CurveOperator", "message": message}
         body = {"status": {"conditions": [*((request.get("status") or {}).get("conditions") or ()), condition]}}
-        await kube.patch(*_REQUESTS, name, "", body, subresource="status" if verdict == "Failed" else "approval")
+        await kube.patch(*_REQUESTS, name, "", body, subresource="status" if condition_type == "Failed" else "approval")
 
     try:
-        pod_name, uid = asking_pod(request, to.namespace)
+        pod_name, uid = requesting_pod(request, signer.namespace)
     except PermissionDenied as refusal:
-        return await conclude("Denied", refusal.what)
-    pod = await kube.get("v1", "Pod", pod_name, to.namespace)
-    authority = await _authority(kube, to)
+        return await add_condition("Denied", refusal.what)
+    pod = await kube.get("v1", "Pod", pod_name, signer.namespace)
+    authority = await _authority(kube, signer)
     try:
         node = node_of(pod, uid)
         certificate = certify(request, node, authority, now)
     except PermissionDenied as refusal:
-        return await conclude("Denied", refusal.what)
-    await conclude("Approved", f"pod {pod_name} is on node {node}")
+        return await add_condition("Denied", refusal.what)
+    await add_condition("Approved", f"pod {pod_name} is on node {node}")
     signed = {"status": {"certificate": base64.b64encode(certificate).decode()}}
     await kube.patch(*_REQUESTS, name, "", signed, subresource="status")
-    log.info("issued a node certificate", node=node, cluster=f"{to.namespace}/{to.cluster}")
+    log.info("issued a node certificate", node=node, cluster=f"{signer.namespace}/{signer.cluster}")
 
 
-async def _authority(kube: Kube, to: Addressee) -> tls.Authority:
+async def _authority(kube: KubeClient, signer: SignerCluster) -> tls.Authority:
     """Return the cluster's CA. The labels are checked, so that another CA whose Secret has this name is not used."""
-    secret = await kube.get("v1", "Secret", f"{to.cluster}-ca", to.namespace) or {}
-    ours = names.labels(to.cluster).items() <= (secret.get("metadata", {}).get("labels") or {}).items()
+    secret = await kube.get("v1", "Secret", f"{signer.cluster}-ca", signer.namespace) or {}
+    ours = names.labels(signer.cluster).items() <= (secret.get("metadata", {}).get("labels") or {}).items()
     authority = parse_authority(secret) if ours else None
     if authority is None:
         raise Unavailable(
-            "the cluster does not exist or has no certificate authority yet", where=f"{to.namespace}/{to.cluster}"
+            "the cluster does not exist or has no certificate authority yet",
+            where=f"{signer.namespace}/{signer.cluster}",
         )
     return authority
 
 
-async def serve(kube: Kube, namespaces: Sequence[str]) -> None:
+async def serve(kube: KubeClient, namespaces: Sequence[str]) -> None:
     """Process CSRs for the clusters in `namespaces`, or in all namespaces if it is empty, until cancelled."""
     while True:
         try:
-            async for request in kube.watch(*_REQUESTS, _SELECTOR, _AGAIN):
-                to = addressee(request)
-                if to is None or (namespaces and to.namespace not in namespaces):
+            async for request in kube.watch(*_REQUESTS, _SELECTOR, _WATCH_SECONDS):
+                signer = signer_cluster(request)
+                if signer is None or (namespaces and signer.namespace not in namespaces):
                     continue
                 try:
                     # Read the current state, because the operator's own approval also produces a watch event.
                     fresh = await kube.get(*_REQUESTS, request["metadata"]["name"])
-                    if fresh is not None and addressee(fresh) == to:
-                        await answer(kube, fresh, to, datetime.now(UTC))
+                    if fresh is not None and signer_cluster(fresh) == signer:
+                        await process_request(kube, fresh, signer, datetime.now(UTC))
                 except CurveError as error:
                     log.warning(
                         "cannot process a node's certificate signing request yet; will retry",
@@ -160,4 +161,4 @@ async def serve(kube: Kube, namespaces: Sequence[str]) -> None:
                     )
         except CurveError as error:
             log.warning("failed to watch certificate signing requests; retrying", reason=str(error))
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_RETRY_SECONDS)

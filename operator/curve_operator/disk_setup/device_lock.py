@@ -13,7 +13,7 @@ import os
 import struct
 
 
-def claim(uuid: str) -> int | None:
+def try_lock(uuid: str) -> int | None:
     """Lock the file system with this UUID and return the lock's file descriptor, or None if it is already locked.
 
     The lock is held until the descriptor is closed, and survives exec.

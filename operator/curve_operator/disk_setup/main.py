@@ -23,30 +23,30 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from curve_operator.disk_setup import store_owner
-from curve_operator.disk_setup.device_lock import claim
+from curve_operator.disk_setup.device_lock import try_lock
 
 MARKER = ".curve-cluster"
 """The file that records which cluster owns a disk or directory."""
-COPY = MARKER + ".copy"
+MARKER_COPY = MARKER + ".copy"
 """A second copy of the marker, so that one corrupt bit does not make a disk look like another cluster's."""
 LABEL = "curve-data"
 TERMINATION_LOG = Path("/dev/termination-log")
-OWNER = Path("/etc/curve/owner.json")
+OWNER_FILE = Path("/etc/curve/owner.json")
 """The cluster's identity, written by the operator. It is a file because older images reject unknown options."""
 ETCD_DATABASE = Path("member", "member", "snap", "db")
 """The database file, relative to an etcd member's directory. A running etcd holds a lock on it."""
 ETCD_SERVICE = "ETCD_SERVICE"
 """The environment variable with the DNS domain of this cluster's etcd members. Older operators do not set it."""
 _PEER = re.compile(rb'"peerURLs":\["https?://([^":/]+)')
-TOOL_TIMEOUT = 600
+TOOL_TIMEOUT_SECONDS = 600
 """The timeout of external tools such as mkfs, in seconds."""
-HEAD = 1 << 20
+HEAD_BYTES = 1 << 20
 """The number of bytes at the start of a device that must be zero for it to count as blank."""
-HARMLESS = {"lost+found", MARKER, COPY, MARKER + ".new"}
+IGNORED_ENTRIES = {"lost+found", MARKER, MARKER_COPY, MARKER + ".new"}
 """Directory entries that do not make a directory count as non-empty."""
 
 
-class Refused(Exception):
+class DiskSetupError(Exception):
     """An operation on a disk was refused or failed. The message is meant for the administrator."""
 
 
@@ -70,16 +70,16 @@ class Owner:
         return json.dumps({"cluster": self.uid, **({"name": self.name} if self.name else {})}).encode()
 
 
-def owner_of(uid: str) -> Owner:
+def load_owner(uid: str) -> Owner:
     """Return the owner that the operator wrote to `owner.json`. A non-empty `uid` overrides the one in the file."""
     try:
-        known = json.loads(OWNER.read_text())
+        known = json.loads(OWNER_FILE.read_text())
     # Older operators do not write the file.
     except FileNotFoundError:
         return Owner(uid)
     except ValueError as error:
-        raise Refused(
-            f"{OWNER} is corrupt ({error}): delete the pod's ConfigMap, and the operator recreates it"
+        raise DiskSetupError(
+            f"{OWNER_FILE} is corrupt ({error}): delete the pod's ConfigMap, and the operator recreates it"
         ) from error
     name, cluster_id = str(known.get("name", "")), str(known.get("clusterId", ""))
     return Owner(uid or str(known.get("uid", "")), name, cluster_id, bool(known.get("served")))
@@ -94,7 +94,7 @@ def main(arguments: Sequence[str]) -> int:
             serve(options)
         else:
             wipe(options)
-    except (Refused, OSError, subprocess.SubprocessError) as error:
+    except (DiskSetupError, OSError, subprocess.SubprocessError) as error:
         text = str(error)
         print(json.dumps({"level": "error", "component": "disk", "event": text}), file=sys.stderr, flush=True)
         try:
@@ -134,14 +134,16 @@ def _parser() -> argparse.ArgumentParser:
 def prepare(options: argparse.Namespace) -> None:
     """Verify and mark the directory or device as this cluster's, formatting a blank device first."""
     if options.device is None:
-        mark(options.mount, owner_of(options.cluster), "the directory")
+        mark(options.mount, load_owner(options.cluster), "the directory")
         return
-    owner = owner_of(options.cluster)
-    with _mounted(options.device, options.mount, _ours(options.device, wipe=options.wipe and not owner.served)):
+    owner = load_owner(options.cluster)
+    with _mounted(
+        options.device, options.mount, _ensure_formatted(options.device, wipe=options.wipe and not owner.served)
+    ):
         mark(options.mount, owner, str(options.device))
 
 
-INTERESTING = {"TYPE", "PTTYPE", "LABEL", "UUID"}
+REPORTED_BLKID_FIELDS = {"TYPE", "PTTYPE", "LABEL", "UUID"}
 """The blkid fields that are shown when a device is refused."""
 
 
@@ -151,20 +153,20 @@ def serve(options: argparse.Namespace) -> None:
     Ownership is checked again here, because the init container does not rerun when this container restarts, and the
     device name may refer to another disk by then.
     """
-    owner = owner_of("")
+    owner = load_owner("")
     check_device(options.device)
     # An older operator does not provide the owner, so a blank device could not be marked here.
     if not owner.uid and not probe(options.device):
-        raise Refused(
-            f"{options.device} on {node()} is blank: delete the pod, so that its replacement formats the device"
+        raise DiskSetupError(
+            f"{options.device} on {node_name()} is blank: delete the pod, so that its replacement formats the device"
         )
-    with _mounted(options.device, options.mount, _ours(options.device, wipe=False)):
+    with _mounted(options.device, options.mount, _ensure_formatted(options.device, wipe=False)):
         if owner.uid:
             mark(options.mount, owner, str(options.device))
         os.execvp(options.run[0], options.run)
 
 
-def _ours(device: Path, *, wipe: bool) -> dict[str, str]:
+def _ensure_formatted(device: Path, *, wipe: bool) -> dict[str, str]:
     """Format the device if it is blank or `wipe` is set, and return its blkid fields.
 
     Raises:
@@ -178,9 +180,9 @@ def _ours(device: Path, *, wipe: bool) -> dict[str, str]:
         if found.get("LABEL") == LABEL and found.get("TYPE") == "ext4":
             return found
         if found and not wipe:
-            what = ", ".join(f"{key} {value}" for key, value in sorted(found.items()) if key in INTERESTING)
-            raise Refused(
-                f"{device} on {node()} holds other data ({what or 'a partition table'}) and was not modified. Choose "
+            what = ", ".join(f"{key} {value}" for key, value in sorted(found.items()) if key in REPORTED_BLKID_FIELDS)
+            raise DiskSetupError(
+                f"{device} on {node_name()} holds other data ({what or 'a partition table'}) and was not modified. Choose "
                 f"another device, or erase the data: wipefs -a {device}; dd if=/dev/zero of={device} bs=1M count=1. "
                 "Setting spec.storage.wipeDevices does this for devices that have never been in service"
             )
@@ -188,10 +190,10 @@ def _ours(device: Path, *, wipe: bool) -> dict[str, str]:
             _run(["wipefs", "-a", str(device)])
         try:
             _run(["mkfs.ext4", "-q", "-F", "-L", LABEL, "-m", "0", "-E", "lazy_itable_init=1", str(device)])
-        except (Refused, subprocess.TimeoutExpired):
+        except (DiskSetupError, subprocess.TimeoutExpired):
             # A partially created file system would look like foreign data at the next start.
             with suppress(OSError):
-                _blank(device)
+                _zero_head(device)
             raise
         return probe(device)
 
@@ -199,10 +201,10 @@ def _ours(device: Path, *, wipe: bool) -> dict[str, str]:
 @contextmanager
 def _mounted(device: Path, target: Path, found: Mapping[str, str]) -> Iterator[None]:
     """Lock and mount the device for the duration of the block. `found` is the result of `probe`."""
-    claimed = claim(found.get("UUID") or str(device))
+    claimed = try_lock(found.get("UUID") or str(device))
     if claimed is None:
-        raise Refused(
-            f"{device} on {node()} is in use under another name or by a running chunkserver, and was not modified. "
+        raise DiskSetupError(
+            f"{device} on {node_name()} is in use under another name or by a running chunkserver, and was not modified. "
             "List each disk only once in spec.storage"
         )
     try:
@@ -221,34 +223,34 @@ def wipe(options: argparse.Namespace) -> None:
     Foreign data is skipped with a warning. The wipe fails only if data that may be this cluster's cannot be removed.
     """
     owner = Owner(options.cluster, cluster_id=options.cluster_id)
-    left: list[str] = []
+    skipped: list[str] = []
     failed: list[str] = []
     for directory in options.directory:
         try:
-            _wipe_directory(directory, owner, left)
+            _wipe_directory(directory, owner, skipped)
         except OSError as error:
-            failed.append(f"failed to empty {directory} on {node()}: {error}")
-        except Refused as error:
+            failed.append(f"failed to empty {directory} on {node_name()}: {error}")
+        except DiskSetupError as error:
             failed.append(str(error))
     for directory in options.etcd:
         try:
-            _wipe_etcd(directory, left)
+            _wipe_etcd(directory, skipped)
         except OSError as error:
-            failed.append(f"failed to empty {directory} on {node()}: {error}")
-        except Refused as error:
+            failed.append(f"failed to empty {directory} on {node_name()}: {error}")
+        except DiskSetupError as error:
             failed.append(str(error))
     for device in options.device:
         try:
-            _wipe_device(device, owner, options.scratch, left)
-        except (Refused, OSError, subprocess.SubprocessError) as error:
+            _wipe_device(device, owner, options.scratch, skipped)
+        except (DiskSetupError, OSError, subprocess.SubprocessError) as error:
             failed.append(str(error))
-    for text in left:
+    for text in skipped:
         print(json.dumps({"level": "warning", "component": "disk", "event": text}), file=sys.stderr, flush=True)
     if failed:
-        raise Refused("; ".join(failed))
+        raise DiskSetupError("; ".join(failed))
 
 
-def _foreign(directory: Path, owner: Owner, what: str) -> str:
+def _foreign_owner_reason(directory: Path, owner: Owner, what: str) -> str:
     """Return why the directory is not this cluster's, or "" if it is. The caller must hold the store's lock.
 
     The marker alone is not proof: before markers contained the cluster's name, another cluster could overwrite them.
@@ -257,48 +259,50 @@ def _foreign(directory: Path, owner: Owner, what: str) -> str:
         DiskSetupError: The owner cannot be determined.
     """
     if owner.uid not in _owners(directory):
-        return f"wipe refused: {what} on {node()} does not carry this cluster's marker and was not modified"
+        return f"wipe refused: {what} on {node_name()} does not carry this cluster's marker and was not modified"
     registered = store_owner.cluster_of(directory / store_owner.STORE)
     if registered is None:
-        raise Refused(
-            f"{what} on {node()} has a damaged identity file, so its data may belong to another cluster: check "
+        raise DiskSetupError(
+            f"{what} on {node_name()} has a damaged identity file, so its data may belong to another cluster: check "
             "and empty it manually"
         )
     if registered and not owner.cluster_id:
-        raise Refused(
-            f"{what} on {node()} has data of cluster {registered}, and this resource never learned its own cluster "
+        raise DiskSetupError(
+            f"{what} on {node_name()} has data of cluster {registered}, and this resource never learned its own cluster "
             "ID from the MDS. The data was kept; erase it manually if it is not needed"
         )
     if registered and registered != owner.cluster_id:
-        return f"wipe refused: {what} on {node()} has data of cluster {registered} and was not modified"
+        return f"wipe refused: {what} on {node_name()} has data of cluster {registered} and was not modified"
     return ""
 
 
-def _wipe_directory(directory: Path, owner: Owner, left: list[str]) -> None:
+def _wipe_directory(directory: Path, owner: Owner, skipped: list[str]) -> None:
     if not directory.is_dir() or not any(directory.iterdir()):
         return
     store = directory / store_owner.STORE
     try:
         with store_owner.locked(store / store_owner.LOCK):
-            foreign = _foreign(directory, owner, str(directory))
+            foreign = _foreign_owner_reason(directory, owner, str(directory))
             if foreign:
-                left.append(foreign)
+                skipped.append(foreign)
                 return
             # Remove the lock file last, so that no chunkserver can start on a partially removed store.
             _remove(sorted(store.glob("*"), key=lambda entry: entry.name == store_owner.LOCK))
             ours = []
             for entry in directory.iterdir():
                 if entry.is_dir() and not entry.is_symlink() and entry.name not in (store_owner.STORE, "lost+found"):
-                    left.append(f"{entry} on {node()} was not created by this chunkserver and was not modified")
+                    skipped.append(f"{entry} on {node_name()} was not created by this chunkserver and was not modified")
                 else:
                     ours.append(entry)
             # Remove the markers last, so that an interrupted wipe can be resumed.
-            _remove(sorted(ours, key=lambda entry: entry.name in (MARKER, COPY)))
+            _remove(sorted(ours, key=lambda entry: entry.name in (MARKER, MARKER_COPY)))
     except store_owner.InUse:
-        raise Refused(f"wipe refused: a chunkserver is running on {directory} on {node()}; its data was kept") from None
+        raise DiskSetupError(
+            f"wipe refused: a chunkserver is running on {directory} on {node_name()}; its data was kept"
+        ) from None
 
 
-def _wipe_etcd(directory: Path, left: list[str]) -> None:
+def _wipe_etcd(directory: Path, skipped: list[str]) -> None:
     """Empty an etcd member's directory if it holds only etcd's files and belongs to this cluster.
 
     The directory is named after the cluster, but `team-a/db` and `team/a-db` map to the same name. The member URLs in
@@ -307,7 +311,7 @@ def _wipe_etcd(directory: Path, left: list[str]) -> None:
     if not directory.is_dir() or not any(directory.iterdir()):
         return
     if {entry.name for entry in directory.iterdir()} != {"member"}:
-        left.append(f"{directory} on {node()} contains files other than etcd's and was not modified")
+        skipped.append(f"{directory} on {node_name()} contains files other than etcd's and was not modified")
         return
     try:
         with store_owner.locked(directory / ETCD_DATABASE):
@@ -315,13 +319,15 @@ def _wipe_etcd(directory: Path, left: list[str]) -> None:
             peers = _peers(directory / ETCD_DATABASE)
             # One matching member suffices, because someone may have added another by IP address or by its full name.
             if ours and peers and not any(f".{ours}." in f"{host}." for host in peers):
-                left.append(
-                    f"{directory} on {node()} has metadata of another cluster (member {peers[0]}) and was not modified"
+                skipped.append(
+                    f"{directory} on {node_name()} has metadata of another cluster (member {peers[0]}) and was not modified"
                 )
                 return
             _remove(list(directory.iterdir()))
     except store_owner.InUse:
-        raise Refused(f"wipe refused: etcd is running on {directory} on {node()}; its data was kept") from None
+        raise DiskSetupError(
+            f"wipe refused: etcd is running on {directory} on {node_name()}; its data was kept"
+        ) from None
 
 
 def _peers(database: Path) -> list[str]:
@@ -340,37 +346,39 @@ def _remove(entries: Sequence[Path]) -> None:
             entry.unlink()
 
 
-def _wipe_device(device: Path, owner: Owner, scratch: Path, left: list[str]) -> None:
+def _wipe_device(device: Path, owner: Owner, scratch: Path, skipped: list[str]) -> None:
     if not device.exists():
-        left.append(f"{device} does not exist on {node()}")
+        skipped.append(f"{device} does not exist on {node_name()}")
         return
     check_device(device)
     found = probe(device)
     if not found:
         return
     if found.get("LABEL") != LABEL:
-        left.append(f"{device} on {node()} was not formatted by Curve and was not modified")
+        skipped.append(f"{device} on {node_name()} was not formatted by Curve and was not modified")
         return
     try:
         # The store's lock is visible through every mount of the file system. It also detects a chunkserver of an older
         # release, which does not take the device lock.
         with _mounted(device, scratch, found), store_owner.locked(scratch / store_owner.STORE / store_owner.LOCK):
-            foreign = _foreign(scratch, owner, str(device))
+            foreign = _foreign_owner_reason(scratch, owner, str(device))
     except store_owner.InUse:
-        raise Refused(f"wipe refused: a chunkserver is running on {device} on {node()}; its data was kept") from None
+        raise DiskSetupError(
+            f"wipe refused: a chunkserver is running on {device} on {node_name()}; its data was kept"
+        ) from None
     if foreign:
-        left.append(foreign)
+        skipped.append(foreign)
         return
-    _blank(device)
+    _zero_head(device)
 
 
-def _blank(device: Path) -> None:
+def _zero_head(device: Path) -> None:
     """Zero the start of the device, so that `probe` finds it blank.
 
     Erasing the signature alone would not suffice. O_EXCL makes the open fail if the device is mounted anywhere.
     """
     with open(os.open(device, os.O_WRONLY | os.O_EXCL | os.O_SYNC), "wb") as file:
-        file.write(bytes(HEAD))
+        file.write(bytes(HEAD_BYTES))
 
 
 def mark(directory: Path, owner: Owner, what: str) -> None:
@@ -386,36 +394,36 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
     registered = store_owner.cluster_of(directory / store_owner.STORE)
     our_data = bool(registered) and registered == owner.cluster_id
     if not present:
-        known = {*HARMLESS, store_owner.STORE} if our_data else HARMLESS
+        known = {*IGNORED_ENTRIES, store_owner.STORE} if our_data else IGNORED_ENTRIES
         others = sorted(entry.name for entry in directory.iterdir() if entry.name not in known)
         if others:
-            raise Refused(
-                f"the directory on {node()} is not empty ({', '.join(others[:3])}{', …' if len(others) > 3 else ''}) "
+            raise DiskSetupError(
+                f"the directory on {node_name()} is not empty ({', '.join(others[:3])}{', …' if len(others) > 3 else ''}) "
                 "and was not modified. Name an empty directory in spec.storage"
             )
     elif (
         not our_data
         and not any(item["cluster"] == owner.uid or (owner.name and item.get("name") == owner.name) for item in present)
-        and not _abandoned(directory, registered, present)
+        and not _is_abandoned(directory, registered, present)
     ):
-        whose = present[0].get("name") or f"with the uid {present[0]['cluster']}"
-        raise Refused(
-            f"{what} on {node()} belongs to another CurveCluster, {whose}, and was not modified. Use another path in "
+        other_cluster = present[0].get("name") or f"with the uid {present[0]['cluster']}"
+        raise DiskSetupError(
+            f"{what} on {node_name()} belongs to another CurveCluster, {other_cluster}, and was not modified. Use another path in "
             "spec.storage, or empty this one if that cluster is gone and its data is not needed"
         )
-    wanted = owner.marker()
-    for name in (MARKER, COPY):
-        if _bytes(directory / name) != wanted:
+    marker = owner.marker()
+    for name in (MARKER, MARKER_COPY):
+        if _read_or_empty(directory / name) != marker:
             temporary = directory / f"{MARKER}.new"
             with temporary.open("wb") as file:
-                file.write(wanted)
+                file.write(marker)
                 file.flush()
                 os.fsync(file.fileno())
             temporary.replace(directory / name)
             _sync_directory(directory)
 
 
-def _abandoned(directory: Path, registered: str | None, markers: Sequence[Mapping[str, str]]) -> bool:
+def _is_abandoned(directory: Path, registered: str | None, markers: Sequence[Mapping[str, str]]) -> bool:
     """Return whether a directory with another UID's marker can be adopted because it cannot contain data.
 
     This requires that no chunkserver ever registered from it, that none is running, and that the store holds only files
@@ -425,7 +433,7 @@ def _abandoned(directory: Path, registered: str | None, markers: Sequence[Mappin
     if registered != "" or any(item.get("name") for item in markers):
         return False
     store = directory / store_owner.STORE
-    if store.is_dir() and not {entry.name for entry in store.iterdir()} <= store_owner.BEFORE_DATA:
+    if store.is_dir() and not {entry.name for entry in store.iterdir()} <= store_owner.PRE_REGISTRATION_FILES:
         return False
     try:
         with store_owner.locked(store / store_owner.LOCK):
@@ -449,9 +457,9 @@ def _markers(directory: Path) -> list[dict[str, str]]:
     They differ if one is corrupt. Callers accept a match with either.
     """
     found = []
-    for name in (MARKER, COPY):
+    for name in (MARKER, MARKER_COPY):
         try:
-            item = json.loads(_bytes(directory / name))
+            item = json.loads(_read_or_empty(directory / name))
         except ValueError:
             continue
         if isinstance(item, dict) and isinstance(item.get("cluster"), str):
@@ -459,7 +467,7 @@ def _markers(directory: Path) -> list[dict[str, str]]:
     return found
 
 
-def _bytes(path: Path) -> bytes:
+def _read_or_empty(path: Path) -> bytes:
     """Return the file's content, or nothing if it cannot be read, in which case the other marker decides."""
     try:
         return path.read_bytes()
@@ -472,9 +480,11 @@ def check_device(device: Path) -> None:
     try:
         mode = device.stat().st_mode
     except OSError:
-        raise Refused(f"{device} does not exist on {node()}; block devices there: {_devices()}") from None
+        raise DiskSetupError(f"{device} does not exist on {node_name()}; block devices there: {_devices()}") from None
     if not stat.S_ISBLK(mode):
-        raise Refused(f"{device} on {node()} is not a block device: use spec.storage.directories for a directory")
+        raise DiskSetupError(
+            f"{device} on {node_name()} is not a block device: use spec.storage.directories for a directory"
+        )
 
 
 def probe(device: Path) -> dict[str, str]:
@@ -489,12 +499,14 @@ def probe(device: Path) -> dict[str, str]:
     with device.open("rb", buffering=0) as file:
         size = file.seek(0, os.SEEK_END)
         try:
-            head, tail = (os.pread(file.fileno(), HEAD, offset) for offset in (0, max(0, size - HEAD)))
+            head, tail = (os.pread(file.fileno(), HEAD_BYTES, offset) for offset in (0, max(0, size - HEAD_BYTES)))
         except OSError as error:
-            raise Refused(f"{device} on {node()} cannot be examined: {error.strerror}. Check or replace it") from None
-        if (least := min(len(head), len(tail))) < HEAD:
-            raise Refused(
-                f"{device} on {node()} cannot be examined: only {least} bytes are readable. Check that it is connected"
+            raise DiskSetupError(
+                f"{device} on {node_name()} cannot be examined: {error.strerror}. Check or replace it"
+            ) from None
+        if (readable := min(len(head), len(tail))) < HEAD_BYTES:
+            raise DiskSetupError(
+                f"{device} on {node_name()} cannot be examined: only {readable} bytes are readable. Check that it is connected"
             )
         # Raw data has no signature, so check the bytes as well.
         return _signatures(device) or ({"TYPE": "unknown data"} if any(head) else {})
@@ -503,9 +515,11 @@ def probe(device: Path) -> dict[str, str]:
 def _signatures(device: Path) -> dict[str, str]:
     """Run blkid and return its fields, without the partition table entry, which says nothing about the content."""
     command = ["blkid", "-p", "-o", "export", str(device)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_TIMEOUT, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_TIMEOUT_SECONDS, check=False)
     if done.returncode != 0 and (done.returncode != 2 or done.stdout.strip()):
-        raise Refused(f"{device} on {node()} cannot be examined: {done.stderr.strip() or done.stdout.strip()}")
+        raise DiskSetupError(
+            f"{device} on {node_name()} cannot be examined: {done.stderr.strip() or done.stdout.strip()}"
+        )
     lines = [line for line in done.stdout.splitlines() if not line.startswith(("DEVNAME=", "PART_ENTRY_"))]
     return dict(line.split("=", 1) for line in lines if "=" in line)
 
@@ -515,18 +529,18 @@ def mount(device: Path, target: Path) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     noatime = 1024
     if libc.mount(os.fsencode(device), os.fsencode(target), b"ext4", noatime, None) != 0:
-        number = ctypes.get_errno()
-        raise Refused(f"{device} on {node()} cannot be mounted: {os.strerror(number)}")
+        error_number = ctypes.get_errno()
+        raise DiskSetupError(f"{device} on {node_name()} cannot be mounted: {os.strerror(error_number)}")
 
 
 def unmount(target: Path) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.umount2(os.fsencode(target), 0) != 0:
-        number = ctypes.get_errno()
-        raise Refused(f"{target} cannot be unmounted: {os.strerror(number)}")
+        error_number = ctypes.get_errno()
+        raise DiskSetupError(f"{target} cannot be unmounted: {os.strerror(error_number)}")
 
 
-def node() -> str:
+def node_name() -> str:
     return os.environ.get("NODE_NAME") or "this node"
 
 
@@ -539,9 +553,11 @@ def _devices() -> str:
 
 
 def _run(command: list[str]) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_TIMEOUT, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_TIMEOUT_SECONDS, check=False)
     if done.returncode != 0:
-        raise Refused(f"{' '.join(command)} failed on {node()}: {done.stderr.strip() or done.stdout.strip()}")
+        raise DiskSetupError(
+            f"{' '.join(command)} failed on {node_name()}: {done.stderr.strip() or done.stdout.strip()}"
+        )
 
 
 def _sync_directory(directory: Path) -> None:

@@ -18,7 +18,7 @@ STORE = "store"
 """The chunkserver's data directory, next to the marker file."""
 IDENTITY = "identity"
 LOCK = "lock"
-BEFORE_DATA = frozenset({IDENTITY, IDENTITY + ".copy", LOCK, "pool"})
+PRE_REGISTRATION_FILES = frozenset({IDENTITY, IDENTITY + ".copy", LOCK, "pool"})
 """The files that a chunkserver creates before it registers with the MDS."""
 
 
@@ -33,7 +33,7 @@ def cluster_of(store: Path) -> str | None:
         The ID, "" if there is no store or it is not registered yet, or None if the identity files are corrupt.
     """
     damaged = False
-    for path in (store / IDENTITY, mirrored_file.copy_of(store / IDENTITY)):
+    for path in (store / IDENTITY, mirrored_file.mirror_path(store / IDENTITY)):
         try:
             return str(mirrored_file.decode(path.read_bytes()).get("cluster_id", ""))
         except FileNotFoundError:

@@ -10,21 +10,21 @@ from __future__ import annotations
 from curve_operator import names
 from curve_operator.etcd import member_list as rosters
 from curve_operator.model.actions import Delete, Plan
-from curve_operator.model.observed import Observed, component_of
-from curve_operator.model.settings import Settings
+from curve_operator.model.observed import ObservedCluster, component_of
+from curve_operator.model.settings import ClusterSettings
 
 
-def _has_pool(observed: Observed) -> bool:
+def _has_pool(observed: ObservedCluster) -> bool:
     return bool(observed.status.get("poolCreated") or observed.mds.pools)
 
 
-def plan_make_way(settings: Settings, observed: Observed, plan: Plan) -> bool:
+def plan_stop_for_adoption(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> bool:
     """Stop all members if the annotation lists different ones, and return True until they are gone.
 
     Their data is kept. They must stop first, because the member list follows any member that still responds.
     """
-    roster = rosters.stored(settings, observed)
-    if roster is None or _has_pool(observed) or rosters.told(settings) in ("", roster.told):
+    membership = rosters.load_stored(settings, observed)
+    if membership is None or _has_pool(observed) or rosters.annotation_hash(settings) in ("", membership.told):
         return False
     workloads = [item["metadata"]["name"] for item in observed.workloads("etcd")]
     for name in workloads:
@@ -36,9 +36,9 @@ def plan_make_way(settings: Settings, observed: Observed, plan: Plan) -> bool:
     return bool(workloads) or any(component_of(pod) == "etcd" for pod in observed.pods)
 
 
-def advice(settings: Settings, observed: Observed, *, majority_lost: bool) -> str:
+def adoption_advice(settings: ClusterSettings, observed: ObservedCluster, *, majority_lost: bool) -> str:
     """Return instructions for the administrator if etcd has not found an earlier resource's data, otherwise ""."""
-    if _has_pool(observed) or not (observed.mds.lost or (majority_lost and settings.etcd.earlier)):
+    if _has_pool(observed) or not (observed.mds.lost or (majority_lost and settings.etcd.adopted_members)):
         return ""
     if settings.etcd.claim is None:
         members = rosters.directory(settings, settings.etcd_service + "-*")
@@ -46,7 +46,7 @@ def advice(settings: Settings, observed: Observed, *, majority_lost: bool) -> st
         which = f"last written before {observed.created:%Y-%m-%d %H:%M:%S}"
         example = "etcd-a=NODE,etcd-3f09c1=NODE,..."
     else:
-        find = f"List the PersistentVolumeClaims {rosters.claim(settings.etcd_service + '-*')}"
+        find = f"List the PersistentVolumeClaims {rosters.claim_name(settings.etcd_service + '-*')}"
         which, example = f"last created before {observed.created:%Y-%m-%d %H:%M:%S}", "etcd-a,etcd-3f09c1,..."
     return (
         f"the names of the etcd members of the earlier cluster, because etcd has not found their data. {find}, and "

@@ -15,8 +15,8 @@ from typing import Literal
 from pydantic import TypeAdapter, ValidationError
 
 from curve_operator import names
-from curve_operator.model.observed import Observed
-from curve_operator.model.settings import Settings
+from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.settings import ClusterSettings
 
 KEY = "members.json"
 
@@ -48,7 +48,7 @@ class Member:
 
 
 @dataclass(frozen=True)
-class Former:
+class FormerMember:
     """A removed member whose data still exists. If `kept` is set, the data stays until the cluster is wiped."""
 
     name: str
@@ -58,7 +58,7 @@ class Former:
 
 
 @dataclass(frozen=True)
-class Roster:
+class MemberList:
     """The current and former etcd members, and the state of operations that span several reconciles.
 
     Attributes:
@@ -72,7 +72,7 @@ class Roster:
     """
 
     members: tuple[Member, ...] = ()
-    former: tuple[Former, ...] = ()
+    former: tuple[FormerMember, ...] = ()
     shunned: dict[str, datetime] = field(default_factory=dict)
     lost_since: datetime | None = None
     origin: str = ""
@@ -88,72 +88,72 @@ class Roster:
     def names(self) -> list[str]:
         return [each.name for each in self.members]
 
-    def text(self) -> str:
-        return _ROSTER.dump_json(self, exclude_defaults=True).decode()
+    def to_json(self) -> str:
+        return _MEMBER_LIST_ADAPTER.dump_json(self, exclude_defaults=True).decode()
 
 
-_ROSTER = TypeAdapter(Roster)
+_MEMBER_LIST_ADAPTER = TypeAdapter(MemberList)
 
 
-def stored(settings: Settings, observed: Observed) -> Roster | None:
+def load_stored(settings: ClusterSettings, observed: ObservedCluster) -> MemberList | None:
     """Return the member list in the ConfigMap, or None if it is missing or malformed."""
     text = ((observed.get("ConfigMap", settings.etcd_service) or {}).get("data") or {}).get(KEY, "")
     try:
-        return _ROSTER.validate_json(text)
+        return _MEMBER_LIST_ADAPTER.validate_json(text)
     except ValidationError:
         return None
 
 
-def recalled(settings: Settings, observed: Observed) -> Roster:
+def load_or_rebuild(settings: ClusterSettings, observed: ObservedCluster) -> MemberList:
     """Return the stored member list, or rebuild it from the status and the StatefulSets.
 
     Older releases did not write the ConfigMap.
     """
-    if found := stored(settings, observed):
+    if found := load_stored(settings, observed):
         return found
     status = observed.status
     former = tuple(
-        Former(each["name"], each["node"], observed.created, each.get("state") == "Kept")
+        FormerMember(each["name"], each["node"], observed.created, each.get("state") == "Kept")
         for each in status.get("etcdFormerMembers") or ()
     )
-    told = {each["name"]: each for each in status.get("etcdMembers") or ()}
-    nodes = {name: each["node"] for name, each in told.items()}
+    reported = {each["name"]: each for each in status.get("etcdMembers") or ()}
+    nodes = {name: each["node"] for name, each in reported.items()}
     for item in observed.workloads("etcd"):
         if item["spec"].get("replicas") != 0:
             nodes[item["metadata"]["name"]] = (item["metadata"].get("annotations") or {}).get(names.ANNOTATION_NODE, "")
     members = (
-        Member(name, node, votes=told.get(name, {}).get("state") != "Learner")
+        Member(name, node, votes=reported.get(name, {}).get("state") != "Learner")
         for name, node in sorted(nodes.items())
         if name not in {each.name for each in former}
     )
-    return Roster(tuple(members), former)
+    return MemberList(tuple(members), former)
 
 
-def new_name(settings: Settings, seed: str) -> str:
+def new_name(settings: ClusterSettings, seed: str) -> str:
     return f"{settings.etcd_service}-{names.short_hash(settings.uid + seed)}"
 
 
-def confirmation(settings: Settings, roster: Roster) -> str:
+def confirmation_token(settings: ClusterSettings, membership: MemberList) -> str:
     """Return the token that confirms recreating etcd, or "" if etcd has not lost its quorum.
 
     The token is specific to this loss of quorum, so a leftover annotation cannot confirm a later one.
     """
-    return names.short_hash(f"{settings.uid}{roster.lost_since.timestamp()}", 8) if roster.lost_since else ""
+    return names.short_hash(f"{settings.uid}{membership.lost_since.timestamp()}", 8) if membership.lost_since else ""
 
 
-def told(settings: Settings) -> str:
+def annotation_hash(settings: ClusterSettings) -> str:
     """Return the hash of the `etcd-members` annotation, or "" if it is not set."""
-    return names.short_hash(str(sorted(settings.etcd.earlier)), 8) if settings.etcd.earlier else ""
+    return names.short_hash(str(sorted(settings.etcd.adopted_members)), 8) if settings.etcd.adopted_members else ""
 
 
-def directory(settings: Settings, member: str) -> str:
+def directory(settings: ClusterSettings, member: str) -> str:
     """Return the host path of a member's data."""
     return f"{settings.data_dir}/{settings.namespace}-{settings.name}/{member.removeprefix(settings.name + '-')}"
 
 
-def claim(member: str) -> str:
+def claim_name(member: str) -> str:
     return f"data-{member}-0"
 
 
-def wipe_job(member: str) -> str:
+def wipe_job_name(member: str) -> str:
     return f"{member}-wipe"

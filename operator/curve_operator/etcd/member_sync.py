@@ -8,233 +8,245 @@ from functools import cached_property
 
 from curve_operator import names
 from curve_operator.etcd import member_list as rosters
-from curve_operator.etcd.member_list import Former, Member, Roster
-from curve_operator.etcd.placement import Sites, sites
+from curve_operator.etcd.member_list import FormerMember, Member, MemberList
+from curve_operator.etcd.placement import MemberPlacement, member_placement
 from curve_operator.model.etcd_status import CORRUPT
-from curve_operator.model.observed import Observed, moment, ready_replicas
-from curve_operator.model.placement import Layout, Node
-from curve_operator.model.settings import Settings
+from curve_operator.model.observed import ObservedCluster, parse_time, ready_replicas
+from curve_operator.model.placement import ClusterLayout, Node
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import downgrade_guard
 
-SHUNNED = timedelta(hours=1)
+AVOID_NODE_DURATION = timedelta(hours=1)
 """How long a node is avoided after a new member failed to join on it."""
-FORGOTTEN = timedelta(days=30)
+FORGET_NODE_AFTER = timedelta(days=30)
 """How long to track a former member's directory on a node that no longer exists in Kubernetes."""
-EMPTIED = "cannot fetch cluster info from peer urls"
+DATA_LOST_MESSAGE = "cannot fetch cluster info from peer urls"
 """Part of the termination message of a member that has no data and is not allowed to join."""
 
 
 @dataclass(frozen=True)
-class Scene:
+class EtcdContext:
     """The inputs of every decision about etcd members."""
 
-    settings: Settings
-    observed: Observed
-    where: Layout
+    settings: ClusterSettings
+    observed: ObservedCluster
+    layout: ClusterLayout
     now: datetime
 
     @cached_property
-    def sites(self) -> Sites:
-        return sites(self.settings.etcd, self.observed.nodes, self.where.etcd_candidates)
+    def placement(self) -> MemberPlacement:
+        return member_placement(self.settings.etcd, self.observed.nodes, self.layout.etcd_candidates)
 
     @property
-    def pinned(self) -> bool:
+    def uses_host_paths(self) -> bool:
         """Whether the members store their data in host directories rather than on PVCs."""
         return self.settings.etcd.claim is None
 
     def node_of(self, member: Member) -> Node | None:
         placed = ((pod.get("spec") or {}).get("nodeName", "") for pod in self.observed.pods_of(member.name))
-        return self.sites.nodes.get(member.node or next(placed, ""))
+        return self.placement.nodes.get(member.node or next(placed, ""))
 
-    def ready(self, member: Member) -> bool:
+    def is_ready(self, member: Member) -> bool:
         return ready_replicas(self.observed.get("StatefulSet", member.name)) > 0
 
-    def heard(self, member: Member) -> bool:
+    def is_alive(self, member: Member) -> bool:
         """Return whether the member's pod is ready, or the member responds and its node is ready."""
         node = self.node_of(member)
-        return self.ready(member) or (member.name in self.observed.etcd.answers and node is not None and node.ready)
+        return self.is_ready(member) or (member.name in self.observed.etcd.statuses and node is not None and node.ready)
 
-    def emptied(self, member: Member) -> bool:
+    def has_lost_data(self, member: Member) -> bool:
         """Return whether the member has run before and cannot restart because its data is gone."""
-        pods = [] if member.start or member.name in self.observed.etcd.answers else self.observed.pods_of(member.name)
+        pods = [] if member.start or member.name in self.observed.etcd.statuses else self.observed.pods_of(member.name)
         for container in (one for pod in pods for one in (pod.get("status") or {}).get("containerStatuses") or ()):
             state = container.get("state") or {}
             ended = state.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}
-            if "running" not in state and EMPTIED in str(ended.get("message")):
+            if "running" not in state and DATA_LOST_MESSAGE in str(ended.get("message")):
                 return True
         return False
 
 
-def current(scene: Scene) -> Roster:
+def sync_members(context: EtcdContext) -> MemberList:
     """Return the up-to-date member list.
 
     It has no members if etcd is external, or while no node can hold the initial members.
     """
-    settings, observed = scene.settings, scene.observed
+    settings, observed = context.settings, context.observed
     if settings.etcd.external:
-        return Roster()
-    roster = rosters.recalled(settings, observed)
+        return MemberList()
+    membership = rosters.load_or_rebuild(settings, observed)
     # A resource restored from a backup has no status, and may be created before its StatefulSets.
-    has_run = any(each.seen for each in roster.members) and rosters.told(settings) in ("", roster.told)
-    if not roster.members or not (observed.status.get("poolCreated") or observed.workloads("etcd") or has_run):
-        return _first(scene, roster)
-    if not (observed.status.get("poolCreated") or observed.cluster_id or rosters.stored(settings, observed)):
-        roster = _unfinished(scene, roster)
-    if observed.etcd.known:
-        roster = _as_listed(scene, roster)
-    roster = replace(
-        roster,
-        members=tuple(_timed(scene, roster, each) for each in roster.members),
-        former=_former(scene, roster),
-        shunned={node: when for node, when in roster.shunned.items() if scene.now - when < SHUNNED},
-        inherited=_inherited(scene, roster),
+    has_run = any(each.seen for each in membership.members) and rosters.annotation_hash(settings) in (
+        "",
+        membership.told,
     )
-    roster = replace(roster, lost_since=(roster.lost_since or scene.now) if _lost(scene, roster) else None)
-    confirmed = roster.lost_since and settings.etcd.anew == rosters.confirmation(settings, roster)
-    return _anew(scene, roster) if confirmed else roster
+    if not membership.members or not (observed.status.get("poolCreated") or observed.workloads("etcd") or has_run):
+        return _initial_members(context, membership)
+    if not (observed.status.get("poolCreated") or observed.cluster_id or rosters.load_stored(settings, observed)):
+        membership = _resume_bootstrap(context, membership)
+    if observed.etcd.known:
+        membership = _merge_reported_members(context, membership)
+    membership = replace(
+        membership,
+        members=tuple(_update_downtime(context, membership, each) for each in membership.members),
+        former=_former_members(context, membership),
+        shunned={node: when for node, when in membership.shunned.items() if context.now - when < AVOID_NODE_DURATION},
+        inherited=_is_inherited(context, membership),
+    )
+    membership = replace(
+        membership, lost_since=(membership.lost_since or context.now) if _has_lost_quorum(context, membership) else None
+    )
+    confirmed = membership.lost_since and settings.etcd.recreate_token == rosters.confirmation_token(
+        settings, membership
+    )
+    return _recreate_members(context, membership) if confirmed else membership
 
 
-def _inherited(scene: Scene, roster: Roster) -> bool:
+def _is_inherited(context: EtcdContext, membership: MemberList) -> bool:
     """Return whether the members must stay as they are, so that an older operator can take over again.
 
     Members created by an older operator do not read the member list. Once any member has been replaced, there is
     nothing left to preserve.
     """
-    settings, observed = scene.settings, scene.observed
+    settings, observed = context.settings, context.observed
     containers = (item["spec"]["template"]["spec"]["containers"][0] for item in observed.workloads("etcd"))
-    older = roster.inherited or not all(each.get("env") for each in containers)
+    older = membership.inherited or not all(each.get("env") for each in containers)
     first = {settings.etcd_member(index) for index in range(settings.etcd.count)}
-    return older and set(roster.names) == first and downgrade_guard.may_be_open(observed)
+    return older and set(membership.names) == first and downgrade_guard.is_downgrade_possible(observed)
 
 
-def _first(scene: Scene, before: Roster) -> Roster:
+def _initial_members(context: EtcdContext, before: MemberList) -> MemberList:
     """Return the initial members.
 
     Members listed in the `etcd-members` annotation must not bootstrap a cluster: on the wrong node they would create an
     empty one.
     """
-    settings = scene.settings
-    members = [Member(f"{settings.etcd_service}-{suffix}", node) for suffix, node in settings.etcd.earlier]
+    settings = context.settings
+    members = [Member(f"{settings.etcd_service}-{suffix}", node) for suffix, node in settings.etcd.adopted_members]
     if not members:
-        nodes = scene.where.etcd_nodes if scene.pinned else ("",) * settings.etcd.count
+        nodes = context.layout.etcd_nodes if context.uses_host_paths else ("",) * settings.etcd.count
         members = [Member(settings.etcd_member(index), node, "new") for index, node in enumerate(nodes)]
-    told, old = rosters.told(settings), list(before.former)
-    if told and told != before.told:
-        old += [Former(each.name, each.node, scene.now, kept=True) for each in before.members]
+    annotation_digest, old = rosters.annotation_hash(settings), list(before.former)
+    if annotation_digest and annotation_digest != before.told:
+        old += [FormerMember(each.name, each.node, context.now, kept=True) for each in before.members]
     former = tuple(one for one in old if all(one.name != each.name for each in members))
-    return Roster(tuple(members), former, told=told)
+    return MemberList(tuple(members), former, told=annotation_digest)
 
 
-def _unfinished(scene: Scene, roster: Roster) -> Roster:
+def _resume_bootstrap(context: EtcdContext, membership: MemberList) -> MemberList:
     """Return the initial members if the bootstrap was interrupted before all were created or had started."""
-    first = _first(scene, roster)
-    return first if set(roster.names) <= set(first.names) else roster
+    first = _initial_members(context, membership)
+    return first if set(membership.names) <= set(first.names) else membership
 
 
-def _as_listed(scene: Scene, roster: Roster) -> Roster:
+def _merge_reported_members(context: EtcdContext, membership: MemberList) -> MemberList:
     """Update the member list to match the membership that etcd reports."""
-    listed = {each.name: each for each in scene.observed.etcd.members}
-    gone = [each for each in roster.members if each.name not in listed]
-    members = [each for each in roster.members if each.name in listed]
-    members += [Member(name, start="existing", votes=False) for name in listed if name not in roster.names]
+    listed = {each.name: each for each in context.observed.etcd.members}
+    gone = [each for each in membership.members if each.name not in listed]
+    members = [each for each in membership.members if each.name in listed]
+    members += [Member(name, start="existing", votes=False) for name in listed if name not in membership.names]
     for index, member in enumerate(members):
-        seen = listed[member.name]
-        if not seen.learner and not member.votes:
-            member = replace(member, votes=True, voting_since=scene.now, down_since=None)
-        member = replace(member, votes=not seen.learner, start="" if seen.started else "existing", seen=seen.started)
-        if scene.pinned and not member.node:
-            workload = scene.observed.get("StatefulSet", member.name) or {"metadata": {}}
+        reported = listed[member.name]
+        if not reported.learner and not member.votes:
+            member = replace(member, votes=True, voting_since=context.now, down_since=None)
+        member = replace(
+            member, votes=not reported.learner, start="" if reported.started else "existing", seen=reported.started
+        )
+        if context.uses_host_paths and not member.node:
+            workload = context.observed.get("StatefulSet", member.name) or {"metadata": {}}
             node = (workload["metadata"].get("annotations") or {}).get(names.ANNOTATION_NODE, "")
             others = [each.node for each in members if each.name != member.name]
-            member = replace(member, node=node or ("" if seen.started else scene.sites.best(others, roster.shunned)))
+            member = replace(
+                member,
+                node=node or ("" if reported.started else context.placement.best_node(others, membership.shunned)),
+            )
         members[index] = member
-    former = [each for each in roster.former if each.name not in listed]
-    former += [Former(each.name, each.node, scene.now, kept=each.votes and not each.seen) for each in gone]
-    failed = {each.node: scene.now for each in gone if each.node and not each.votes}
-    return replace(roster, members=tuple(members), former=tuple(former), shunned={**roster.shunned, **failed})
+    former = [each for each in membership.former if each.name not in listed]
+    former += [FormerMember(each.name, each.node, context.now, kept=each.votes and not each.seen) for each in gone]
+    failed = {each.node: context.now for each in gone if each.node and not each.votes}
+    return replace(membership, members=tuple(members), former=tuple(former), shunned={**membership.shunned, **failed})
 
 
-def _timed(scene: Scene, roster: Roster, member: Member) -> Member:
+def _update_downtime(context: EtcdContext, membership: MemberList, member: Member) -> Member:
     """Update `down_since` for one member.
 
     Downtime does not count while etcd has no quorum, so that after a power failure every member gets the full timeout
     to return.
     """
-    view, node, ready = scene.observed.etcd, scene.node_of(member), scene.ready(member)
+    view, node, ready = context.observed.etcd, context.node_of(member), context.is_ready(member)
     if ready and not view.known:
         member = replace(member, start="")
-    others = all(scene.heard(each) for each in roster.members if each is not member)
-    needed = not others or len(roster.voters) < scene.settings.etcd.count
+    others = all(context.is_alive(each) for each in membership.members if each is not member)
+    needed = not others or len(membership.voters) < context.settings.etcd.count
     # A member keeps serving when only its kubelet has failed.
-    there = scene.heard(member) or (needed and member.name in view.answers)
-    if (there and member.votes) or not view.known:
+    alive = context.is_alive(member) or (needed and member.name in view.statuses)
+    if (alive and member.votes) or not view.known:
         return replace(member, down_since=None, cordoned=False)
     cordoned = node is not None and node.unschedulable
     # The pod is pending until the node with its volume is schedulable, and that node is unknown.
-    if not scene.pinned and node is None:
-        cordoned = any(each.unschedulable for each in scene.observed.nodes)
+    if not context.uses_host_paths and node is None:
+        cordoned = any(each.unschedulable for each in context.observed.nodes)
     since = member.down_since if cordoned == member.cordoned else None
-    since = min(max(since, _majority_since(scene, roster) or since), scene.now) if since else scene.now
+    since = min(max(since, _quorum_since(context, membership) or since), context.now) if since else context.now
     return replace(member, down_since=since, cordoned=cordoned)
 
 
-def _majority_since(scene: Scene, roster: Roster) -> datetime | None:
+def _quorum_since(context: EtcdContext, membership: MemberList) -> datetime | None:
     """Return when the current quorum formed, based on the start times of the containers.
 
     The operator cannot rely on its own observations, because it may have been down or paused too.
     """
     starts = sorted(
-        moment(started)
-        for each in roster.voters
-        if each.name in scene.observed.etcd.answers
-        for pod in scene.observed.pods_of(each.name)
+        parse_time(started)
+        for each in membership.voters
+        if each.name in context.observed.etcd.statuses
+        for pod in context.observed.pods_of(each.name)
         for container in (pod.get("status") or {}).get("containerStatuses") or ()
         if container["name"] == "etcd"
         and (started := ((container.get("state") or {}).get("running") or {}).get("startedAt"))
     )
-    last = len(roster.voters) // 2
+    last = len(membership.voters) // 2
     return starts[last] if last < len(starts) else None
 
 
-def _former(scene: Scene, roster: Roster) -> tuple[Former, ...]:
+def _former_members(context: EtcdContext, membership: MemberList) -> tuple[FormerMember, ...]:
     """Return the former members that still have data or a StatefulSet.
 
     An etcd StatefulSet that is not in the member list is added, so that it is stopped and its data is kept.
     """
-    observed, found = scene.observed, []
-    for each in roster.former:
-        job = (observed.get("Job", rosters.wipe_job(each.name)) or {}).get("status") or {}
-        unknown = each.node not in scene.sites.nodes and scene.now - each.since > FORGOTTEN
+    observed, found = context.observed, []
+    for each in membership.former:
+        job = (observed.get("Job", rosters.wipe_job_name(each.name)) or {}).get("status") or {}
+        unknown = each.node not in context.placement.nodes and context.now - each.since > FORGET_NODE_AFTER
         has_data = (
-            not job.get("succeeded") and not unknown if each.node else rosters.claim(each.name) in observed.claims
+            not job.get("succeeded") and not unknown if each.node else rosters.claim_name(each.name) in observed.claims
         )
         if has_data or observed.get("StatefulSet", each.name):
             found.append(each)
-    known = {*roster.names, *(each.name for each in found)}
+    known = {*membership.names, *(each.name for each in found)}
     for metadata in (item["metadata"] for item in observed.workloads("etcd")):
         if metadata["name"] not in known:
             node = (metadata.get("annotations") or {}).get(names.ANNOTATION_NODE, "")
-            found.append(Former(metadata["name"], node, scene.now, kept=True))
+            found.append(FormerMember(metadata["name"], node, context.now, kept=True))
     return tuple(found)
 
 
-def _lost(scene: Scene, roster: Roster) -> bool:
+def _has_lost_quorum(context: EtcdContext, membership: MemberList) -> bool:
     """Return whether etcd has run before and now has no working quorum."""
-    view = scene.observed.etcd
+    view = context.observed.etcd
     serves = view.known and all(kind != CORRUPT for _, kind in view.alarms)
-    begun = bool(roster.origin) or any(each.start != "new" for each in roster.members)
-    return begun and not serves and 2 * sum(map(scene.ready, roster.voters)) <= len(roster.voters)
+    begun = bool(membership.origin) or any(each.start != "new" for each in membership.members)
+    return begun and not serves and 2 * sum(map(context.is_ready, membership.voters)) <= len(membership.voters)
 
 
-def _anew(scene: Scene, roster: Roster) -> Roster:
+def _recreate_members(context: EtcdContext, membership: MemberList) -> MemberList:
     """Replace all members with new, empty ones and keep the old data. Do nothing if no node is usable."""
-    settings = scene.settings
+    settings = context.settings
     members: list[Member] = []
     for index in range(settings.etcd.count):
-        node = scene.sites.best([each.node for each in members]) if scene.pinned else ""
-        if scene.pinned and not node:
-            return roster
-        members.append(Member(rosters.new_name(settings, f"{settings.etcd.anew}{index}"), node, "new"))
-    old = [*roster.former, *(Former(each.name, each.node, scene.now) for each in roster.members)]
+        node = context.placement.best_node([each.node for each in members]) if context.uses_host_paths else ""
+        if context.uses_host_paths and not node:
+            return membership
+        members.append(Member(rosters.new_name(settings, f"{settings.etcd.recreate_token}{index}"), node, "new"))
+    old = [*membership.former, *(FormerMember(each.name, each.node, context.now) for each in membership.members)]
     former = tuple(replace(one, kept=True) for one in old if all(one.name != each.name for each in members))
-    return Roster(tuple(members), former, origin=settings.etcd.anew, told=roster.told)
+    return MemberList(tuple(members), former, origin=settings.etcd.recreate_token, told=membership.told)

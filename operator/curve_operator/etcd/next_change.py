@@ -11,198 +11,241 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from curve_operator.etcd.member_list import Member, Roster, new_name
-from curve_operator.etcd.member_sync import Scene
+from curve_operator.etcd.member_list import Member, MemberList, new_name
+from curve_operator.etcd.member_sync import EtcdContext
 from curve_operator.model.actions import ChangeEtcd
 from curve_operator.model.etcd_status import CORRUPT, NOSPACE
-from curve_operator.model.observed import restarting
+from curve_operator.model.observed import is_restarting
 from curve_storage.units import MiB, format_size
 
-MAINTENANCE = timedelta(hours=2)
+MAINTENANCE_TIMEOUT = timedelta(hours=2)
 """The minimum wait for a member on a cordoned node, and for a running learner that is still catching up."""
-JOINING = timedelta(minutes=5)
+JOIN_TIMEOUT = timedelta(minutes=5)
 """The minimum time that a new member on a ready node gets to pull its image and receive the data."""
-TOLD = timedelta(minutes=2)
+CONFIG_PROPAGATION_DELAY = timedelta(minutes=2)
 """The time within which every MDS sees a new member in its configuration file."""
-WASTE = 64 * MiB
+MIN_DEFRAGMENT_BYTES = 64 * MiB
 """A database is defragmented when at least this many bytes, and at least half of it, are unused."""
-DEFRAGMENT_PAUSE = timedelta(minutes=1)
+DEFRAGMENT_INTERVAL = timedelta(minutes=1)
 """The minimum time between the defragmentations of two members."""
 
 
-class Next(NamedTuple):
+class NextChange(NamedTuple):
     """The change to apply now, if any, and a message about what the operator is waiting for."""
 
     change: ChangeEtcd | None = None
     waiting: str = ""
 
 
-def next_change(scene: Scene, roster: Roster) -> Next:
+def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
     """Return the next change for the member list that `member_sync.sync_members` computed."""
-    view, count, voters = scene.observed.etcd, scene.settings.etcd.count, roster.voters
+    view, count, voters = context.observed.etcd, context.settings.etcd.count, membership.voters
     if not view.known:
-        changes = len(voters) != count and roster.lost_since is None
-        return Next(
+        changes = len(voters) != count and membership.lost_since is None
+        return NextChange(
             waiting=f"etcd to respond before it is scaled to {count} member(s) ({view.error})" if changes else ""
         )
-    if not _answering(scene, roster):
-        return Next(waiting="the etcd members to respond to the operator")
+    if not _responding_voters(context, membership):
+        return NextChange(waiting="the etcd members to respond to the operator")
     waits = []
-    for member in roster.members:
-        if why := _lost(scene, member):
-            if not (hindrance := _hindrance(scene, roster, member)):
-                return _remove(scene, roster, member, why)
-            waits.append(f"{member.name} {why}, and will be replaced when {hindrance}")
+    for member in membership.members:
+        if why := _loss_reason(context, member):
+            if not (blocker := _removal_blocker(context, membership, member)):
+                return _remove(context, membership, member, why)
+            waits.append(f"{member.name} {why}, and will be replaced when {blocker}")
         elif member.votes and member.down_since:
             waits.append(
-                f"{member.name} to recover; it will be replaced at {_stamp(_deadline(scene, member))} unless it "
+                f"{member.name} to recover; it will be replaced at {_format_time(_deadline(context, member))} unless it "
                 "is back by then"
             )
-    for number, kind in view.alarms:
-        if kind == CORRUPT and number and all(number != each.id for each in view.members):
-            return _disarm(scene, roster, number, kind, "the corrupt member has been removed")
-    for member in roster.members:
+    for member_id, kind in view.alarms:
+        if kind == CORRUPT and member_id and all(member_id != each.id for each in view.members):
+            return _disarm(context, membership, member_id, kind, "the corrupt member has been removed")
+    for member in membership.members:
         if not member.votes:
-            waiting = "; ".join([*waits, f"{member.name} to join etcd, until {_stamp(_deadline(scene, member))}"])
-            if member.start or member.name not in view.answers:
-                return Next(waiting=waiting)
-            address, reason = _via(scene, roster), f"{member.name} is running and can vote once it has caught up"
-            return Next(ChangeEtcd("promote", address, member.name, _id(scene, member), reason), waiting)
+            waiting = "; ".join(
+                [*waits, f"{member.name} to join etcd, until {_format_time(_deadline(context, member))}"]
+            )
+            if member.start or member.name not in view.statuses:
+                return NextChange(waiting=waiting)
+            address, reason = (
+                _request_address(context, membership),
+                f"{member.name} is running and can vote once it has caught up",
+            )
+            return NextChange(ChangeEtcd("promote", address, member.name, _id(context, member), reason), waiting)
     if waits:
-        return Next(waiting="; ".join(waits))
-    workloads = [scene.observed.get("StatefulSet", each.name) for each in voters]
-    if len(_answering(scene, roster)) < len(voters) or not all(item and not restarting(item) for item in workloads):
-        return Next(waiting=f"all etcd members to run before scaling to {count}" if len(voters) != count else "")
-    return _reshape(scene, roster) or _defragment(scene, roster)
+        return NextChange(waiting="; ".join(waits))
+    workloads = [context.observed.get("StatefulSet", each.name) for each in voters]
+    if len(_responding_voters(context, membership)) < len(voters) or not all(
+        item and not is_restarting(item) for item in workloads
+    ):
+        return NextChange(waiting=f"all etcd members to run before scaling to {count}" if len(voters) != count else "")
+    return _scale_or_move(context, membership) or _defragment(context, membership)
 
 
-def _deadline(scene: Scene, member: Member) -> datetime:
+def _deadline(context: EtcdContext, member: Member) -> datetime:
     """Return the time at which a member that is down, or has not joined, counts as lost."""
-    patience, node = timedelta(seconds=scene.settings.etcd.replace_after), scene.node_of(member)
-    if member.cordoned if member.votes else member.name in scene.observed.etcd.answers:
-        patience = max(patience, MAINTENANCE)
-    elif (member.start or not member.votes) and (node.ready if node else not scene.pinned):
-        patience = max(patience, JOINING)
-    return (member.down_since or scene.now) + patience
+    timeout, node = timedelta(seconds=context.settings.etcd.replace_after), context.node_of(member)
+    if member.cordoned if member.votes else member.name in context.observed.etcd.statuses:
+        timeout = max(timeout, MAINTENANCE_TIMEOUT)
+    elif (member.start or not member.votes) and (node.ready if node else not context.uses_host_paths):
+        timeout = max(timeout, JOIN_TIMEOUT)
+    return (member.down_since or context.now) + timeout
 
 
-def _lost(scene: Scene, member: Member) -> str:
+def _loss_reason(context: EtcdContext, member: Member) -> str:
     """Return why the member must be replaced, or "" if it need not be."""
-    if (_id(scene, member), CORRUPT) in scene.observed.etcd.alarms:
+    if (_id(context, member), CORRUPT) in context.observed.etcd.alarms:
         return "has a corrupt database"
-    if member.down_since and scene.emptied(member):
+    if member.down_since and context.has_lost_data(member):
         return "has lost its data"
-    if member.down_since and scene.now >= _deadline(scene, member):
-        return f"has {'been unavailable' if member.votes else 'not joined'} since {_stamp(member.down_since)}"
+    if member.down_since and context.now >= _deadline(context, member):
+        return f"has {'been unavailable' if member.votes else 'not joined'} since {_format_time(member.down_since)}"
     return ""
 
 
-def _hindrance(scene: Scene, roster: Roster, member: Member) -> str:
+def _removal_blocker(context: EtcdContext, membership: MemberList, member: Member) -> str:
     """Return the precondition that is missing for removing the member, or "" if it can be removed."""
     if not member.votes:
         return ""
-    if 2 * len(_answering(scene, roster, but=member)) <= len(roster.voters) - 1 or len(roster.voters) == 1:
+    if (
+        2 * len(_responding_voters(context, membership, excluding=member)) <= len(membership.voters) - 1
+        or len(membership.voters) == 1
+    ):
         return "the other members have a quorum without it"
-    if scene.pinned and not scene.sites.usable and len(roster.voters) <= scene.settings.etcd.count:
+    if (
+        context.uses_host_paths
+        and not context.placement.usable
+        and len(membership.voters) <= context.settings.etcd.count
+    ):
         return "one of the cluster's nodes is ready and not cordoned"
     return ""
 
 
-def _reshape(scene: Scene, roster: Roster) -> Next | None:
+def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange | None:
     """Return the change that corrects the number or placement of the members, all of which are healthy."""
-    observed, count, voters = scene.observed, scene.settings.etcd.count, roster.voters
+    observed, count, voters = context.observed, context.settings.etcd.count, membership.voters
     nodes = [each.node for each in voters]
     if len(voters) < count:
-        if scene.pinned and not scene.sites.usable:
-            return Next(waiting="a node for a new etcd member: none of the cluster's nodes is ready and uncordoned")
-        return _add(scene, roster, f"etcd has {len(voters)} of {count} members")
+        if context.uses_host_paths and not context.placement.usable:
+            return NextChange(
+                waiting="a node for a new etcd member: none of the cluster's nodes is ready and uncordoned"
+            )
+        return _add(context, membership, f"etcd has {len(voters)} of {count} members")
     if len(voters) > count:
 
         def rank(member: Member) -> tuple[object, ...]:
-            rest = scene.sites.cost([each.node for each in voters if each is not member])
-            return rest if scene.pinned else (), -voters.index(member)
+            rest = context.placement.cost([each.node for each in voters if each is not member])
+            return rest if context.uses_host_paths else (), -voters.index(member)
 
-        spare = min(voters, key=rank)
-        told = min(each.voting_since + TOLD if each.voting_since else scene.now for each in voters if each is not spare)
-        if told > scene.now:
-            return Next(
-                waiting=f"the MDS to learn of the new etcd members: {spare.name} will be removed at {_stamp(told)}"
+        surplus = min(voters, key=rank)
+        removal_time = min(
+            each.voting_since + CONFIG_PROPAGATION_DELAY if each.voting_since else context.now
+            for each in voters
+            if each is not surplus
+        )
+        if removal_time > context.now:
+            return NextChange(
+                waiting=f"the MDS to learn of the new etcd members: {surplus.name} will be removed at {_format_time(removal_time)}"
             )
-        return _remove(scene, roster, spare, f"exceeds the desired count of {count}")
+        return _remove(context, membership, surplus, f"exceeds the desired count of {count}")
     # An etcd that started empty on the wrong nodes must be pointed to its data, not moved onto the nodes that hold it.
-    moves = scene.pinned and observed.status.get("poolCreated") and not observed.another_cluster
-    if moves and not roster.inherited and (node := scene.sites.better(nodes, roster.shunned, scene.now)):
-        return _add(scene, roster, f"moving an etcd member to {node}")
+    moves = context.uses_host_paths and observed.status.get("poolCreated") and not observed.cluster_id_mismatch
+    if (
+        moves
+        and not membership.inherited
+        and (node := context.placement.better_node(nodes, membership.shunned, context.now))
+    ):
+        return _add(context, membership, f"moving an etcd member to {node}")
     return None
 
 
-def _defragment(scene: Scene, roster: Roster) -> Next:
+def _defragment(context: EtcdContext, membership: MemberList) -> NextChange:
     """Return the next step of defragmenting the members and clearing a NOSPACE alarm.
 
     A member serves no requests while it is defragmented, so the leader transfers its leadership first.
     """
-    view = scene.observed.etcd
-    full = [number for number, kind in view.alarms if kind == NOSPACE]
+    view = context.observed.etcd
+    full = [member_id for member_id, kind in view.alarms if kind == NOSPACE]
 
-    def wasteful(member: Member) -> bool:
-        answer = view.answers[member.name]
-        waste = answer.size - answer.used
-        return waste >= answer.size // 10 > 0 if full else waste >= max(WASTE, answer.size // 2)
+    def needs_defragmenting(member: Member) -> bool:
+        status = view.statuses[member.name]
+        waste = status.size - status.used
+        return waste >= status.size // 10 > 0 if full else waste >= max(MIN_DEFRAGMENT_BYTES, status.size // 2)
 
-    member = min(filter(wasteful, roster.voters), key=lambda each: view.answers[each.name].leads, default=None)
+    member = min(
+        filter(needs_defragmenting, membership.voters),
+        key=lambda each: view.statuses[each.name].is_leader,
+        default=None,
+    )
     if member is not None:
-        answer, reason = view.answers[member.name], f"most of the database of {member.name} is unused"
+        status, reason = view.statuses[member.name], f"most of the database of {member.name} is unused"
         waiting = "etcd to be defragmented, because its database is full" if full else ""
-        if roster.defragmented and scene.now - roster.defragmented < DEFRAGMENT_PAUSE / (10 if full else 1):
-            return Next(waiting=waiting)
-        if answer.leads and len(roster.voters) > 1:
-            return Next(_hand_over(scene, roster, member, reason), waiting)
-        return Next(ChangeEtcd("defragment", answer.address, member.name, _id(scene, member), reason), waiting)
+        if membership.defragmented and context.now - membership.defragmented < DEFRAGMENT_INTERVAL / (
+            10 if full else 1
+        ):
+            return NextChange(waiting=waiting)
+        if status.is_leader and len(membership.voters) > 1:
+            return NextChange(_transfer_leadership(context, membership, member, reason), waiting)
+        return NextChange(ChangeEtcd("defragment", status.address, member.name, _id(context, member), reason), waiting)
     if not full:
-        return Next()
-    size, quota = max(answer.size for answer in view.answers.values()), scene.settings.etcd.quota
+        return NextChange()
+    size, quota = max(status.size for status in view.statuses.values()), context.settings.etcd.quota
     if size < 0.95 * quota:
-        return _disarm(scene, roster, full[0], NOSPACE, "etcd has free space again")
+        return _disarm(context, membership, full[0], NOSPACE, "etcd has free space again")
     used = f"{format_size(size)} of {format_size(quota)}"
-    return Next(waiting=f"free space in etcd, which is full ({used}): raise quota-backend-bytes in spec.etcd.config")
+    return NextChange(
+        waiting=f"free space in etcd, which is full ({used}): raise quota-backend-bytes in spec.etcd.config"
+    )
 
 
-def _add(scene: Scene, roster: Roster, reason: str) -> Next:
-    name = new_name(scene.settings, scene.now.isoformat())
-    return Next(ChangeEtcd("add", _via(scene, roster), name, 0, reason), f"a new etcd member: {reason}")
+def _add(context: EtcdContext, membership: MemberList, reason: str) -> NextChange:
+    name = new_name(context.settings, context.now.isoformat())
+    return NextChange(
+        ChangeEtcd("add", _request_address(context, membership), name, 0, reason), f"a new etcd member: {reason}"
+    )
 
 
-def _remove(scene: Scene, roster: Roster, member: Member, why: str) -> Next:
-    reason, answer = f"{member.name} {why}", scene.observed.etcd.answers.get(member.name)
+def _remove(context: EtcdContext, membership: MemberList, member: Member, why: str) -> NextChange:
+    reason, status = f"{member.name} {why}", context.observed.etcd.statuses.get(member.name)
     waiting = f"{member.name} to leave etcd, because it {why}"
     # Removing the leader would stall all requests until an election.
-    if answer and answer.leads:
-        return Next(_hand_over(scene, roster, member, reason), waiting)
-    return Next(ChangeEtcd("remove", _via(scene, roster, member), member.name, _id(scene, member), reason), waiting)
+    if status and status.is_leader:
+        return NextChange(_transfer_leadership(context, membership, member, reason), waiting)
+    return NextChange(
+        ChangeEtcd("remove", _request_address(context, membership, member), member.name, _id(context, member), reason),
+        waiting,
+    )
 
 
-def _hand_over(scene: Scene, roster: Roster, leader: Member, reason: str) -> ChangeEtcd:
-    heir = _answering(scene, roster, but=leader)[0]
-    return ChangeEtcd("elect", scene.observed.etcd.answers[leader.name].address, heir.name, _id(scene, heir), reason)
+def _transfer_leadership(context: EtcdContext, membership: MemberList, leader: Member, reason: str) -> ChangeEtcd:
+    successor = _responding_voters(context, membership, excluding=leader)[0]
+    return ChangeEtcd(
+        "elect", context.observed.etcd.statuses[leader.name].address, successor.name, _id(context, successor), reason
+    )
 
 
-def _disarm(scene: Scene, roster: Roster, number: int, kind: int, reason: str) -> Next:
-    return Next(ChangeEtcd("disarm", _via(scene, roster), f"{number:x}", number, reason, kind))
+def _disarm(context: EtcdContext, membership: MemberList, member_id: int, kind: int, reason: str) -> NextChange:
+    return NextChange(
+        ChangeEtcd("disarm", _request_address(context, membership), f"{member_id:x}", member_id, reason, kind)
+    )
 
 
-def _answering(scene: Scene, roster: Roster, but: Member | None = None) -> list[Member]:
-    return [each for each in roster.voters if each is not but and each.name in scene.observed.etcd.answers]
+def _responding_voters(context: EtcdContext, membership: MemberList, excluding: Member | None = None) -> list[Member]:
+    return [each for each in membership.voters if each is not excluding and each.name in context.observed.etcd.statuses]
 
 
-def _via(scene: Scene, roster: Roster, but: Member | None = None) -> str:
+def _request_address(context: EtcdContext, membership: MemberList, excluding: Member | None = None) -> str:
     """Return the address to which to send a change: that of a responding voter, preferably the leader."""
-    answers = [scene.observed.etcd.answers[each.name] for each in _answering(scene, roster, but)]
-    return max(answers, key=lambda answer: answer.leads).address
+    statuses = [
+        context.observed.etcd.statuses[each.name] for each in _responding_voters(context, membership, excluding)
+    ]
+    return max(statuses, key=lambda status: status.is_leader).address
 
 
-def _id(scene: Scene, member: Member) -> int:
-    return next(each.id for each in scene.observed.etcd.members if each.name == member.name)
+def _id(context: EtcdContext, member: Member) -> int:
+    return next(each.id for each in context.observed.etcd.members if each.name == member.name)
 
 
-def _stamp(moment: datetime) -> str:
+def _format_time(moment: datetime) -> str:
     return moment.strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -7,15 +7,15 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from curve_operator.model.placement import ZONE_LABEL, Node, tolerated
+from curve_operator.model.placement import ZONE_LABEL, Node, tolerates_taints
 from curve_operator.model.settings import EtcdSettings
 
-STEADY = timedelta(minutes=1)
+MIN_NODE_READY_TIME = timedelta(minutes=1)
 """How long a node must have been ready before a healthy member is moved to it."""
 
 
 @dataclass(frozen=True)
-class Sites:
+class MemberPlacement:
     """The nodes on which etcd members can be placed.
 
     Attributes:
@@ -25,7 +25,7 @@ class Sites:
     """
 
     nodes: Mapping[str, Node]
-    wanted: tuple[str, ...]
+    desired: tuple[str, ...]
     usable: tuple[str, ...]
 
     def cost(self, taken: Sequence[str]) -> tuple[int, int, int]:
@@ -34,32 +34,38 @@ class Sites:
         The components, in order of importance, count members outside the desired nodes, members that share a node, and
         members that share a zone.
         """
-        inside = [node for node in taken if node in self.wanted]
+        inside = [node for node in taken if node in self.desired]
         zones = [self.nodes[node].labels.get(ZONE_LABEL) or node for node in inside]
-        return len(taken) - len(inside), _crowding(inside), _crowding(zones)
+        return len(taken) - len(inside), _colocated_pairs(inside), _colocated_pairs(zones)
 
-    def best(self, taken: Sequence[str], shunned: Container[str] = ()) -> str:
+    def best_node(self, taken: Sequence[str], avoided: Container[str] = ()) -> str:
         """Return the best node for one more member, or "" if no node is usable."""
-        return min(self.usable, key=lambda node: (node in shunned, self.cost([*taken, node])), default="")
+        return min(self.usable, key=lambda node: (node in avoided, self.cost([*taken, node])), default="")
 
-    def better(self, taken: Sequence[str], shunned: Container[str], now: datetime) -> str:
+    def better_node(self, taken: Sequence[str], avoided: Container[str], now: datetime) -> str:
         """Return a node to which moving one member would improve the placement, or "" if there is none."""
-        node = self.best(taken, shunned)
-        if not node or node in shunned or now - (self.nodes[node].ready_since or now - STEADY) < STEADY:
+        node = self.best_node(taken, avoided)
+        if (
+            not node
+            or node in avoided
+            or now - (self.nodes[node].ready_since or now - MIN_NODE_READY_TIME) < MIN_NODE_READY_TIME
+        ):
             return ""
         after = min(self.cost([*taken[:index], *taken[index + 1 :], node]) for index in range(len(taken)))
         return node if after < self.cost(taken) else ""
 
 
-def sites(etcd: EtcdSettings, nodes: Sequence[Node], candidates: Sequence[str]) -> Sites:
+def member_placement(etcd: EtcdSettings, nodes: Sequence[Node], candidates: Sequence[str]) -> MemberPlacement:
     known = {node.name: node for node in nodes}
-    wanted = [known[name] for name in candidates if etcd.pods.node_selector.items() <= known[name].labels.items()]
+    desired = [known[name] for name in candidates if etcd.pods.node_selector.items() <= known[name].labels.items()]
     usable = [
-        node for node in wanted if node.ready and not node.unschedulable and tolerated(node, etcd.pods.tolerations)
+        node
+        for node in desired
+        if node.ready and not node.unschedulable and tolerates_taints(node, etcd.pods.tolerations)
     ]
-    return Sites(known, tuple(node.name for node in wanted), tuple(node.name for node in usable))
+    return MemberPlacement(known, tuple(node.name for node in desired), tuple(node.name for node in usable))
 
 
-def _crowding(places: Sequence[str]) -> int:
+def _colocated_pairs(places: Sequence[str]) -> int:
     """Return the number of ordered pairs of members that share a node or zone."""
     return sum(count * (count - 1) for count in Counter(places).values())

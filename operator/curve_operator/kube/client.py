@@ -38,7 +38,7 @@ Manifest = dict[str, Any]
 
 TIMEOUT = 20.0
 """The total timeout of a request, in seconds."""
-PAGE = 250
+PAGE_SIZE = 250
 """The number of objects in one page of a list."""
 MAX_CONNECTIONS = 32
 
@@ -64,7 +64,7 @@ RESOURCES: dict[tuple[str, str], str] = {
 CLUSTER_SCOPED = {"certificatesigningrequests", "csidrivers", "nodes", "persistentvolumes"}
 
 
-class Kube:
+class KubeClient:
     """A client for the kinds in RESOURCES. Create it with `async with connect() as kube`.
 
     Methods raise the CurveError that corresponds to the HTTP status, DeadlineExceeded on a timeout, and Unavailable if
@@ -100,7 +100,7 @@ class Kube:
         items: list[Manifest] = []
         token = ""
         while True:
-            query = {"limit": str(PAGE)}
+            query = {"limit": str(PAGE_SIZE)}
             if selector:
                 query["labelSelector"] = selector
             if fields:
@@ -131,7 +131,7 @@ class Kube:
         except (aiohttp.ClientError, ConfigException, OSError, ValueError) as error:
             raise Unavailable(f"the watch failed: {error!r}", where=path) from error
 
-    async def list_known(self, kind: str, namespace: str = "") -> builtins.list[Manifest]:
+    async def list_custom(self, kind: str, namespace: str = "") -> builtins.list[Manifest]:
         """Return the custom resources of one of the operator's kinds, or none if its CRD is not installed."""
         try:
             return await self.list(names.API, kind, namespace)
@@ -184,7 +184,7 @@ class Kube:
             if not version:
                 raise
 
-    async def disown(
+    async def remove_owners(
         self, api: str, kind: str, name: str, namespace: str, owners: Sequence[str], annotations: Mapping[str, str]
     ) -> None:
         """Atomically remove the owner references with the UIDs `owners` and set the annotations."""
@@ -243,7 +243,7 @@ class Kube:
 
 
 @asynccontextmanager
-async def connect() -> AsyncIterator[Kube]:
+async def connect() -> AsyncIterator[KubeClient]:
     """Connect with the pod's service account if there is one, and with the user's kubeconfig otherwise.
 
     The library rereads the service account's token every minute, because the kubelet rotates it.
@@ -270,7 +270,7 @@ async def connect() -> AsyncIterator[Kube]:
     configuration.client_session_kwargs = {"trust_env": False}
     async with ApiClient(configuration) as client:
         client.user_agent = names.FIELD_MANAGER
-        yield Kube(client)
+        yield KubeClient(client)
 
 
 def _path(api: str, kind: str, namespace: str = "", name: str = "") -> str:
@@ -313,7 +313,7 @@ def _error(status: int, text: str, path: str) -> CurveError:
     return _BY_STATUS.get(status, Unavailable)(message or f"HTTP {status}", where=path, todo=todo)
 
 
-async def pause(seconds: float, wake: asyncio.Event) -> bool:
+async def wait_for_wake(seconds: float, wake: asyncio.Event) -> bool:
     """Wait up to `seconds` for `wake`, clear it, and return whether it was set."""
     try:
         await asyncio.wait_for(wake.wait(), seconds)

@@ -19,14 +19,14 @@ from curve_storage.telemetry import logs
 Manifest = dict[str, Any]
 API = "coordination.k8s.io/v1"
 
-DURATION = 15.0
-RENEW_EVERY = 3.0
-STOP_AFTER = 10.0
+LEASE_DURATION = 15.0
+RENEW_INTERVAL = 3.0
+RENEW_DEADLINE = 10.0
 """Seconds without a successful renewal after which the leader stops acting.
 
 The difference from LEASE_DURATION is the safety margin.
 """
-END_AFTER = STOP_AFTER + RENEW_EVERY
+ABORT_DEADLINE = RENEW_DEADLINE + RENEW_INTERVAL
 """Seconds after the last renewal at which a hanging renewal, and all work in progress, is abandoned.
 
 It must be less than LEASE_DURATION.
@@ -44,33 +44,35 @@ class LeaseApi(Protocol):
 
 
 @dataclass
-class Sighting:
+class LeaseObservation:
     """The last observed change of the Lease: its fingerprint, and the time on this process's monotonic clock."""
 
     fingerprint: tuple[str, str, int] = ("", "", -1)
     at: float = 0.0
 
 
-def decide(lease: Manifest | None, identity: str, seen: Sighting, now: float) -> tuple[str, Sighting]:
+def decide(
+    lease: Manifest | None, identity: str, observed: LeaseObservation, now: float
+) -> tuple[str, LeaseObservation]:
     """Return the next step ("create", "renew", "take" or "wait") and the updated observation.
 
     `now` is in seconds on the monotonic clock.
     """
     if lease is None:
-        return "create", seen
+        return "create", observed
     spec = lease.get("spec") or {}
     holder = spec.get("holderIdentity") or ""
     fingerprint = (holder, spec.get("renewTime") or "", int(spec.get("leaseTransitions") or 0))
-    if fingerprint != seen.fingerprint:
-        seen = Sighting(fingerprint, now)
+    if fingerprint != observed.fingerprint:
+        observed = LeaseObservation(fingerprint, now)
     if holder == identity:
-        return "renew", seen
-    if not holder or now - seen.at > float(spec.get("leaseDurationSeconds") or DURATION):
-        return "take", seen
-    return "wait", seen
+        return "renew", observed
+    if not holder or now - observed.at > float(spec.get("leaseDurationSeconds") or LEASE_DURATION):
+        return "take", observed
+    return "wait", observed
 
 
-class Lease:
+class LeaderElector:
     """One process's participation in the leader election."""
 
     def __init__(self, api: LeaseApi, clock: Clock, *, name: str, namespace: str, identity: str) -> None:
@@ -79,18 +81,18 @@ class Lease:
         self._name = name
         self._namespace = namespace
         self._identity = identity
-        self._seen = Sighting()
+        self._observed = LeaseObservation()
         self._renewed: float | None = None
 
-    def held(self) -> bool:
+    def is_leader(self) -> bool:
         """Return whether this process is the leader and has renewed the Lease recently enough to act."""
-        return self._renewed is not None and self._clock.monotonic() - self._renewed < STOP_AFTER
+        return self._renewed is not None and self._clock.monotonic() - self._renewed < RENEW_DEADLINE
 
-    async def attempt(self) -> bool:
+    async def try_acquire_or_renew(self) -> bool:
         """Try once to acquire or renew the Lease. Return False if another process holds it or won the race."""
         sent = self._clock.monotonic()
         lease = await self._api.get(API, "Lease", self._name, self._namespace)
-        step, self._seen = decide(lease, self._identity, self._seen, self._clock.monotonic())
+        step, self._observed = decide(lease, self._identity, self._observed, self._clock.monotonic())
         if step == "wait":
             return False
         try:
@@ -106,38 +108,38 @@ class Lease:
 
     async def acquire(self) -> None:
         """Wait until this process is the leader."""
-        told = False
+        logged = False
         while True:
             try:
-                if await self.attempt():
+                if await self.try_acquire_or_renew():
                     log.info("acquired the leader Lease", identity=self._identity)
                     return
-                if not told:
+                if not logged:
                     log.info(
                         "standing by while another operator replica holds the leader Lease",
-                        holder=self._seen.fingerprint[0],
+                        holder=self._observed.fingerprint[0],
                     )
-                    told = True
+                    logged = True
             except CurveError as error:
                 log.warning("failed to acquire the leader Lease; retrying", error=str(error))
-            await asyncio.sleep(RENEW_EVERY)
+            await asyncio.sleep(RENEW_INTERVAL)
 
-    async def keep(self, lost: Callable[[], None]) -> None:
+    async def keep_renewing(self, lost: Callable[[], None]) -> None:
         """Renew the Lease until cancelled, and call `lost` as soon as another process may consider it expired."""
         while True:
-            await asyncio.sleep(RENEW_EVERY)
+            await asyncio.sleep(RENEW_INTERVAL)
             try:
-                async with asyncio.timeout(END_AFTER - (self._clock.monotonic() - (self._renewed or 0.0))):
-                    renewed = await self.attempt()
-                if not renewed and not self.held():
+                async with asyncio.timeout(ABORT_DEADLINE - (self._clock.monotonic() - (self._renewed or 0.0))):
+                    renewed = await self.try_acquire_or_renew()
+                if not renewed and not self.is_leader():
                     break
-                if self._seen.fingerprint[0] not in ("", self._identity):
+                if self._observed.fingerprint[0] not in ("", self._identity):
                     break
             except TimeoutError:
                 break
             except CurveError as error:
                 log.warning("failed to renew the leader Lease", error=str(error))
-            if not self.held():
+            if not self.is_leader():
                 break
         log.error("lost the leader Lease; stopping", identity=self._identity)
         lost()
@@ -160,7 +162,7 @@ class Lease:
         spec = dict((lease or {}).get("spec") or {})
         spec.update(
             holderIdentity=self._identity,
-            leaseDurationSeconds=int(DURATION),
+            leaseDurationSeconds=int(LEASE_DURATION),
             renewTime=now,
         )
         if lease is None or transition:

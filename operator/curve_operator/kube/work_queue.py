@@ -8,31 +8,31 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from curve_operator import names
-from curve_operator.kube.client import pause
-from curve_operator.metrics import CLUSTERS, DURATION, ERRORS, FILESYSTEMS, ROUNDS
+from curve_operator.kube.client import wait_for_wake
+from curve_operator.metrics import CLUSTERS, DURATION, ERRORS, FILESYSTEMS, RECONCILES
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.kube.work_queue")
 
-GATHER = 0.2
+DEBOUNCE_SECONDS = 0.2
 """Seconds to wait after an event, so that a burst of events causes only one reconcile."""
 MAX_BACKOFF = 60.0
 """The longest delay after a failed reconcile, in seconds, before jitter."""
-STALE = 300.0
+STUCK_AFTER_SECONDS = 300.0
 """Seconds without a finished reconcile after which a worker makes the operator unhealthy."""
 
-SETTLED = 30.0
+REQUEUE_IDLE = 30.0
 """Seconds until the next reconcile if there was nothing to do."""
-WAITING = 5.0
+REQUEUE_WAITING = 5.0
 """Seconds until the next reconcile if the plan is waiting for something or an action failed."""
-ACTED = 0.5
+REQUEUE_CHANGED = 0.5
 """Seconds until the next reconcile if this one changed something."""
 
 
 @dataclass(frozen=True)
-class Outcome:
+class ReconcileResult:
     """The result of a reconcile.
 
     Attributes:
@@ -40,22 +40,24 @@ class Outcome:
         gone: Whether the resource no longer exists.
     """
 
-    again: float
+    requeue_after: float
     gone: bool = False
 
 
-Round = Callable[[str, str], Awaitable[Outcome]]
+ReconcileFunction = Callable[[str, str], Awaitable[ReconcileResult]]
 
 
-class Workers:
+class WorkQueue:
     """The worker tasks for all resources of one kind. Each reconciles when woken or when its requeue time is due."""
 
-    def __init__(self, run: Round, clock: Clock, gather: float = GATHER, kind: str = names.KIND) -> None:
+    def __init__(
+        self, run: ReconcileFunction, clock: Clock, debounce: float = DEBOUNCE_SECONDS, kind: str = names.KIND
+    ) -> None:
         self._kind = kind
         self._counted = FILESYSTEMS if kind == names.FILESYSTEM_KIND else CLUSTERS
         self._run = run
         self._clock = clock
-        self._gather = gather
+        self._debounce = debounce
         self._wakes: dict[tuple[str, str], asyncio.Event] = {}
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._finished: dict[tuple[str, str], float] = {}
@@ -78,7 +80,7 @@ class Workers:
         """Return a message for the health endpoint if a resource's reconcile is hanging, otherwise None."""
         now = self._clock.monotonic()
         for (namespace, name), at in self._finished.items():
-            if now - at > STALE:
+            if now - at > STUCK_AFTER_SECONDS:
                 return f"no reconcile of {namespace}/{name} has finished for {now - at:.0f} s"
         return None
 
@@ -93,9 +95,9 @@ class Workers:
         namespace, name = key
         wait, failures = 0.0, 0
         while True:
-            woken = await pause(wait, wake) if wait else True
+            woken = await wait_for_wake(wait, wake) if wait else True
             if woken:
-                await asyncio.sleep(self._gather)
+                await asyncio.sleep(self._debounce)
                 wake.clear()
             started = self._clock.monotonic()
             try:
@@ -121,18 +123,18 @@ class Workers:
                 continue
             finally:
                 self._finished[key] = self._clock.monotonic()
-                ROUNDS.inc()
+                RECONCILES.inc()
                 DURATION.observe(self._clock.monotonic() - started)
             failures = 0
             if outcome.gone:
                 if wake.is_set():
                     # The resource may have been recreated during the reconcile.
                     continue
-                self._forget(key)
+                self._remove_worker(key)
                 return
-            wait = outcome.again
+            wait = outcome.requeue_after
 
-    def _forget(self, key: tuple[str, str]) -> None:
+    def _remove_worker(self, key: tuple[str, str]) -> None:
         for table in (self._wakes, self._tasks, self._finished):
             table.pop(key, None)
         self._counted.dec()

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from curve_operator.model.placement import Spread
+from curve_operator.model.placement import SpreadProgress
 from curve_operator.pki.authority import Authority
 
 
@@ -36,7 +36,7 @@ class Delete:
 
 
 @dataclass(frozen=True)
-class Disown:
+class RemoveOwners:
     """Remove the owner references with these UIDs, so that the garbage collector does not delete the object."""
 
     api: str
@@ -47,7 +47,7 @@ class Disown:
 
 
 @dataclass(frozen=True)
-class MarkClaim:
+class AnnotateClaim:
     """Annotate an object store's PVC with the ID of the file system whose data it holds, or with `DELETED`."""
 
     name: str
@@ -188,8 +188,8 @@ class SetFinalizers:
 Action = (
     Apply
     | Delete
-    | Disown
-    | MarkClaim
+    | RemoveOwners
+    | AnnotateClaim
     | Scale
     | StoreAuthority
     | IssueCertificate
@@ -204,7 +204,7 @@ Action = (
 
 
 @dataclass(frozen=True)
-class Finding:
+class ConditionUpdate:
     """The new value of one status condition. `ok` maps to the status: True, False, or None for Unknown."""
 
     type: str
@@ -224,21 +224,21 @@ class Plan:
 
     actions: list[Action] = field(default_factory=list)
     waiting: list[str] = field(default_factory=list)
-    findings: list[Finding] = field(default_factory=list)
+    conditions: list[ConditionUpdate] = field(default_factory=list)
     updating: bool = False
-    leaving: dict[str, str] = field(default_factory=dict)
+    removal_messages: dict[str, str] = field(default_factory=dict)
     """A status message for each daemon that was removed from the spec, by daemon name."""
     released: set[str] = field(default_factory=set)
     """The removed daemons whose StatefulSets this reconcile deletes."""
-    spread: list[Spread] = field(default_factory=list)
+    spread: list[SpreadProgress] = field(default_factory=list)
     """Components whose pods still have to move to separate nodes."""
-    held: list[str] = field(default_factory=list)
+    postponed: list[str] = field(default_factory=list)
     """Changes that are postponed while a downgrade to the previous release is still possible."""
 
     def add(self, action: Action) -> None:
         self.actions.append(action)
 
-    def require(self, action: RaiseFeatureLevel) -> None:
+    def require_feature_level(self, action: RaiseFeatureLevel) -> None:
         """Add an action that raises the feature level, and drop the planned pool creations.
 
         The operator raises the level only on a new cluster. If a pool were created and the raise failed, the cluster
@@ -246,7 +246,7 @@ class Plan:
         """
         self.actions = [*(each for each in self.actions if not isinstance(each, CreatePool)), action]
 
-    def wait(self, sentence: str) -> None:
+    def wait_for(self, message: str) -> None:
         """Record something that the operator is waiting for, ignoring duplicates."""
-        if sentence not in self.waiting:
-            self.waiting.append(sentence)
+        if message not in self.waiting:
+            self.waiting.append(message)

@@ -7,11 +7,11 @@ from typing import Any
 
 import yaml
 
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 
-DATA = "/data"
+DATA_PATH = "/data"
 _DUMPER: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
-MAX_PERCENT = 95
+MAX_POOL_PERCENT = 95
 """The largest share of a disk used for chunk files. The rest is for the write-ahead log and copyset state."""
 TLS = {"ca": "/etc/curve/tls/ca.crt", "cert": "/etc/curve/tls/tls.crt", "key": "/etc/curve/tls/tls.key"}
 ETCD_TLS = {
@@ -22,7 +22,7 @@ ETCD_TLS = {
 KEYRING = "/etc/curve/keyring/keyring.json"
 
 
-def owner_json(settings: Settings, cluster_id: str, *, served: bool = False) -> str:
+def owner_json(settings: ClusterSettings, cluster_id: str, *, served: bool = False) -> str:
     """Return the `owner.json` file that tells `curve-operator disk` which cluster a disk belongs to.
 
     Args:
@@ -35,7 +35,7 @@ def owner_json(settings: Settings, cluster_id: str, *, served: bool = False) -> 
     return json.dumps({**owner, "served": True} if served else owner)
 
 
-def client_yaml(settings: Settings) -> str:
+def client_yaml(settings: ClusterSettings) -> str:
     """Return the configuration file with which clients connect to the cluster."""
     config: dict[str, Any] = {"mds": settings.mds_addresses}
     if settings.tls:
@@ -43,7 +43,7 @@ def client_yaml(settings: Settings) -> str:
     return dump(config)
 
 
-TOKEN = "initial-cluster-token"
+ETCD_TOKEN_FLAG = "initial-cluster-token"
 
 
 def merge(base: dict[str, Any], extra: dict[str, Any]) -> dict[str, Any]:

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from curve_operator import names
-from curve_operator.model.observed import Observed, is_up
+from curve_operator.model.observed import ObservedCluster, is_up
 
 
 @dataclass(frozen=True)
-class Identity:
+class DaemonIds:
     """A daemon's ID in the MDS.
 
     Attributes:
@@ -27,30 +27,30 @@ class Identity:
     replaces: tuple[int, ...] = ()
 
 
-def recorded(observed: Observed) -> dict[str, Mapping[str, Any]]:
+def status_entries(observed: ObservedCluster) -> dict[str, Mapping[str, Any]]:
     """Return each daemon's entry in the resource's status, by name."""
     status = observed.status
     return {item["name"]: item for key in ("disks", "metaservers") for item in status.get(key) or ()}
 
 
-def identities(observed: Observed) -> dict[str, Identity]:
+def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
     """Return the IDs of all chunkservers and metaservers, by name. No two daemons get the same ID."""
-    before = recorded(observed) if observed.status.get("clusterId") == observed.cluster_id else {}
+    before = status_entries(observed) if observed.status.get("clusterId") == observed.cluster_id else {}
     running = _running(observed)
     last = {name: int(item.get("id") or 0) for name, item in before.items()}
     earlier = set(last.values())
-    runs = {number: name for name, number in running.items()}
+    runs = {daemon_id: name for name, daemon_id in running.items()}
 
-    def missing(number: int) -> int:
+    def missing(daemon_id: int) -> int:
         """Return the ID of the disk that is missing in place of this one, or 0 if none is.
 
         If the disk now runs under another daemon's name, the disk that it displaced is the missing one.
         """
         passed = set()
-        while number in runs and number not in passed:
-            passed.add(number)
-            number = last.get(runs[number], 0)
-        return 0 if number in runs else number
+        while daemon_id in runs and daemon_id not in passed:
+            passed.add(daemon_id)
+            daemon_id = last.get(runs[daemon_id], 0)
+        return 0 if daemon_id in runs else daemon_id
 
     found = {}
     for name in {*before, *running}:
@@ -59,11 +59,11 @@ def identities(observed: Observed) -> dict[str, Identity]:
         if name in running and running[name] not in earlier:
             replaces.append(last.get(name, 0))
         left = (each for each in map(missing, replaces) if each and each not in observed.mds.retired)
-        found[name] = Identity(running.get(name) or missing(last.get(name, 0)), tuple(dict.fromkeys(left)))
+        found[name] = DaemonIds(running.get(name) or missing(last.get(name, 0)), tuple(dict.fromkeys(left)))
     return found
 
 
-def _running(observed: Observed) -> dict[str, int]:
+def _running(observed: ObservedCluster) -> dict[str, int]:
     """Return the ID of each daemon with a ready pod.
 
     A ready pod has registered with the MDS, which takes its address away from any previous holder.
@@ -73,4 +73,4 @@ def _running(observed: Observed) -> dict[str, int]:
         name = (pod["metadata"].get("labels") or {}).get(names.LABEL_DAEMON)
         if name and is_up(pod) and (view := observed.view_of(name)) and view.serving:
             daemons.setdefault(view.id, set()).add(name)
-    return {min(found): number for number, found in daemons.items() if len(found) == 1}
+    return {min(found): daemon_id for daemon_id, found in daemons.items() if len(found) == 1}

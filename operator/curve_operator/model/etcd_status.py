@@ -10,7 +10,7 @@ NOSPACE, CORRUPT = 1, 2
 
 
 @dataclass(frozen=True)
-class Listed:
+class ReportedMember:
     """A member in etcd's own member list.
 
     Attributes:
@@ -25,7 +25,7 @@ class Listed:
 
 
 @dataclass(frozen=True)
-class Answer:
+class MemberStatus:
     """The status of a member that responds and knows a leader.
 
     Attributes:
@@ -35,7 +35,7 @@ class Answer:
     """
 
     address: str
-    leads: bool = False
+    is_leader: bool = False
     size: int = 0
     used: int = 0
 
@@ -52,8 +52,8 @@ class EtcdView:
     """
 
     error: str = ""
-    members: tuple[Listed, ...] = ()
-    answers: Mapping[str, Answer] = field(default_factory=dict)
+    members: tuple[ReportedMember, ...] = ()
+    statuses: Mapping[str, MemberStatus] = field(default_factory=dict)
     alarms: tuple[tuple[int, int], ...] = ()
 
     @property

@@ -14,14 +14,14 @@ from typing import Any
 import yaml
 
 from curve_operator import names
-from curve_operator.kube.termination_message import last_words
-from curve_operator.model.daemon_config import TOKEN
+from curve_operator.kube.termination_message import extract_exit_cause
+from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
-from curve_operator.model.placement import Existing, Node
+from curve_operator.model.placement import ExistingDaemon, Node
 
 Manifest = Mapping[str, Any]
 
-RETURN = timedelta(minutes=1)
+NODE_RECOVERY_GRACE = timedelta(minutes=1)
 """The time within which a recovered node reports its pods' readiness.
 
 Some pods stay marked as not ready even after that (kubernetes/kubernetes#120256).
@@ -67,7 +67,7 @@ class ChunkserverView:
     format_percent: int
     disk_path: str
     version: str
-    silent: bool = False
+    missed_heartbeats: bool = False
     meta: bool = False
     draining: bool = False
     copysets: int = 0
@@ -75,10 +75,10 @@ class ChunkserverView:
 
     @property
     def serving(self) -> bool:
-        return self.online and not self.silent and self.state != "formatting"
+        return self.online and not self.missed_heartbeats and self.state != "formatting"
 
     @property
-    def takes_copies(self) -> bool:
+    def accepts_replicas(self) -> bool:
         return self.serving and self.state == "normal" and not self.draining
 
 
@@ -153,7 +153,7 @@ class StoreView:
 
 
 @dataclass(frozen=True)
-class OfResource:
+class ObservedResource:
     """The resource that is being reconciled, with accessors that apply to every kind."""
 
     resource: Manifest
@@ -172,7 +172,7 @@ class OfResource:
 
 
 @dataclass(frozen=True)
-class Observed(OfResource):
+class ObservedCluster(ObservedResource):
     """Everything that one reconcile observed about a cluster.
 
     Attributes:
@@ -190,9 +190,9 @@ class Observed(OfResource):
     nodes: Sequence[Node] = ()
     mds_view: MdsView = NO_MDS
     persistent_volumes: tuple[str, ...] = ()
-    answers: Mapping[str, str] = field(default_factory=dict)
-    taken: Mapping[tuple[str, str], str] = field(default_factory=dict)
-    backup_claim: str = ""
+    readiness_errors: Mapping[str, str] = field(default_factory=dict)
+    path_conflicts: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    backup_claim_error: str = ""
     claims: tuple[str, ...] = ()
     filesystems: tuple[FilesystemView, ...] = ()
     stores: tuple[StoreView, ...] = ()
@@ -202,7 +202,7 @@ class Observed(OfResource):
 
     @property
     def created(self) -> datetime:
-        return moment(self.resource["metadata"].get("creationTimestamp") or "1970-01-01T00:00:00Z")
+        return parse_time(self.resource["metadata"].get("creationTimestamp") or "1970-01-01T00:00:00Z")
 
     def get(self, kind: str, name: str) -> Manifest | None:
         return self.objects.get((kind, name))
@@ -214,19 +214,19 @@ class Observed(OfResource):
             if kind == "StatefulSet" and component_of(item) == component
         ]
 
-    def existing(self, role: str) -> list[Existing]:
+    def existing(self, component: str) -> list[ExistingDaemon]:
         """Return the chunkservers or metaservers that have a StatefulSet."""
         found = []
-        for item in self.workloads(role):
+        for item in self.workloads(component):
             annotations = item["metadata"].get("annotations") or {}
             found.append(
-                Existing(
+                ExistingDaemon(
                     item["metadata"]["name"],
                     annotations.get(names.ANNOTATION_NODE, ""),
                     annotations.get(names.ANNOTATION_PATH, ""),
                     annotations.get(names.ANNOTATION_ZONE, ""),
                     annotations.get(names.ANNOTATION_SERVER) or self._configured_server(item["metadata"]["name"]),
-                    annotations.get(names.ANNOTATION_JOINS, ""),
+                    annotations.get(names.ANNOTATION_TARGET_ZONE, ""),
                 )
             )
         return found
@@ -239,7 +239,7 @@ class Observed(OfResource):
         for item in self.workloads("etcd"):
             for container in item["spec"]["template"]["spec"]["containers"]:
                 for flag in container.get("command") or ():
-                    if flag.startswith(f"--{TOKEN}="):
+                    if flag.startswith(f"--{ETCD_TOKEN_FLAG}="):
                         return str(flag.partition("=")[2])
         return ""
 
@@ -248,7 +248,7 @@ class Observed(OfResource):
         """Whether the cluster has or had daemons, and so may have data on the nodes that it must keep using."""
         return bool(self.cluster_id) or any(kind == "StatefulSet" for kind, _ in self.objects)
 
-    def remembered(self, role: str) -> list[Existing]:
+    def recorded_in_status(self, component: str) -> list[ExistingDaemon]:
         """Return the chunkservers or metaservers that the status lists.
 
         The result is empty for a cluster that never ran, because its status lists only requested disks.
@@ -256,10 +256,10 @@ class Observed(OfResource):
         if not self.status.get("clusterId"):
             return []
         return [
-            Existing(
+            ExistingDaemon(
                 item["name"], item["node"], item["path"], *(item.get(k, "") for k in ("zone", "server", "targetZone"))
             )
-            for item in self.status.get("disks" if role == "chunkserver" else "metaservers") or []
+            for item in self.status.get("disks" if component == "chunkserver" else "metaservers") or []
         ]
 
     def etcd_nodes(self) -> dict[str, str]:
@@ -271,9 +271,9 @@ class Observed(OfResource):
         """Return the server name in a chunkserver's configuration. Older releases wrote no annotation for it."""
         return str(self.configuration(chunkserver, "chunkserver").get("server") or "")
 
-    def configuration(self, daemon: str, role: str) -> dict[str, Any]:
+    def configuration(self, daemon: str, component: str) -> dict[str, Any]:
         """Return the daemon's configuration from its ConfigMap, or an empty dict if it is missing or malformed."""
-        text = ((self.get("ConfigMap", daemon) or {}).get("data") or {}).get(f"{role}.yaml", "")
+        text = ((self.get("ConfigMap", daemon) or {}).get("data") or {}).get(f"{component}.yaml", "")
         try:
             config = yaml.load(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
         except yaml.YAMLError:
@@ -291,7 +291,7 @@ class Observed(OfResource):
         return first or now if self.status.get("poolCreated") else now or first
 
     @property
-    def another_cluster(self) -> str:
+    def cluster_id_mismatch(self) -> str:
         """An error message if the MDS reports a different cluster ID than before, otherwise ""."""
         if self.mds_view.cluster_id in ("", self.cluster_id):
             return ""
@@ -304,7 +304,7 @@ class Observed(OfResource):
     @property
     def mds(self) -> MdsView:
         """The MDS's status, or only an error if the MDS serves another cluster."""
-        return MdsView(error=self.another_cluster) if self.another_cluster else self.mds_view
+        return MdsView(error=self.cluster_id_mismatch) if self.cluster_id_mismatch else self.mds_view
 
     @property
     def store_volumes(self) -> set[str]:
@@ -336,14 +336,16 @@ class Observed(OfResource):
         The MDS reassigns an address only if the port matches too, so entries can share an IP address. The one that
         sends heartbeats wins.
         """
-        views = sorted((item for item in self.mds.chunkservers if item.address), key=lambda item: not item.silent)
+        views = sorted(
+            (item for item in self.mds.chunkservers if item.address), key=lambda item: not item.missed_heartbeats
+        )
         return {item.address.rsplit(":", 1)[0]: item for item in views}
 
     @cached_property
     def nodes_by_name(self) -> dict[str, Node]:
         return {node.name: node for node in self.nodes}
 
-    def unseen(self, pods: Sequence[Manifest], now: datetime) -> str:
+    def unknown_state_reason(self, pods: Sequence[Manifest], now: datetime) -> str:
         """Return why it is unknown whether any of these pods is running, or "" if the state of at least one is known.
 
         Kubernetes marks all pods of an unreachable node as not ready, until some seconds after the node returns. The
@@ -357,14 +359,14 @@ class Observed(OfResource):
                 return ""
             if node is None or not node.ready:
                 why = f"node {on} is not ready, so it is unknown whether {name} is running"
-            elif node.ready_since and now - node.ready_since < RETURN and containers_ready(pod):
+            elif node.ready_since and now - node.ready_since < NODE_RECOVERY_GRACE and containers_ready(pod):
                 why = f"node {on} has not yet reported whether {name} is running"
             else:
                 return ""
         return why
 
 
-def moment(text: str) -> datetime:
+def parse_time(text: str) -> datetime:
     """Parse a Kubernetes timestamp."""
     return datetime.fromisoformat(text.replace("Z", "+00:00"))
 
@@ -389,19 +391,19 @@ def ready_replicas(workload: Manifest | None) -> int:
     return int(((workload or {}).get("status") or {}).get("readyReplicas") or 0)
 
 
-def settled(workload: Manifest) -> bool:
+def is_rolled_out(workload: Manifest) -> bool:
     """Return whether all pods of the workload are ready and use its latest template."""
     status = workload.get("status") or {}
-    wanted = int((workload.get("spec") or {}).get("replicas", 1))
+    desired = int((workload.get("spec") or {}).get("replicas", 1))
     return (
         int(status.get("observedGeneration") or 0) >= int(workload["metadata"].get("generation") or 0)
-        and int(status.get("updatedReplicas") or 0) == wanted
-        and int(status.get("readyReplicas") or 0) == wanted
+        and int(status.get("updatedReplicas") or 0) == desired
+        and int(status.get("readyReplicas") or 0) == desired
         and status.get("currentRevision") == status.get("updateRevision")
     )
 
 
-def restarting(workload: Manifest) -> bool:
+def is_restarting(workload: Manifest) -> bool:
     """Return whether the workload is rolling out a new template, as opposed to merely being down."""
     status = workload.get("status") or {}
     return bool(status.get("currentRevision")) and (
@@ -410,7 +412,7 @@ def restarting(workload: Manifest) -> bool:
     )
 
 
-def left_behind(pod: Manifest, workload: Manifest) -> bool:
+def is_stuck_on_old_revision(pod: Manifest, workload: Manifest) -> bool:
     """Return whether the pod is not ready and does not use the workload's latest template."""
     status, metadata = workload.get("status") or {}, pod["metadata"]
     revision = (metadata.get("labels") or {}).get("controller-revision-hash")
@@ -431,7 +433,7 @@ def ready_since(item: Manifest) -> datetime | None:
             and condition.get("status") == "True"
             and condition.get("lastTransitionTime")
         ):
-            return moment(str(condition["lastTransitionTime"]))
+            return parse_time(str(condition["lastTransitionTime"]))
     return None
 
 
@@ -446,7 +448,7 @@ def containers_ready(pod: Manifest) -> bool:
     return any(item.get("type") == "ContainersReady" and item.get("status") == "True" for item in conditions)
 
 
-def trouble(pod: Manifest) -> str:
+def pod_failure(pod: Manifest) -> str:
     """Return why a pod is failing, as reported by the daemon, the kubelet or the scheduler, or "" if unknown."""
     status = pod.get("status") or {}
     for container in [*(status.get("initContainerStatuses") or []), *(status.get("containerStatuses") or [])]:
@@ -455,7 +457,7 @@ def trouble(pod: Manifest) -> str:
         waiting = state.get("waiting") or {}
         # The log of a container that a signal killed does not show the cause.
         killed = int(ended.get("exitCode") or 0) > 128
-        message = "" if killed else last_words(str(ended.get("message") or ""))
+        message = "" if killed else extract_exit_cause(str(ended.get("message") or ""))
         if message and not container.get("ready"):
             return message
         if ended and ended.get("exitCode") and not container.get("ready"):

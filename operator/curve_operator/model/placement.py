@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from curve_operator import names
-from curve_operator.model.settings import DiskRequest, NodeRequest, Settings
+from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
 
@@ -41,21 +41,21 @@ class Slot:
     disk: DiskRequest
     zone: str
     server: str
-    joins: str = ""
+    target_zone: str = ""
 
     @property
-    def pretended(self) -> bool:
+    def has_simulated_zone(self) -> bool:
         """Whether the zone is simulated, because the node has to provide several zones."""
         return self.server != self.node
 
     @property
-    def told(self) -> Place:
+    def reported_domain(self) -> FailureDomain:
         """The zone and server that the daemon reports to the MDS."""
-        return (self.joins, self.node) if self.joins else (self.zone, self.server)
+        return (self.target_zone, self.node) if self.target_zone else (self.zone, self.server)
 
 
 @dataclass(frozen=True)
-class Existing:
+class ExistingDaemon:
     """A chunkserver or metaserver that already exists.
 
     Only `planning.zone_spread` changes its zone and server. `server` is "" if an older release did not record it.
@@ -66,10 +66,10 @@ class Existing:
     path: str
     zone: str
     server: str = ""
-    joins: str = ""
+    target_zone: str = ""
 
 
-class Spread(NamedTuple):
+class SpreadProgress(NamedTuple):
     """Work that remains until replicas are on separate nodes, as the reason and message of a condition."""
 
     reason: str
@@ -77,7 +77,7 @@ class Spread(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Layout:
+class ClusterLayout:
     """The desired placement of a cluster's daemons.
 
     Attributes:
@@ -92,27 +92,27 @@ class Layout:
     """
 
     slots: tuple[Slot, ...]
-    removed: tuple[Existing, ...]
+    removed: tuple[ExistingDaemon, ...]
     etcd_nodes: tuple[str, ...]
     missing_nodes: tuple[str, ...]
     notes: tuple[str, ...]
     metaservers: tuple[Slot, ...] = ()
-    metaservers_removed: tuple[Existing, ...] = ()
+    metaservers_removed: tuple[ExistingDaemon, ...] = ()
     own_zones: Mapping[str, str] = field(default_factory=dict)
     meta_zones: Mapping[str, str] = field(default_factory=dict)
     crowding: frozenset[str] = frozenset()
-    spread: tuple[Spread, ...] = ()
+    spread: tuple[SpreadProgress, ...] = ()
     etcd_candidates: tuple[str, ...] = ()
 
 
-def layout(
-    settings: Settings,
+def compute_layout(
+    settings: ClusterSettings,
     nodes: Sequence[Node],
-    existing: Sequence[Existing],
+    existing: Sequence[ExistingDaemon],
     etcd_now: Mapping[int, str],
-    remembered: Sequence[Existing] = (),
+    remembered: Sequence[ExistingDaemon] = (),
     taken: Container[tuple[str, str]] = (),
-) -> Layout:
+) -> ClusterLayout:
     """Place the chunkservers and the initial etcd members. Existing daemons keep their node and zone.
 
     Args:
@@ -123,30 +123,34 @@ def layout(
     """
     known = {node.name: node for node in nodes}
     requests = _requests(settings, nodes, {item.node for item in existing})
-    wanted = [(request, disk) for request in requests for disk in request.disks]
+    desired = [(request, disk) for request in requests for disk in request.disks]
     missing = tuple(dict.fromkeys(request.node for request in requests if request.node not in known))
     before = {item.name: item for item in existing}
     needed = settings.storage.pool.zones or settings.storage.pool.replicas
     zones, notes = zones_of(requests, known, needed)
-    places = _places(remembered)
-    for node, on_node in _places(existing).items():
-        places.setdefault(node, {}).update(on_node)
+    domains = _failure_domains(remembered)
+    for node, on_node in _failure_domains(existing).items():
+        domains.setdefault(node, {}).update(on_node)
     held = {(item.node, item.path) for item in (*existing, *remembered)}
-    joins = {item.node: item.joins for item in (*remembered, *existing) if item.joins}
+    target_zones = {item.node: item.target_zone for item in (*remembered, *existing) if item.target_zone}
     slots: list[Slot] = []
     position = 0
-    for request, wish in wanted:
+    for request, requested_disk in desired:
         # A directory without an explicit path stays where the default of an earlier release put it.
-        disk = replace(wish, path=wish.earlier) if (request.node, wish.earlier) in held else wish
+        disk = (
+            replace(requested_disk, path=requested_disk.legacy_path)
+            if (request.node, requested_disk.legacy_path) in held
+            else requested_disk
+        )
         name = names.chunkserver_name(settings.name, request.node, disk.path)
         if (request.node not in known and name not in before) or (request.node, disk.path) in taken:
             continue
-        on_node = places.setdefault(request.node, {})
+        on_node = domains.setdefault(request.node, {})
         if name not in on_node:
-            on_node[name] = _new_place(request.node, zones.get(request.node, ""), position % needed, on_node)
+            on_node[name] = _new_failure_domain(request.node, zones.get(request.node, ""), position % needed, on_node)
         position += 1
         slot = Slot(name, request.node, disk, *on_node[name])
-        slots.append(replace(slot, joins=joins.get(slot.node, "")) if slot.pretended else slot)
+        slots.append(replace(slot, target_zone=target_zones.get(slot.node, "")) if slot.has_simulated_zone else slot)
     kept = {slot.name for slot in slots}
     removed = tuple(item for item in existing if item.name not in kept)
     if settings.nodes:
@@ -155,24 +159,30 @@ def layout(
         candidates = list(dict.fromkeys(slot.node for slot in slots))
     absent = tuple(name for name in settings.nodes if name not in known)
     members = _etcd_nodes(settings, candidates, etcd_now, known)
-    whole = {node: zone for node, on_node in places.items() for zone, server in on_node.values() if server == node}
+    whole = {node: zone for node, on_node in domains.items() for zone, server in on_node.values() if server == node}
     unknown = tuple(dict.fromkeys((*missing, *absent)))
     there = tuple(name for name in candidates if name in known)
-    return Layout(
-        tuple(slots), removed, members, unknown, notes, own_zones={**zones, **joins, **whole}, etcd_candidates=there
+    return ClusterLayout(
+        tuple(slots),
+        removed,
+        members,
+        unknown,
+        notes,
+        own_zones={**zones, **target_zones, **whole},
+        etcd_candidates=there,
     )
 
 
-Place = tuple[str, str]
+FailureDomain = tuple[str, str]
 """A zone and a server name. The MDS allows a server in one zone only, and puts replicas in different zones."""
 
 
-def _places(existing: Sequence[Existing]) -> dict[str, dict[str, Place]]:
+def _failure_domains(existing: Sequence[ExistingDaemon]) -> dict[str, dict[str, FailureDomain]]:
     """Return the original zone and server of each chunkserver, by node and name."""
     zones: dict[str, set[str]] = {}
     for item in existing:
         zones.setdefault(item.server or item.node, set()).add(item.zone)
-    found: dict[str, dict[str, Place]] = {}
+    found: dict[str, dict[str, FailureDomain]] = {}
     for item in existing:
         server = item.server or item.node
         # One server appears in several zones if an older release renamed it when nodes were added or removed.
@@ -182,7 +192,7 @@ def _places(existing: Sequence[Existing]) -> dict[str, dict[str, Place]]:
     return found
 
 
-def _new_place(node: str, zone: str, position: int, present: Mapping[str, Place]) -> Place:
+def _new_failure_domain(node: str, zone: str, position: int, present: Mapping[str, FailureDomain]) -> FailureDomain:
     """Return the zone and server for a new disk.
 
     Args:
@@ -202,7 +212,7 @@ def _new_place(node: str, zone: str, position: int, present: Mapping[str, Place]
     return spread, f"{node}-{spread}"
 
 
-def _requests(settings: Settings, nodes: Sequence[Node], in_use: set[str]) -> list[NodeRequest]:
+def _requests(settings: ClusterSettings, nodes: Sequence[Node], in_use: set[str]) -> list[NodeRequest]:
     storage = settings.storage
     requests = list(storage.requests)
     if storage.all_nodes:
@@ -211,12 +221,12 @@ def _requests(settings: Settings, nodes: Sequence[Node], in_use: set[str]) -> li
             if node.name in named or any(node.labels.get(key) != text for key, text in storage.node_selector.items()):
                 continue
             # A node that is already in use stays selected while it is cordoned or unreachable.
-            if node.name in in_use or (not node.unschedulable and tolerated(node, storage.pods.tolerations)):
+            if node.name in in_use or (not node.unschedulable and tolerates_taints(node, storage.pods.tolerations)):
                 requests.append(NodeRequest(node.name, "", storage.disks))
     return requests
 
 
-def tolerated(node: Node, tolerations: Sequence[Mapping[str, Any]]) -> bool:
+def tolerates_taints(node: Node, tolerations: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the tolerations allow a pod to be scheduled despite the node's taints."""
     return all(
         taint.get("effect") == "PreferNoSchedule" or any(_matches(taint, toleration) for toleration in tolerations)
@@ -265,7 +275,7 @@ def zones_of(
 
 
 def _etcd_nodes(
-    settings: Settings, candidates: Sequence[str], now: Mapping[int, str], known: Mapping[str, Node]
+    settings: ClusterSettings, candidates: Sequence[str], now: Mapping[int, str], known: Mapping[str, Node]
 ) -> tuple[str, ...]:
     if settings.etcd.external or settings.etcd.claim is not None or not candidates:
         return tuple(now[index] for index in sorted(now))

@@ -24,7 +24,7 @@ class DiskRequest:
     device: bool
     percent: int = 0
     size: str = ""
-    earlier: str = ""
+    legacy_path: str = ""
 
 
 @dataclass(frozen=True)
@@ -71,8 +71,8 @@ class EtcdSettings:
     pods: PodOptions
     replace_after: int
     quota: int
-    anew: str = ""
-    earlier: tuple[tuple[str, str], ...] = ()
+    recreate_token: str = ""
+    adopted_members: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ class StorageSettings:
     wipe_devices: bool
     pool: Pool
     pods: PodOptions
-    wanted: bool = True
+    enabled: bool = True
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class MetaserverSettings:
 
 
 @dataclass(frozen=True)
-class Settings:
+class ClusterSettings:
     """The resolved settings of a cluster, and the names derived from them.
 
     Attributes:
@@ -192,8 +192,8 @@ class Settings:
     def client_config(self) -> str:
         return f"{self.name}-client"
 
-    def tls_secret(self, role: str) -> str:
-        return f"{self.name}-{role}-tls"
+    def tls_secret(self, component: str) -> str:
+        return f"{self.name}-{component}-tls"
 
     def etcd_member(self, index: int) -> str:
         """Return the name of one of the initial etcd members."""

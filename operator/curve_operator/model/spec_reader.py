@@ -18,7 +18,7 @@ _SECTION = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*(\.[A-Za-z_][A-Za-z0-9_]*)*$")
 T = TypeVar("T")
 
 
-class Reader:
+class SpecReader:
     """The state of parsing one spec, which each component's `parse_spec` function adds to.
 
     Attributes:
@@ -27,14 +27,14 @@ class Reader:
         common: The cluster-wide default placement.
     """
 
-    def __init__(self, spec: ClusterSpec, folder: str) -> None:
+    def __init__(self, spec: ClusterSpec, subdirectory: str) -> None:
         """Start parsing a spec.
 
         `subdirectory` is the cluster's default directory below dataDir. It joins the namespace and name with `_`, which
         neither can contain, so it is unique.
         """
         self.spec = spec
-        self.folder = folder
+        self.subdirectory = subdirectory
         self.notes: list[str] = []
         self.problems: list[str] = []
         self.common = Daemon(placement=spec.placement)
@@ -42,7 +42,7 @@ class Reader:
     @property
     def own_directory(self) -> str:
         """The host directory that only this cluster uses."""
-        return f"{self.given_data_dir() or DEFAULT_DATA_DIR}/{self.folder}"
+        return f"{self.given_data_dir() or DEFAULT_DATA_DIR}/{self.subdirectory}"
 
     def given_data_dir(self) -> str | None:
         """Return the dataDir under any of its names, or None if the spec does not set it."""
@@ -50,7 +50,7 @@ class Reader:
         given = spec.data_dir or spec.host_data_dir or spec.data_dir_host_path
         return given.rstrip("/") if given else None
 
-    def one_of(self, name: str, value: T | None, *others: tuple[str, T | None]) -> T | None:
+    def resolve_alias(self, name: str, value: T | None, *others: tuple[str, T | None]) -> T | None:
         """Return the value of a field or of one of its deprecated aliases.
 
         Using an alias adds a note, and conflicting values add an error.

@@ -22,7 +22,7 @@ CA_OVERLAP = timedelta(days=1)
 """The time that daemons get to load a new CA before it starts to sign certificates."""
 LEAF_LIFETIME = timedelta(days=365)
 LEAF_RENEW_BEFORE = timedelta(days=120)
-SKEW = timedelta(days=1)
+CLOCK_SKEW = timedelta(days=1)
 """How far certificates are backdated, so that machines with a slow clock accept them."""
 
 
@@ -63,7 +63,7 @@ def new_authority(cluster: str, now: datetime, retired: tuple[bytes, ...] = ()) 
     return Authority(_self_signed(cluster, now), None, retired)
 
 
-def readable(cert: bytes) -> bool:
+def is_parsable(cert: bytes) -> bool:
     try:
         x509.load_pem_x509_certificate(cert)
     except ValueError:
@@ -71,13 +71,13 @@ def readable(cert: bytes) -> bool:
     return True
 
 
-def advance(authority: Authority, cluster: str, now: datetime) -> tuple[Authority, str]:
+def rotate(authority: Authority, cluster: str, now: datetime) -> tuple[Authority, str]:
     """Return the CA after the next rotation step, and the reason for the step, which is "" if none is due."""
     retired = tuple(pem for pem in authority.retired if x509.load_pem_x509_certificate(pem).not_valid_after_utc > now)
     current = authority.current.certificate
     if authority.upcoming is not None:
-        made = authority.upcoming.certificate.not_valid_before_utc + SKEW
-        if now - made >= CA_OVERLAP:
+        created = authority.upcoming.certificate.not_valid_before_utc + CLOCK_SKEW
+        if now - created >= CA_OVERLAP:
             step = Authority(authority.upcoming, None, (authority.current.cert, *retired))
             return step, "activating the new CA: it has been distributed to all daemons"
     elif current.not_valid_after_utc - now < CA_RENEW_BEFORE:
@@ -88,7 +88,7 @@ def advance(authority: Authority, cluster: str, now: datetime) -> tuple[Authorit
     return authority, ""
 
 
-def ends_soon(cert: bytes, now: datetime) -> bool:
+def expires_soon(cert: bytes, now: datetime) -> bool:
     """Return whether the certificate expires within LEAF_RENEW_BEFORE. A malformed one yields False."""
     try:
         return x509.load_pem_x509_certificate(cert).not_valid_after_utc - now < LEAF_RENEW_BEFORE
@@ -96,14 +96,14 @@ def ends_soon(cert: bytes, now: datetime) -> bool:
         return False
 
 
-def signed_by(cert: bytes, authority: Authority) -> bool:
+def is_signed_by(cert: bytes, authority: Authority) -> bool:
     """Return whether the CA's current key signed the certificate. A malformed one yields False."""
-    return readable(cert) and _signed(x509.load_pem_x509_certificate(cert), authority.current.certificate)
+    return is_parsable(cert) and _signed(x509.load_pem_x509_certificate(cert), authority.current.certificate)
 
 
-def made(cert: bytes) -> datetime:
+def issued_at(cert: bytes) -> datetime:
     """Return when the certificate was issued, correcting for the backdating."""
-    return x509.load_pem_x509_certificate(cert).not_valid_before_utc + SKEW
+    return x509.load_pem_x509_certificate(cert).not_valid_before_utc + CLOCK_SKEW
 
 
 def issue(authority: Authority, name: str, sans: list[str], now: datetime) -> KeyPair:
@@ -142,7 +142,7 @@ def certify(
         .issuer_name(ca.subject)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - SKEW)
+        .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(min(now + lifetime, ca.not_valid_after_utc))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(sign_certificates=False), critical=True)
@@ -167,7 +167,7 @@ def renewal_reason(cert: bytes, authority: Authority, sans: list[str], now: date
     signers = [authority.current.certificate]
     # The current CA may have replaced a lost one and not be trusted everywhere yet, so keep certificates of the earlier
     # CAs.
-    if not known or now - made(authority.current.cert) < CA_OVERLAP:
+    if not known or now - issued_at(authority.current.cert) < CA_OVERLAP:
         signers += map(x509.load_pem_x509_certificate, authority.retired)
     if not any(_signed(certificate, signer) for signer in signers):
         return "the certificate was not signed by the current CA"
@@ -201,7 +201,7 @@ def _self_signed(cluster: str, now: datetime) -> KeyPair:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - SKEW)
+        .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(now + CA_LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(sign_certificates=True), critical=True)

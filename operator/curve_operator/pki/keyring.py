@@ -14,9 +14,9 @@ from datetime import datetime, timedelta
 from typing import TypeVar
 
 ROTATE_AFTER = timedelta(days=30)
-SPREAD = timedelta(hours=1)
+ACTIVATE_AFTER = timedelta(hours=1)
 """The time from creating a key until it signs. Every daemon has reloaded the keyring by then."""
-FORGET_AFTER = timedelta(days=2)
+REMOVE_AFTER = timedelta(days=2)
 """The time from replacing a key until its tokens are rejected. It far exceeds the lifetime of a token."""
 KEY_BYTES = 32
 
@@ -34,7 +34,7 @@ class Keyring:
 
     active: str
     keys: dict[str, str]
-    made: dict[str, datetime]
+    created: dict[str, datetime]
     replaced: dict[str, datetime]
 
     def document(self) -> bytes:
@@ -45,7 +45,7 @@ class Keyring:
         """Return the keys' timestamps as JSON, which is stored in an annotation of the Secret."""
         return json.dumps(
             {
-                "made": {kid: when.isoformat() for kid, when in self.made.items()},
+                "made": {kid: when.isoformat() for kid, when in self.created.items()},
                 "replaced": {kid: when.isoformat() for kid, when in self.replaced.items()},
             },
             sort_keys=True,
@@ -63,9 +63,9 @@ def parse(document: bytes, history: str, now: datetime) -> Keyring:
     if data["active"] not in keys:
         raise ValueError("the active key is missing")
     past = json.loads(history) if history else {}
-    made = {kid: datetime.fromisoformat(text) for kid, text in past.get("made", {}).items() if kid in keys}
+    created = {kid: datetime.fromisoformat(text) for kid, text in past.get("made", {}).items() if kid in keys}
     replaced = {kid: datetime.fromisoformat(text) for kid, text in past.get("replaced", {}).items() if kid in keys}
-    return Keyring(data["active"], keys, {kid: made.get(kid, now) for kid in keys}, replaced)
+    return Keyring(data["active"], keys, {kid: created.get(kid, now) for kid in keys}, replaced)
 
 
 def generate(now: datetime, random: Callable[[int], bytes]) -> Keyring:
@@ -74,26 +74,28 @@ def generate(now: datetime, random: Callable[[int], bytes]) -> Keyring:
 
 def rotate(ring: Keyring, now: datetime, random: Callable[[int], bytes]) -> tuple[Keyring, str]:
     """Return the keyring after the next rotation step, and the reason for the step, which is "" if none is due."""
-    forgotten = [kid for kid, when in ring.replaced.items() if kid != ring.active and now - when >= FORGET_AFTER]
-    if forgotten:
-        drop = set(forgotten)
+    expired = [kid for kid, when in ring.replaced.items() if kid != ring.active and now - when >= REMOVE_AFTER]
+    if expired:
+        drop = set(expired)
         return (
-            Keyring(ring.active, _without(ring.keys, drop), _without(ring.made, drop), _without(ring.replaced, drop)),
-            f"removing key {forgotten[0]}: it was replaced {FORGET_AFTER.days} days ago, so its tokens have expired",
+            Keyring(
+                ring.active, _without(ring.keys, drop), _without(ring.created, drop), _without(ring.replaced, drop)
+            ),
+            f"removing key {expired[0]}: it was replaced {REMOVE_AFTER.days} days ago, so its tokens have expired",
         )
     waiting = [kid for kid in ring.keys if kid != ring.active and kid not in ring.replaced]
     if waiting:
         newest = max(waiting, key=_number)
-        if now - ring.made[newest] < SPREAD:
+        if now - ring.created[newest] < ACTIVATE_AFTER:
             return ring, ""
         replaced = {**ring.replaced, ring.active: now}
         return Keyring(
-            newest, ring.keys, ring.made, replaced
+            newest, ring.keys, ring.created, replaced
         ), f"activating key {newest}: it has been distributed to all daemons"
-    if now - ring.made[ring.active] >= ROTATE_AFTER:
+    if now - ring.created[ring.active] >= ROTATE_AFTER:
         kid = f"k{max(_number(name) for name in ring.keys) + 1}"
         return (
-            Keyring(ring.active, {**ring.keys, kid: _key(random)}, {**ring.made, kid: now}, ring.replaced),
+            Keyring(ring.active, {**ring.keys, kid: _key(random)}, {**ring.created, kid: now}, ring.replaced),
             f"distributing a new key: key {ring.active} is {ROTATE_AFTER.days} days old",
         )
     return ring, ""

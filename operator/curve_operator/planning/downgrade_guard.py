@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from curve_operator.model.observed import Observed
+from curve_operator.model.observed import ObservedCluster
 
-LEVEL = 2
+NO_DOWNGRADE_LEVEL = 2
 """The first feature level that release 0.1.0 does not support."""
 
 
-def may_be_open(observed: Observed) -> bool:
+def is_downgrade_possible(observed: ObservedCluster) -> bool:
     """Return whether a downgrade is still possible, which is assumed while the MDS is unreachable.
 
     A new cluster also starts at the lowest level, so call this only for a cluster that an older release created.
     """
-    return observed.mds.level < LEVEL
+    return observed.mds.level < NO_DOWNGRADE_LEVEL
 
 
-def notes(held: Sequence[str]) -> list[str]:
+def notes(postponed: Sequence[str]) -> list[str]:
     """Return a status note for each postponed change."""
     until = "when the feature level is raised; until then a rollback to release 0.1.0 remains possible"
-    return [f"{each} {until}. To proceed now: curve feature-level raise" for each in held]
+    return [f"{each} {until}. To proceed now: curve feature-level raise" for each in postponed]

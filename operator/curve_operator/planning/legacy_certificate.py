@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from curve_operator import names
-from curve_operator.model.observed import Observed, component_of, ready_since
-from curve_operator.model.settings import Settings
+from curve_operator.model.observed import ObservedCluster, component_of, ready_since
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import downgrade_guard
 
 REQUIRE_ROLE = "CURVE_REQUIRE_ROLE"
@@ -25,7 +25,7 @@ ANNOTATION_BY_ROLE = f"{names.GROUP}/certificates-by-role"
 Pod = Mapping[str, Any]
 
 
-def in_force(settings: Settings, observed: Observed) -> bool:
+def is_present(settings: ClusterSettings, observed: ObservedCluster) -> bool:
     """Return whether the cluster currently has the shared certificate."""
     secret = observed.get("Secret", settings.shared_secret)
     if secret is not None:
@@ -36,18 +36,18 @@ def in_force(settings: Settings, observed: Observed) -> bool:
     return bool(mds) and not any(each["name"] == REQUIRE_ROLE for one in containers for each in one.get("env") or ())
 
 
-def wanted(settings: Settings, observed: Observed) -> bool:
+def is_needed(settings: ClusterSettings, observed: ObservedCluster) -> bool:
     """Return whether the cluster should have the shared certificate."""
     if settings.shared_certificate is not None:
         return settings.shared_certificate
-    if not in_force(settings, observed):
+    if not is_present(settings, observed):
         return False
-    return downgrade_guard.may_be_open(observed) or bool(needed_by(settings, observed.other_pods))
+    return downgrade_guard.is_downgrade_possible(observed) or bool(needed_by(settings, observed.other_pods))
 
 
-def notes(settings: Settings, observed: Observed) -> list[str]:
+def notes(settings: ClusterSettings, observed: ObservedCluster) -> list[str]:
     """Return a status note that explains why the shared certificate still exists, if it does."""
-    if not settings.tls or not wanted(settings, observed):
+    if not settings.tls or not is_needed(settings, observed):
         return []
     if settings.shared_certificate:
         why = "tls.sharedCertificate is true"
@@ -58,7 +58,7 @@ def notes(settings: Settings, observed: Observed) -> list[str]:
     return [f"the certificate in Secret {settings.shared_secret} grants full access: {why}"]
 
 
-def needed_by(settings: Settings, pods: Sequence[Pod]) -> str:
+def needed_by(settings: ClusterSettings, pods: Sequence[Pod]) -> str:
     """Describe the clients that may still use the certificate, or return "" if there are none.
 
     `pods` are all pods in the namespace.
@@ -67,19 +67,19 @@ def needed_by(settings: Settings, pods: Sequence[Pod]) -> str:
     users = [pod for pod in live if _mounts(pod, settings.shared_secret)]
     if not users:
         return "clients that the operator cannot see"
-    plugins = [pod for pod in users if component_of(pod) == "node" and _by_role(pod)]
+    plugins = [pod for pod in users if component_of(pod) == "node" and _uses_role_certificate(pod)]
     certified = {pod["spec"].get("nodeName") for pod in plugins if ready_since(pod) is not None}
-    waiting = [pod for pod in users if not _by_role(pod) or pod["spec"].get("nodeName") not in certified]
+    waiting = [pod for pod in users if not _uses_role_certificate(pod) or pod["spec"].get("nodeName") not in certified]
     # The volume host on an old plugin's node may be restarting, and so have no pod at the moment.
-    waiting += [pod for pod in live if _is_plugin(pod) and not _by_role(pod)]
-    return f"pod {names.some(sorted({pod['metadata']['name'] for pod in waiting}))}" if waiting else ""
+    waiting += [pod for pod in live if _is_plugin(pod) and not _uses_role_certificate(pod)]
+    return f"pod {names.abbreviate(sorted({pod['metadata']['name'] for pod in waiting}))}" if waiting else ""
 
 
 def _is_plugin(pod: Pod) -> bool:
     return (pod["metadata"].get("labels") or {}).get(names.LABEL_NAME) == "curve-csi" and component_of(pod) == "node"
 
 
-def _by_role(pod: Pod) -> bool:
+def _uses_role_certificate(pod: Pod) -> bool:
     return ANNOTATION_BY_ROLE in (pod["metadata"].get("annotations") or {})
 
 

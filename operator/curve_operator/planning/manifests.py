@@ -14,22 +14,22 @@ import yaml
 
 from curve_operator import names
 from curve_operator.model import daemon_config
-from curve_operator.model.settings import PodOptions, Settings
+from curve_operator.model.settings import ClusterSettings, PodOptions
 
 Manifest = dict[str, Any]
 
 # Use the C parser if available. It is ten times faster, which matters with hundreds of disks.
 _LOADER: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
-OWNER = "owner.json"
-OWNER_OF_FILES: Manifest = {
+OWNER_FILE = "owner.json"
+HOST_PATH_SECURITY_CONTEXT: Manifest = {
     "allowPrivilegeEscalation": False,
     "readOnlyRootFilesystem": True,
     "capabilities": {"drop": ["ALL"], "add": ["DAC_OVERRIDE", "FOWNER"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
 """The securityContext of a container that must access a host directory regardless of who owns it."""
-REMEMBERED = 10_000
+MAX_CACHED_MANIFESTS = 10_000
 _rendered: OrderedDict[bytes, str] = OrderedDict()
 """An LRU cache of rendered templates as JSON.
 
@@ -48,7 +48,7 @@ def _environment() -> jinja2.Environment:
     )
 
 
-def render(settings: Settings, template: str, **values: Any) -> Manifest:
+def render(settings: ClusterSettings, template: str, **values: Any) -> Manifest:
     """Render a template to a finished manifest. `values` must be plain data, because their repr is the cache key."""
     values |= {"pull_policy": settings.pull_policy, "pull_secrets": [{"name": name} for name in settings.pull_secrets]}
     key = hashlib.sha256(repr((template, values)).encode()).digest()
@@ -56,12 +56,12 @@ def render(settings: Settings, template: str, **values: Any) -> Manifest:
     if text is None:
         text = json.dumps(yaml.load(_environment().get_template(template).render(**values), Loader=_LOADER))
     _rendered[key] = text
-    if len(_rendered) > REMEMBERED:
+    if len(_rendered) > MAX_CACHED_MANIFESTS:
         _rendered.popitem(last=False)
     return complete(settings, json.loads(text))
 
 
-def complete(settings: Settings, manifest: Manifest) -> Manifest:
+def complete(settings: ClusterSettings, manifest: Manifest) -> Manifest:
     """Add the namespace, the ownership metadata and the pod template's hash to a manifest.
 
     Only Jobs get an owner reference. For daemons and Secrets, a foreground deletion of the cluster would let the
@@ -73,7 +73,7 @@ def complete(settings: Settings, manifest: Manifest) -> Manifest:
         owner = {"apiVersion": names.API, "kind": settings.kind}
         metadata["ownerReferences"] = [{**owner, "name": settings.name, "uid": settings.uid}]
     else:
-        metadata["annotations"] = {**(metadata.get("annotations") or {}), **names.KEEP}
+        metadata["annotations"] = {**(metadata.get("annotations") or {}), **names.ARGOCD_ANNOTATIONS}
     template = manifest.get("spec", {}).get("template")
     if template:
         encoded = json.dumps(template, sort_keys=True).encode()
@@ -81,7 +81,7 @@ def complete(settings: Settings, manifest: Manifest) -> Manifest:
     return manifest
 
 
-def service(settings: Settings, component: str, ports: dict[str, int]) -> Manifest:
+def service(settings: ClusterSettings, component: str, ports: dict[str, int]) -> Manifest:
     labels = names.labels(settings.name, component)
     return render(
         settings,
@@ -94,7 +94,11 @@ def service(settings: Settings, component: str, ports: dict[str, int]) -> Manife
 
 
 def disruption_budget(
-    settings: Settings, component: str, away: int = 1, free: Sequence[str] = (), roles: Sequence[str] = ()
+    settings: ClusterSettings,
+    component: str,
+    max_unavailable: int = 1,
+    exempt: Sequence[str] = (),
+    covered: Sequence[str] = (),
 ) -> Manifest:
     """Return a PodDisruptionBudget.
 
@@ -103,18 +107,18 @@ def disruption_budget(
         exempt: The names of daemons of those components that it excludes.
     """
     labels = names.labels(settings.name, component)
-    selector: dict[str, Any] = {"matchLabels": names.labels(settings.name) if roles else labels}
-    if roles:
-        how = {"operator": "NotIn", "values": list(free)} if free else {"operator": "Exists"}
+    selector: dict[str, Any] = {"matchLabels": names.labels(settings.name) if covered else labels}
+    if covered:
+        how = {"operator": "NotIn", "values": list(exempt)} if exempt else {"operator": "Exists"}
         selector["matchExpressions"] = [
             {"key": names.LABEL_DAEMON, **how},
-            {"key": names.LABEL_COMPONENT, "operator": "In", "values": list(roles)},
+            {"key": names.LABEL_COMPONENT, "operator": "In", "values": list(covered)},
         ]
     name = f"{settings.name}-{component}"
-    return render(settings, "disruption.yaml.j2", name=name, labels=labels, selector=selector, away=away)
+    return render(settings, "disruption.yaml.j2", name=name, labels=labels, selector=selector, away=max_unavailable)
 
 
-def config_map(settings: Settings, name: str, component: str, files: dict[str, str]) -> Manifest:
+def config_map(settings: ClusterSettings, name: str, component: str, files: dict[str, str]) -> Manifest:
     return complete(
         settings,
         {
@@ -126,12 +130,12 @@ def config_map(settings: Settings, name: str, component: str, files: dict[str, s
     )
 
 
-def access(settings: Settings) -> Manifest:
+def client_config_map(settings: ClusterSettings) -> Manifest:
     """Return the ConfigMap that the CSI driver and the volume host mount to find the cluster."""
     return config_map(settings, settings.client_config, "client", {"client.yaml": daemon_config.client_yaml(settings)})
 
 
-def sources(settings: Settings, config: str, file: str, role: str) -> list[dict[str, Any]]:
+def projected_sources(settings: ClusterSettings, config: str, file: str, component: str) -> list[dict[str, Any]]:
     """Return the sources of the projected volume at /etc/curve: configuration, keyring and certificates.
 
     The kubelet updates the files in place when they change.
@@ -149,7 +153,7 @@ def sources(settings: Settings, config: str, file: str, role: str) -> list[dict[
         found.append(
             {
                 "secret": {
-                    "name": settings.tls_secret(role),
+                    "name": settings.tls_secret(component),
                     "items": [{"key": key, "path": f"tls/{key}"} for key in ("ca.crt", "tls.crt", "tls.key")],
                 }
             }
@@ -157,7 +161,7 @@ def sources(settings: Settings, config: str, file: str, role: str) -> list[dict[
     return found
 
 
-def affinity(settings: Settings, component: str, options: PodOptions, *nodes: str) -> dict[str, Any]:
+def affinity(settings: ClusterSettings, component: str, options: PodOptions, *nodes: str) -> dict[str, Any]:
     """Return a pod's affinity: pinned to `nodes` if given, and preferring nodes without a pod of the same component."""
     found: dict[str, Any] = {
         "podAntiAffinity": {

@@ -12,20 +12,22 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.model.actions import Delete, Plan
-from curve_operator.model.observed import Manifest, Observed, component_of, is_up, moment, ready_since
-from curve_operator.model.placement import Node, tolerated
-from curve_operator.model.settings import PodOptions, Settings
+from curve_operator.model.observed import Manifest, ObservedCluster, component_of, is_up, parse_time, ready_since
+from curve_operator.model.placement import Node, tolerates_taints
+from curve_operator.model.settings import ClusterSettings, PodOptions
 
-PACE = timedelta(seconds=15)
+MOVE_INTERVAL = timedelta(seconds=15)
 """How long all pods must have been ready before the next one is deleted."""
-AGAIN = timedelta(hours=1)
+RETRY_INTERVAL = timedelta(hours=1)
 """The interval for retrying a pod that was scheduled while the free node already existed.
 
 The scheduler may have had a reason to avoid that node.
 """
 
 
-def plan_mds_spread(settings: Settings, observed: Observed, now: datetime, plan: Plan, *, may_act: bool) -> bool:
+def plan_mds_spread(
+    settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan, *, may_act: bool
+) -> bool:
     """Plan the deletion of one pod that shares a node, and return whether any pod still has to move.
 
     The leader is never deleted, and nothing is deleted unless all pods are ready.
@@ -33,17 +35,17 @@ def plan_mds_spread(settings: Settings, observed: Observed, now: datetime, plan:
     pods = [pod for pod in observed.pods if component_of(pod) == "mds"]
     on = Counter((pod.get("spec") or {}).get("nodeName") for pod in pods)
     allowed = (node for node in observed.nodes if not settings.nodes or node.name in settings.nodes)
-    free = [node for node in allowed if node.name not in on and admits(node, settings.mds.pods)]
+    free = [node for node in allowed if node.name not in on and can_schedule(node, settings.mds.pods)]
     if not free:
         return False
-    came = latest_arrival(free, observed.objects.values(), now)
+    available_since = latest_arrival(free, observed.objects.values(), now)
     movable = []
     for pod in pods:
         metadata, node = pod["metadata"], (pod.get("spec") or {}).get("nodeName")
         crowded = node and on[node] > 1 and metadata["name"] != observed.mds.leader
-        if crowded and may_move(metadata, settings.mds.pods, came, now):
+        if crowded and may_move(metadata, settings.mds.pods, available_since, now):
             movable.append(metadata)
-    steady = sum(is_up(pod) and now - (ready_since(pod) or now) >= PACE for pod in pods) == settings.mds.count
+    steady = sum(is_up(pod) and now - (ready_since(pod) or now) >= MOVE_INTERVAL for pod in pods) == settings.mds.count
     if movable and may_act and steady and observed.mds.leader:
         name = movable[0]["name"]
         why = f"{name} shares its node with another MDS, and {free[0].name} is free"
@@ -51,14 +53,16 @@ def plan_mds_spread(settings: Settings, observed: Observed, now: datetime, plan:
     return bool(movable)
 
 
-def may_move(metadata: Mapping[str, Any], pods: PodOptions, came: datetime | None, now: datetime) -> bool:
+def may_move(metadata: Mapping[str, Any], pods: PodOptions, available_since: datetime | None, now: datetime) -> bool:
     """Return whether this pod's replacement is likely to be scheduled on another node.
 
     `available_since` is the `latest_arrival` of the free nodes.
     """
-    made = moment(metadata["creationTimestamp"]) if metadata.get("creationTimestamp") else now
+    created = parse_time(metadata["creationTimestamp"]) if metadata.get("creationTimestamp") else now
     # With a node affinity, only the scheduler knows whether the free node qualifies, so do not retry.
-    return bool(came and made < came) or (now - made > AGAIN and not pods.node_affinity)
+    return bool(available_since and created < available_since) or (
+        now - created > RETRY_INTERVAL and not pods.node_affinity
+    )
 
 
 def latest_arrival(nodes: Sequence[Node], daemons: Iterable[Manifest], now: datetime) -> datetime | None:
@@ -66,21 +70,21 @@ def latest_arrival(nodes: Sequence[Node], daemons: Iterable[Manifest], now: date
 
     Kubernetes does not record when a cordon or taint was removed, so a new daemon serves as evidence of that.
     """
-    times, wanted = [node.ready_since for node in nodes], {node.name for node in nodes}
+    times, node_names = [node.ready_since for node in nodes], {node.name for node in nodes}
     for item in daemons:
         metadata = item["metadata"]
-        if (metadata.get("annotations") or {}).get(names.ANNOTATION_NODE) in wanted and metadata.get(
+        if (metadata.get("annotations") or {}).get(names.ANNOTATION_NODE) in node_names and metadata.get(
             "creationTimestamp"
         ):
-            times.append(moment(metadata["creationTimestamp"]))
+            times.append(parse_time(metadata["creationTimestamp"]))
     return max((time for time in times if time and time <= now), default=None)
 
 
-def admits(node: Node, pods: PodOptions) -> bool:
+def can_schedule(node: Node, pods: PodOptions) -> bool:
     """Return whether the node can accept a pod with these options now, ignoring node affinity."""
     return (
         node.ready
         and not node.unschedulable
         and pods.node_selector.items() <= node.labels.items()
-        and tolerated(node, pods.tolerations)
+        and tolerates_taints(node, pods.tolerations)
     )

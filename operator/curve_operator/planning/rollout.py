@@ -8,17 +8,23 @@ from typing import Any
 from curve_operator import names
 from curve_operator.kube.drift import first_difference
 from curve_operator.model.actions import Apply, Delete, Plan
-from curve_operator.model.observed import containers_ready, left_behind, ready_replicas, restarting, settled
+from curve_operator.model.observed import (
+    containers_ready,
+    is_restarting,
+    is_rolled_out,
+    is_stuck_on_old_revision,
+    ready_replicas,
+)
 
 Manifest = Mapping[str, Any]
 
 
-def keep(plan: Plan, wanted: Sequence[dict[str, Any]], live: Callable[[str, str], Manifest | None]) -> None:
+def plan_objects(plan: Plan, desired: Sequence[dict[str, Any]], live: Callable[[str, str], Manifest | None]) -> None:
     """Plan the creation or repair of objects that can be updated at any time.
 
     `live` returns the live object for a kind and name.
     """
-    for manifest in wanted:
+    for manifest in desired:
         kind, name = manifest["kind"], manifest["metadata"]["name"]
         present = live(kind, name)
         if present is None:
@@ -27,16 +33,16 @@ def keep(plan: Plan, wanted: Sequence[dict[str, Any]], live: Callable[[str, str]
             plan.add(Apply(manifest, f"{kind} {name}: {field} differs from the desired state"))
 
 
-def roll(
+def plan_rollout(
     plan: Plan,
     component: str,
-    wanted: Sequence[dict[str, Any]],
+    desired: Sequence[dict[str, Any]],
     live: Callable[[str], Manifest | None],
     *,
     gate: str,
-    may_create: str = "",
+    creation_blocker: str = "",
     pods: Callable[[str], Sequence[Manifest]] = lambda name: (),
-    unseen: Callable[[str], str] = lambda name: "",
+    unknown_state: Callable[[str], str] = lambda name: "",
     serving: Container[str] = (),
 ) -> bool:
     """Plan the creation, repair and rolling update of a component's workloads.
@@ -60,29 +66,29 @@ def roll(
     changed: list[tuple[dict[str, Any], Manifest]] = []
     busy: list[str] = []
     done = True
-    for manifest in wanted:
+    for manifest in desired:
         name = manifest["metadata"]["name"]
         present = live(name)
         if present is None:
             done = False
-            if may_create:
-                plan.wait(may_create)
+            if creation_blocker:
+                plan.wait_for(creation_blocker)
             else:
                 plan.add(Apply(manifest, f"{name} does not exist yet"))
                 busy.append(name)
             continue
-        if template_of(present) != template_of(manifest):
+        if template_hash(present) != template_hash(manifest):
             changed.append((manifest, present))
             continue
         field = first_difference(manifest, present)
         if field:
             plan.add(Apply(manifest, f"{name}: {field} differs from the desired state"))
-        if not settled(present):
-            plan.updating |= restarting(present)
+        if not is_rolled_out(present):
+            plan.updating |= is_restarting(present)
             done = False
             busy.append(name)
             for pod in pods(name):
-                if left_behind(pod, present) and not unseen(name):
+                if is_stuck_on_old_revision(pod, present) and not unknown_state(name):
                     metadata = pod["metadata"]
                     why = f"{metadata['name']} is not ready and has an outdated pod template"
                     plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
@@ -91,7 +97,7 @@ def roll(
     plan.updating = True
     for manifest, present in [item for item in changed if ready_replicas(item[1]) == 0]:
         name = manifest["metadata"]["name"]
-        why = unseen(name)
+        why = unknown_state(name)
         gate = why or gate
         # Kubernetes can leave a running pod unready after its node recovers, so pods that may be running wait for their
         # turn.
@@ -104,22 +110,22 @@ def roll(
         return False
     left = f"{len(changed)} {component} to restart with new settings"
     if busy:
-        plan.wait(f"{left}: {busy[0]} must be ready first")
+        plan.wait_for(f"{left}: {busy[0]} must be ready first")
     elif gate:
-        plan.wait(f"{left}: {gate}")
+        plan.wait_for(f"{left}: {gate}")
     else:
-        domain = _domain(changed[0][0])
+        domain = _failure_domain(changed[0][0])
         for manifest, _ in changed:
-            if _domain(manifest) == domain:
+            if _failure_domain(manifest) == domain:
                 plan.add(Apply(manifest, f"restarting {manifest['metadata']['name']} with new settings"))
     return False
 
 
-def template_of(manifest: Manifest) -> str:
+def template_hash(manifest: Manifest) -> str:
     return str((manifest["metadata"].get("annotations") or {}).get(names.ANNOTATION_TEMPLATE, ""))
 
 
-def _domain(manifest: Manifest) -> str:
+def _failure_domain(manifest: Manifest) -> str:
     """Return the workload's failure domain, whose members may restart together.
 
     A domain is a node and zone. A node holds two replicas of a chunk only if its disks are in different simulated

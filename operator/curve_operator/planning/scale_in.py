@@ -12,20 +12,20 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from curve_operator import names
-from curve_operator.model.actions import CreatePool, Delete, Finding, Plan, SetAdminState
-from curve_operator.model.daemon_ids import Identity, identities, recorded
-from curve_operator.model.observed import ChunkserverView, Observed, PoolView, moment, ready_replicas
-from curve_operator.model.placement import Existing, Slot
+from curve_operator.model.actions import ConditionUpdate, CreatePool, Delete, Plan, SetAdminState
+from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids, status_entries
+from curve_operator.model.observed import ChunkserverView, ObservedCluster, PoolView, parse_time, ready_replicas
+from curve_operator.model.placement import ExistingDaemon, Slot
 from curve_storage.units import format_size
 
-GRACE = timedelta(minutes=5)
+GRACE_PERIOD = timedelta(minutes=5)
 """The delay before a drain starts. It allows a typo to be reverted, or a re-registered node to get its labels."""
-FULLEST = 0.9
+MAX_UTILIZATION = 0.9
 """The highest utilization that the remaining disks may have after a drain."""
 
 
 @dataclass(frozen=True)
-class Disks:
+class DiskSet:
     """The desired and removed disks of the chunkservers or the metaservers.
 
     Attributes:
@@ -37,35 +37,35 @@ class Disks:
 
     condition: str
     slots: Sequence[Slot]
-    removed: Sequence[Existing]
+    removed: Sequence[ExistingDaemon]
     pool: CreatePool | None
     missing_nodes: Sequence[str] = ()
-    at_once: Container[str] = ()
+    drain_immediately: Container[str] = ()
 
 
-def plan_scale_in(observed: Observed, disks: Disks, now: datetime, plan: Plan) -> list[Existing]:
+def plan_scale_in(observed: ObservedCluster, disks: DiskSet, now: datetime, plan: Plan) -> list[ExistingDaemon]:
     """Plan drains, their cancellation and daemon deletions. Return the removed daemons that must keep running."""
-    doubt = doubt_of(observed)
-    if doubt:
+    blocker = mds_untrusted_reason(observed)
+    if blocker:
         kept = list(disks.removed)
-        plan.leaving |= {item.name: f"kept running: {doubt}" for item in kept}
+        plan.removal_messages |= {item.name: f"kept running: {blocker}" for item in kept}
         reason = "KeptRunning"
     else:
-        this = _Round(observed, disks, now, plan)
-        this.plan_staying()
-        kept = [item for item in disks.removed if not this.release(item)]
-        held = [item for item in kept if not this.drain(item)]
+        planner = _ScaleInPlanner(observed, disks, now, plan)
+        planner.plan_staying()
+        kept = [item for item in disks.removed if not planner.release(item)]
+        held = [item for item in kept if not planner.drain(item)]
         reason = "KeptRunning" if held else "Draining"
     if disks.removed:
         places: dict[str, list[str]] = {}
         for item in disks.removed:
-            places.setdefault(plan.leaving[item.name], []).append(f"{item.path} on {item.node}")
-        text = "; ".join(f"{names.some(where)}: {what}" for what, where in places.items())
-        plan.findings.append(Finding(disks.condition, True, reason, f"removed from spec: {text}"))
+            places.setdefault(plan.removal_messages[item.name], []).append(f"{item.path} on {item.node}")
+        text = "; ".join(f"{names.abbreviate(where)}: {what}" for what, where in places.items())
+        plan.conditions.append(ConditionUpdate(disks.condition, True, reason, f"removed from spec: {text}"))
     return kept
 
 
-def doubt_of(observed: Observed) -> str:
+def mds_untrusted_reason(observed: ObservedCluster) -> str:
     """Return why the MDS's state cannot be used to drain or move disks now, or "" if it can."""
     mds, status = observed.mds, observed.status
     if observed.deleting:
@@ -78,42 +78,42 @@ def doubt_of(observed: Observed) -> str:
     return ""
 
 
-def no_room(capacities: Mapping[str, int], pool: PoolView, zones: int) -> str:
+def space_shortage(capacities: Mapping[str, int], pool: PoolView, zones: int) -> str:
     """Return a message if these capacities, in bytes by zone, cannot hold the pool's data, otherwise ""."""
-    most = (pool.replicas - zones + 1) * pool.used
-    if sum(min(int(size * FULLEST), most) for size in capacities.values()) >= pool.replicas * pool.used:
+    zone_limit = (pool.replicas - zones + 1) * pool.used
+    if sum(min(int(size * MAX_UTILIZATION), zone_limit) for size in capacities.values()) >= pool.replicas * pool.used:
         return ""
     return f"insufficient space for {pool.replicas} replicas of {format_size(pool.used)} in {zones} zones"
 
 
-class _Round:
+class _ScaleInPlanner:
     """The state of planning one component's scale-in during one reconcile."""
 
-    def __init__(self, observed: Observed, disks: Disks, now: datetime, plan: Plan) -> None:
+    def __init__(self, observed: ObservedCluster, disks: DiskSet, now: datetime, plan: Plan) -> None:
         self._observed, self._disks, self._now, self._plan = observed, disks, now, plan
-        self._identities = identities(observed)
-        self._recorded = recorded(observed)
+        self._identities = match_daemon_ids(observed)
+        self._recorded = status_entries(observed)
         self._views = {item.id: item for item in observed.mds.chunkservers}
         claimed = {each for item in self._identities.values() for each in (item.id, *item.replaces)}
-        self._strangers = [item for item in self._views.values() if item.id not in claimed]
-        self._marks = {item.name: self._marked(item.name) for item in _all(disks)}
-        self._shortage = self._what_lacks() if disks.removed else ""
+        self._unmatched = [item for item in self._views.values() if item.id not in claimed]
+        self._own_drains = {item.name: self._recorded_drains(item.name) for item in _all(disks)}
+        self._shortage = self._find_shortage() if disks.removed else ""
 
     def plan_staying(self) -> None:
         """Cancel the operator's drains of disks that are back in the spec, and drain disks that have been replaced."""
-        wanted = {self._identity(slot.name).id for slot in self._disks.slots}
-        for name, marks in self._marks.items():
-            for number in sorted(marks & wanted):
-                marks.discard(number)
-                view = self._views.get(number)
+        desired = {self._identity(slot.name).id for slot in self._disks.slots}
+        for name, marks in self._own_drains.items():
+            for daemon_id in sorted(marks & desired):
+                marks.discard(daemon_id)
+                view = self._views.get(daemon_id)
                 left, why = tuple(sorted(marks)), "the disk is back in spec"
-                self._plan.add(SetAdminState(number, "active" if view and view.draining else "", name, left, why))
-            for number in self._identity(name).replaces:
-                view = self._views.get(number)
+                self._plan.add(SetAdminState(daemon_id, "active" if view and view.draining else "", name, left, why))
+            for daemon_id in self._identity(name).replaces:
+                view = self._views.get(daemon_id)
                 if view is not None and not view.serving and self._observed.get("StatefulSet", name):
                     self._empty(name, view, f"the disk of {name} has been replaced")
 
-    def release(self, item: Existing) -> bool:
+    def release(self, item: ExistingDaemon) -> bool:
         """Delete the daemon if the MDS no longer needs it, and return whether it did. The data stays on the disk."""
         identity, workload = self._identity(item.name), self._observed.get("StatefulSet", item.name)
         assert workload is not None
@@ -121,33 +121,33 @@ class _Round:
             return False
         if identity.id in self._observed.mds.retired:
             # The disk may have been emptied since, and have registered under a new ID.
-            if any(each.id > identity.id and each.zone in (item.zone, item.joins) for each in self._strangers):
+            if any(each.id > identity.id and each.zone in (item.zone, item.target_zone) for each in self._unmatched):
                 return False
             why = f"the MDS has retired daemon ID {identity.id}"
-        elif not identity.id and not self._strangers and not ready_replicas(workload):
+        elif not identity.id and not self._unmatched and not ready_replicas(workload):
             why = "the daemon is not running and every ID in the MDS belongs to another daemon"
         else:
             return False
-        if any(each.draining and each.id in self._marks[item.name] for each in self._views.values()):
+        if any(each.draining and each.id in self._own_drains[item.name] for each in self._views.values()):
             # The StatefulSet's annotation is still needed to cancel that drain.
             return False
         # Delete the StatefulSet last, because it is how the next reconcile finds unfinished work.
         if self._observed.get("ConfigMap", item.name):
             self._plan.add(Delete("v1", "ConfigMap", item.name, why))
         self._plan.add(Delete("apps/v1", "StatefulSet", item.name, why))
-        self._plan.leaving[item.name] = f"released because {why}"
+        self._plan.removal_messages[item.name] = f"released because {why}"
         self._plan.released.add(item.name)
         return True
 
-    def drain(self, item: Existing) -> bool:
+    def drain(self, item: ExistingDaemon) -> bool:
         """Start or continue the daemon's drain. Return False if it is blocked; `plan.removal_messages` says why."""
         view = self._views.get(self._identity(item.name).id)
         if view is None:
-            self._plan.leaving[item.name] = self._unknown()
+            self._plan.removal_messages[item.name] = self._unknown_id_message()
             return False
-        hold = "" if view.draining else self._hold(item, view)
+        hold = "" if view.draining else self._drain_blocker(item, view)
         if hold:
-            self._plan.leaving[item.name] = f"kept running: {hold}"
+            self._plan.removal_messages[item.name] = f"kept running: {hold}"
             return False
         self._empty(item.name, view, f"{item.path} on {item.node} was removed from spec")
         text = f"daemon ID {view.id} is draining, {view.copysets} copysets are left"
@@ -156,25 +156,25 @@ class _Round:
             text += f", but {self._shortage}"
         elif view.draining and not view.copysets:
             text += f" (if this persists: curve chunkserver retire {view.id})"
-        self._plan.leaving[item.name] = text
-        self._plan.wait(f"{item.path} on {item.node} to be drained")
+        self._plan.removal_messages[item.name] = text
+        self._plan.wait_for(f"{item.path} on {item.node} to be drained")
         return not stuck
 
     def _empty(self, name: str, view: ChunkserverView, why: str) -> None:
         """Plan the next step in emptying a disk: start its drain, or retire it if it is offline and empty."""
         mds = self._observed.mds
         if not view.draining:
-            self._marks[name].add(view.id)
-            self._plan.add(SetAdminState(view.id, "draining", name, tuple(sorted(self._marks[name])), why))
+            self._own_drains[name].add(view.id)
+            self._plan.add(SetAdminState(view.id, "draining", name, tuple(sorted(self._own_drains[name])), why))
         elif not view.copysets and not view.online and mds.copysets_available == mds.copysets:
             # The MDS does not automatically retire a disk that it has abandoned because of failures. All copysets must
             # be available, because a leaderless one may be moving to this disk without the MDS knowing.
             self._plan.add(SetAdminState(view.id, "retired", name, None, f"{why}, and it is empty"))
 
-    def _hold(self, item: Existing, view: ChunkserverView) -> str:
+    def _drain_blocker(self, item: ExistingDaemon, view: ChunkserverView) -> str:
         """Return why the daemon's drain must not start, or "" if it may."""
         if view.online or view.copysets:
-            if view.online and view.silent:
+            if view.online and view.missed_heartbeats:
                 return "the daemon has missed heartbeats, and will be drained when it recovers or is declared offline"
             new = [slot for slot in self._disks.slots if slot.node == item.node and not self._identity(slot.name).id]
             if new:
@@ -188,16 +188,18 @@ class _Round:
             if self._shortage:
                 return self._shortage
         since = self._recorded.get(item.name, {}).get("removedAt")
-        if item.name not in self._disks.at_once and (not since or self._now - moment(since) < GRACE):
-            return f"the drain starts {GRACE.seconds // 60} minutes after the removal, unless the disk is added back"
+        if item.name not in self._disks.drain_immediately and (
+            not since or self._now - parse_time(since) < GRACE_PERIOD
+        ):
+            return f"the drain starts {GRACE_PERIOD.seconds // 60} minutes after the removal, unless the disk is added back"
         return ""
 
-    def _what_lacks(self) -> str:
+    def _find_shortage(self) -> str:
         """Return why the remaining disks cannot hold all replicas as safely as now, or "" if they can."""
-        wanted, mds = self._disks.pool, self._observed.mds
-        pool = mds.pool(wanted.name) if wanted else None
-        todo = "add the disk back, or add other disks or nodes"
-        if wanted is None or pool is None:
+        desired, mds = self._disks.pool, self._observed.mds
+        pool = mds.pool(desired.name) if desired else None
+        hint = "add the disk back, or add other disks or nodes"
+        if desired is None or pool is None:
             views = [self._views.get(self._identity(item.name).id) for item in self._disks.removed]
             return (
                 "spec has no pool for the disk's copysets: add the disk back"
@@ -207,42 +209,42 @@ class _Round:
         staying = [
             (slot.node, view)
             for slot in self._disks.slots
-            if (view := self._views.get(self._identity(slot.name).id)) and view.takes_copies
+            if (view := self._views.get(self._identity(slot.name).id)) and view.accepts_replicas
         ]
-        room: Counter[str] = Counter()
+        capacity: Counter[str] = Counter()
         for _, view in staying:
-            room[view.zone] += view.capacity
-        if len(staying) < pool.replicas or len(room) < wanted.zones:
+            capacity[view.zone] += view.capacity
+        if len(staying) < pool.replicas or len(capacity) < desired.zones:
             return (
-                f"pool {pool.name} needs {pool.replicas} disks in {wanted.zones} zones, but only {len(staying)} in "
-                f"{len(room)} would remain: {todo}"
+                f"pool {pool.name} needs {pool.replicas} disks in {desired.zones} zones, but only {len(staying)} in "
+                f"{len(capacity)} would remain: {hint}"
             )
         # Count nodes too, because the disks of one node may be in several simulated zones.
         nodes = len({node for node, _ in staying})
         if nodes < min(pool.replicas, len({each.node for each in _all(self._disks) if self._identity(each.name).id})):
-            return f"{pool.replicas} replicas would share {nodes} node(s): {todo}"
-        lack = no_room(room, pool, wanted.zones)
-        return lack and f"the other disks have {lack}: {todo}"
+            return f"{pool.replicas} replicas would share {nodes} node(s): {hint}"
+        shortage = space_shortage(capacity, pool, desired.zones)
+        return shortage and f"the other disks have {shortage}: {hint}"
 
-    def _unknown(self) -> str:
+    def _unknown_id_message(self) -> str:
         text = "kept running: the daemon's ID in the MDS is unknown"
-        if self._strangers:
-            numbers = names.some([str(each.id) for each in self._strangers])
+        if self._unmatched:
+            daemon_ids = names.abbreviate([str(each.id) for each in self._unmatched])
             text += (
-                f". No daemon is known for the IDs {numbers}: start those daemons, or run curve chunkserver "
+                f". No daemon is known for the IDs {daemon_ids}: start those daemons, or run curve chunkserver "
                 "drain for those that are gone"
             )
         return text
 
-    def _identity(self, name: str) -> Identity:
-        return self._identities.get(name, Identity())
+    def _identity(self, name: str) -> DaemonIds:
+        return self._identities.get(name, DaemonIds())
 
-    def _marked(self, name: str) -> set[int]:
+    def _recorded_drains(self, name: str) -> set[int]:
         """Return the IDs that the operator has recorded as draining on this StatefulSet."""
         metadata = (self._observed.get("StatefulSet", name) or {}).get("metadata") or {}
         text = (metadata.get("annotations") or {}).get(names.ANNOTATION_DRAINED, "")
         return {int(word) for word in text.split(",") if word.isdecimal()}
 
 
-def _all(disks: Disks) -> list[Slot | Existing]:
+def _all(disks: DiskSet) -> list[Slot | ExistingDaemon]:
     return [*disks.slots, *disks.removed]

@@ -15,81 +15,92 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from curve_operator import names
-from curve_operator.model.actions import CreatePool, Finding, Plan
-from curve_operator.model.observed import ChunkserverView, Observed
-from curve_operator.model.placement import Layout, Slot, Spread
-from curve_operator.planning.scale_in import doubt_of, no_room
+from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
+from curve_operator.model.observed import ChunkserverView, ObservedCluster
+from curve_operator.model.placement import ClusterLayout, Slot, SpreadProgress
+from curve_operator.planning.scale_in import mds_untrusted_reason, space_shortage
 
 CONDITION = "ZonesSpread"
 MOVING, WAITING, NO_ROOM, TOO_FEW = "Moving", "Waiting", "InsufficientSpace", "TooFewNodes"
 _FROZEN = "the cluster is paused or its spec is invalid"
 
 
-def grow(
-    observed: Observed, slots: Sequence[Slot], own_zones: Mapping[str, str], wanted: CreatePool, *, frozen: bool
-) -> tuple[tuple[Slot, ...], Spread | None]:
+def advance_spread(
+    observed: ObservedCluster, slots: Sequence[Slot], own_zones: Mapping[str, str], desired: CreatePool, *, frozen: bool
+) -> tuple[tuple[Slot, ...], SpreadProgress | None]:
     """Advance the slots of one pool by one step, and return them with the remaining work, if any.
 
     Args:
         own_zones: The real zone of each node.
         frozen: Whether the operator must not change anything.
     """
-    pretended = [slot for slot in slots if slot.pretended]
-    if not pretended:
+    simulated = [slot for slot in slots if slot.has_simulated_zone]
+    if not simulated:
         return tuple(slots), None
-    staying = [slot for slot in pretended if not slot.joins]
+    staying = [slot for slot in simulated if not slot.target_zone]
     if not staying:
-        if left := _FROZEN if frozen else _left(observed, pretended, wanted):
-            return tuple(slots), Spread(MOVING, f"pool {wanted.name}: {left}")
-        return tuple(replace(s, zone=s.joins, server=s.node, joins="") if s.joins else s for s in slots), None
-    after = [replace(s, joins=s.joins or own_zones.get(s.node, "")) if s.pretended else s for s in slots]
-    if any(slot.pretended and not slot.joins for slot in after) or len({s.told[0] for s in after}) < wanted.zones:
+        if left := _FROZEN if frozen else _remaining_work(observed, simulated, desired):
+            return tuple(slots), SpreadProgress(MOVING, f"pool {desired.name}: {left}")
+        return tuple(
+            replace(s, zone=s.target_zone, server=s.node, target_zone="") if s.target_zone else s for s in slots
+        ), None
+    after = [
+        replace(s, target_zone=s.target_zone or own_zones.get(s.node, "")) if s.has_simulated_zone else s for s in slots
+    ]
+    if (
+        any(slot.has_simulated_zone and not slot.target_zone for slot in after)
+        or len({s.reported_domain[0] for s in after}) < desired.zones
+    ):
         nodes = len({slot.node for slot in slots})
-        return tuple(slots), Spread(TOO_FEW, f"pool {wanted.name} has {nodes} node(s) for {wanted.zones} zones")
-    if hold := Spread(WAITING, _FROZEN) if frozen else _hold(observed, after, wanted):
-        shared = names.some(sorted({slot.node for slot in staying}))
-        return tuple(slots), Spread(
-            hold.reason, f"pool {wanted.name} may have several replicas on {shared}: {hold.text}"
+        return tuple(slots), SpreadProgress(
+            TOO_FEW, f"pool {desired.name} has {nodes} node(s) for {desired.zones} zones"
         )
-    return tuple(after), Spread(
-        MOVING, f"pool {wanted.name}: {len(pretended)} disk(s) are restarting in their node's zone"
+    if hold := SpreadProgress(WAITING, _FROZEN) if frozen else _start_blocker(observed, after, desired):
+        shared = names.abbreviate(sorted({slot.node for slot in staying}))
+        return tuple(slots), SpreadProgress(
+            hold.reason, f"pool {desired.name} may have several replicas on {shared}: {hold.text}"
+        )
+    return tuple(after), SpreadProgress(
+        MOVING, f"pool {desired.name}: {len(simulated)} disk(s) are restarting in their node's zone"
     )
 
 
-def _hold(observed: Observed, after: Sequence[Slot], wanted: CreatePool) -> Spread | None:
+def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: CreatePool) -> SpreadProgress | None:
     """Return why the move must not start, or None if it may.
 
     A copyset with too few zones and no disk to move to would stay degraded.
     """
     mds = observed.mds
-    pool = mds.pool(wanted.name)
-    if mds.known and pool is None and not observed.status.get("metaPoolCreated" if wanted.meta else "poolCreated"):
+    pool = mds.pool(desired.name)
+    if mds.known and pool is None and not observed.status.get("metaPoolCreated" if desired.meta else "poolCreated"):
         return None
-    if (doubt := doubt_of(observed)) or pool is None:
-        return Spread(WAITING, doubt or "the pool must be created first")
+    if (doubt := mds_untrusted_reason(observed)) or pool is None:
+        return SpreadProgress(WAITING, doubt or "the pool must be created first")
     if pool.crowded is None:
-        return Spread(WAITING, "the MDS must be upgraded first")
-    room: Counter[str] = Counter()
+        return SpreadProgress(WAITING, "the MDS must be upgraded first")
+    capacity: Counter[str] = Counter()
     for slot in after:
-        if (view := observed.view_of(slot.name)) and view.takes_copies:
-            room[slot.told[0]] += view.capacity
-    if len(room) < wanted.zones:
-        return Spread(WAITING, f"disks must be in service in {wanted.zones} zones first, but are in {len(room)}")
-    if lack := no_room(room, pool, wanted.zones):
-        return Spread(NO_ROOM, f"the nodes have {lack}: add disks or nodes, or delete data")
+        if (view := observed.view_of(slot.name)) and view.accepts_replicas:
+            capacity[slot.reported_domain[0]] += view.capacity
+    if len(capacity) < desired.zones:
+        return SpreadProgress(
+            WAITING, f"disks must be in service in {desired.zones} zones first, but are in {len(capacity)}"
+        )
+    if shortage := space_shortage(capacity, pool, desired.zones):
+        return SpreadProgress(NO_ROOM, f"the nodes have {shortage}: add disks or nodes, or delete data")
     if pool.copysets_healthy < pool.copysets:
-        return Spread(WAITING, "every copyset must be healthy first")
+        return SpreadProgress(WAITING, "every copyset must be healthy first")
     return None
 
 
-def _left(observed: Observed, joining: Sequence[Slot], wanted: CreatePool) -> str:
+def _remaining_work(observed: ObservedCluster, joining: Sequence[Slot], desired: CreatePool) -> str:
     """Return what must happen before a node's disks may be restarted together, or "" if the move is complete."""
     mds = observed.mds
     if not mds.known:
         return f"the MDS is unreachable ({mds.error})"
     if behind := [slot for slot in joining if not _has_joined(slot, observed.view_of(slot.name))]:
         return f"{len(behind)} disk(s) have yet to restart in their node's zone, one at a time"
-    pool = mds.pool(wanted.name)
+    pool = mds.pool(desired.name)
     if pool is None:
         return ""
     if pool.crowded is None:
@@ -103,22 +114,26 @@ def _left(observed: Observed, joining: Sequence[Slot], wanted: CreatePool) -> st
 
 
 def _has_joined(slot: Slot, view: ChunkserverView | None) -> bool:
-    return view is not None and view.serving and (view.zone, view.server) == slot.told
+    return view is not None and view.serving and (view.zone, view.server) == slot.reported_domain
 
 
-def tell(where: Layout, plan: Plan) -> None:
+def report_spread(layout: ClusterLayout, plan: Plan) -> None:
     """Set the ZonesSpread condition.
 
     False does not degrade the cluster's health, because a single-node cluster cannot do better.
     """
-    found = [*where.spread, *plan.spread]
-    if where.crowding:
-        found.append(Spread(MOVING, f"{len(where.crowding)} metaserver(s) that share a node are being replaced"))
-    under_way = [each for each in found if each.reason != TOO_FEW]
-    for each in under_way:
-        plan.wait(each.text)
+    found = [*layout.spread, *plan.spread]
+    if layout.crowding:
+        found.append(
+            SpreadProgress(MOVING, f"{len(layout.crowding)} metaserver(s) that share a node are being replaced")
+        )
+    in_progress = [each for each in found if each.reason != TOO_FEW]
+    for each in in_progress:
+        plan.wait_for(each.text)
     if found:
         text = "; ".join(each.text for each in found)
-        plan.findings.append(Finding(CONDITION, False, (under_way or found)[0].reason, text))
+        plan.conditions.append(ConditionUpdate(CONDITION, False, (in_progress or found)[0].reason, text))
     else:
-        plan.findings.append(Finding(CONDITION, True, "SpreadComplete", "no node has disks in more than one zone"))
+        plan.conditions.append(
+            ConditionUpdate(CONDITION, True, "SpreadComplete", "no node has disks in more than one zone")
+        )

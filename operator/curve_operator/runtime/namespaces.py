@@ -8,21 +8,21 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.api import kinds
-from curve_operator.kube.client import Kube
-from curve_operator.metrics import UNSERVED
-from curve_operator.runtime.ownership import REMIND, operator_of
+from curve_operator.kube.client import KubeClient
+from curve_operator.metrics import UNMANAGED_CLUSTERS
+from curve_operator.runtime.ownership import EVENT_REPEAT_SECONDS, operator_of
 from curve_operator.status.events import EventText
-from curve_operator.status.publisher import Teller
+from curve_operator.status.publisher import StatusPublisher
 from curve_storage.errors import CurveError, PermissionDenied
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.runtime.namespaces")
 
-LOOK_EVERY = 30.0
+POLL_INTERVAL = 30.0
 """Seconds between checks. It must be shorter than the time for which kopf retries a forbidden watch."""
 
 
-async def reachable(kube: Kube, namespaces: Sequence[str]) -> tuple[str, ...]:
+async def accessible_namespaces(kube: KubeClient, namespaces: Sequence[str]) -> tuple[str, ...]:
     """Return the namespaces in which the operator may list clusters.
 
     Deleting a namespace deletes its RoleBinding, and one forbidden watch would stop all the others.
@@ -33,7 +33,7 @@ async def reachable(kube: Kube, namespaces: Sequence[str]) -> tuple[str, ...]:
     found, refusal = [], None
     for namespace in namespaces:
         try:
-            await kube.list_known(names.KIND, namespace)
+            await kube.list_custom(names.KIND, namespace)
             found.append(namespace)
         except PermissionDenied as error:
             refusal = error
@@ -42,18 +42,20 @@ async def reachable(kube: Kube, namespaces: Sequence[str]) -> tuple[str, ...]:
     return tuple(found)
 
 
-def left_behind(clusters: Sequence[Mapping[str, Any]], me: str, served: Sequence[str]) -> list[str]:
+def unmanaged_clusters(clusters: Sequence[Mapping[str, Any]], operator_id: str, watched: Sequence[str]) -> list[str]:
     """Return the namespace/name of each cluster outside `watched` that this operator, or an unnamed one, managed."""
     return [
         f"{metadata['namespace']}/{metadata['name']}"
         for item in clusters
-        if (metadata := item["metadata"])["namespace"] not in served
-        and operator_of(item) in (me, "")
+        if (metadata := item["metadata"])["namespace"] not in watched
+        and operator_of(item) in (operator_id, "")
         and names.FINALIZER in (metadata.get("finalizers") or ())
     ]
 
 
-async def follow(teller: Teller, me: str, namespaces: Sequence[str], served: Sequence[str]) -> None:
+async def monitor_namespaces(
+    publisher: StatusPublisher, operator_id: str, namespaces: Sequence[str], watched: Sequence[str]
+) -> None:
     """Warn periodically about unmanaged clusters, and return when the set of accessible namespaces changes.
 
     Args:
@@ -62,31 +64,33 @@ async def follow(teller: Teller, me: str, namespaces: Sequence[str], served: Seq
         namespaces: The configured namespaces.
         watched: Those that were accessible at startup.
     """
-    kube, (namespace, _, name) = teller.kube, me.partition("/")
-    for each in sorted(set(namespaces) - set(served)):
+    kube, (namespace, _, name) = publisher.kube, operator_id.partition("/")
+    for each in sorted(set(namespaces) - set(watched)):
         log.warning(
             "not watching a namespace because it does not exist or the operator has no permissions in it",
             namespace=each,
         )
-    told: tuple[list[str], float] = ([], 0.0)
+    last_warning: tuple[list[str], float] = ([], 0.0)
     while True:
         try:
-            if await reachable(kube, namespaces) != tuple(served):
+            if await accessible_namespaces(kube, namespaces) != tuple(watched):
                 log.info("the set of accessible namespaces has changed; restarting")
                 return
-            clusters = [item for each in kinds.CLUSTERS for item in await kube.list_known(each.kind)]
-            left = left_behind(clusters, me, served)
-            UNSERVED.set(len(left))
-            if left and (left != told[0] or abs(teller.wall() - told[1]) > REMIND):
+            clusters = [item for each in kinds.CLUSTERS for item in await kube.list_custom(each.kind)]
+            unmanaged = unmanaged_clusters(clusters, operator_id, watched)
+            UNMANAGED_CLUSTERS.set(len(unmanaged))
+            if unmanaged and (
+                unmanaged != last_warning[0] or abs(publisher.wall() - last_warning[1]) > EVENT_REPEAT_SECONDS
+            ):
                 text = (
-                    f"no operator manages cluster(s) {names.some(left)}: their daemons keep running, but "
+                    f"no operator manages cluster(s) {names.abbreviate(unmanaged)}: their daemons keep running, but "
                     "certificates are not renewed. Add their namespaces to value watchNamespaces of the chart "
                     "curve-operator"
                 )
                 log.warning(text)
                 if lease := await kube.get("coordination.k8s.io/v1", "Lease", name, namespace):
-                    await teller.event(lease, EventText("Warning", "UnmanagedClusters", text))
-                told = (left, teller.wall())
+                    await publisher.emit_event(lease, EventText("Warning", "UnmanagedClusters", text))
+                last_warning = (unmanaged, publisher.wall())
         except CurveError as error:
             log.warning("failed to check for clusters in unwatched namespaces", error=str(error))
-        await asyncio.sleep(LOOK_EVERY)
+        await asyncio.sleep(POLL_INTERVAL)

@@ -12,13 +12,19 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from curve_operator import names
-from curve_operator.controllers.cluster.reconcile import cluster_named
-from curve_operator.kube.work_queue import ACTED, SETTLED, WAITING, Outcome, Round
+from curve_operator.controllers.cluster.reconcile import find_cluster
+from curve_operator.kube.work_queue import (
+    REQUEUE_CHANGED,
+    REQUEUE_IDLE,
+    REQUEUE_WAITING,
+    ReconcileFunction,
+    ReconcileResult,
+)
 from curve_operator.status.events import EventText
-from curve_operator.status.publisher import Teller
+from curve_operator.status.publisher import StatusPublisher
 from curve_storage.errors import Aborted, NotFound
 
-REMIND = 1800.0
+EVENT_REPEAT_SECONDS = 1800.0
 """Seconds between repetitions of the same warning event. Kubernetes keeps an event for one hour."""
 
 
@@ -35,50 +41,53 @@ class Ownership:
         operator_id: The namespace/name of this operator's Lease.
     """
 
-    teller: Teller
-    me: str
-    run: Round
-    _told: dict[tuple[str, str], float] = field(default_factory=dict)
+    publisher: StatusPublisher
+    operator_id: str
+    run: ReconcileFunction
+    _last_warned: dict[tuple[str, str], float] = field(default_factory=dict)
 
-    async def round(self, namespace: str, name: str) -> Outcome:
+    async def reconcile(self, namespace: str, name: str) -> ReconcileResult:
         """Claim the resource if no operator has, and reconcile it if it is this operator's."""
-        kube = self.teller.kube
-        resource = await kube.get(names.API, self.teller.kind, name, namespace)
+        kube = self.publisher.kube
+        resource = await kube.get(names.API, self.publisher.kind, name, namespace)
         if resource is None:
-            self._told.pop((namespace, name), None)
+            self._last_warned.pop((namespace, name), None)
             return await self.run(namespace, name)
         deciding = resource
         # A file system follows its cluster, because its object servers run the cluster's image.
-        if self.teller.kind == names.FILESYSTEM_KIND:
-            deciding = await cluster_named(kube, namespace, resource["spec"].get("clusterName", "")) or resource
+        if self.publisher.kind == names.FILESYSTEM_KIND:
+            deciding = await find_cluster(kube, namespace, resource["spec"].get("clusterName", "")) or resource
         owner = operator_of(deciding)
-        if owner == self.me:
+        if owner == self.operator_id:
             return await self.run(namespace, name)
-        if not self.teller.leading():
-            return Outcome(WAITING)
+        if not self.publisher.is_leader():
+            return ReconcileResult(REQUEUE_WAITING)
         if owner:
             if deciding is resource:
-                await self._remind(resource, owner)
-            return Outcome(SETTLED)
+                await self._warn_other_owner(resource, owner)
+            return ReconcileResult(REQUEUE_IDLE)
         metadata = deciding["metadata"]
-        mark = {"annotations": {names.ANNOTATION_OPERATOR: self.me}, "resourceVersion": metadata["resourceVersion"]}
+        mark = {
+            "annotations": {names.ANNOTATION_OPERATOR: self.operator_id},
+            "resourceVersion": metadata["resourceVersion"],
+        }
         try:
             await kube.patch(names.API, deciding["kind"], metadata["name"], namespace, {"metadata": mark})
         # Another operator may have claimed the resource first.
         except (Aborted, NotFound):
-            return Outcome(ACTED)
+            return ReconcileResult(REQUEUE_CHANGED)
         return await self.run(namespace, name)
 
-    async def _remind(self, resource: dict[str, Any], owner: str) -> None:
+    async def _warn_other_owner(self, resource: dict[str, Any], owner: str) -> None:
         """Report the conflict with an event, because only the managing operator may write the status."""
         namespace, name = key = resource["metadata"]["namespace"], resource["metadata"]["name"]
-        now = self.teller.wall()
-        if key in self._told and abs(now - self._told[key]) < REMIND:
+        now = self.publisher.wall()
+        if key in self._last_warned and abs(now - self._last_warned[key]) < EVENT_REPEAT_SECONDS:
             return
-        self._told[key] = now
+        self._last_warned[key] = now
         text = (
-            f"operator {self.me} is ignoring this resource because operator {owner} manages it. To transfer it: "
-            f"kubectl annotate {self.teller.kind.lower()} {name} -n {namespace} --overwrite "
-            f"{names.ANNOTATION_OPERATOR}={self.me}"
+            f"operator {self.operator_id} is ignoring this resource because operator {owner} manages it. To transfer it: "
+            f"kubectl annotate {self.publisher.kind.lower()} {name} -n {namespace} --overwrite "
+            f"{names.ANNOTATION_OPERATOR}={self.operator_id}"
         )
-        await self.teller.event(resource, EventText("Warning", "ManagedByAnotherOperator", text))
+        await self.publisher.emit_event(resource, EventText("Warning", "ManagedByAnotherOperator", text))

@@ -10,16 +10,16 @@ import kopf
 
 from curve_operator.api import kinds
 from curve_operator.controllers import node_certificates
-from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.filesystem.reconcile import FilesystemReconciler
-from curve_operator.kube.client import Kube, connect
-from curve_operator.kube.leader_election import Lease
-from curve_operator.kube.work_queue import Workers
+from curve_operator.kube.client import KubeClient, connect
+from curve_operator.kube.leader_election import LeaderElector
+from curve_operator.kube.work_queue import WorkQueue
 from curve_operator.metrics import LEADER
 from curve_operator.runtime import namespaces as scope
 from curve_operator.runtime import watches
 from curve_operator.runtime.ownership import Ownership
-from curve_operator.status.publisher import Teller
+from curve_operator.status.publisher import StatusPublisher
 from curve_storage.clock import SystemClock
 from curve_storage.errors import ConfigError
 from curve_storage.telemetry import logs, metrics
@@ -58,15 +58,17 @@ class OperatorProcess:
                 todo="Pass --image or set CURVE_IMAGE in the Deployment",
             )
         clock = SystemClock()
-        self._workers: dict[str, Workers] = {}
+        self._workers: dict[str, WorkQueue] = {}
         endpoint = HttpEndpoint(*self.http, metrics.registry(), self._health, lambda: None)
         await endpoint.start()
         try:
             async with connect() as kube:
-                lease = Lease(kube, clock, name=self.lease_name, namespace=self.lease_namespace, identity=self.identity)
+                lease = LeaderElector(
+                    kube, clock, name=self.lease_name, namespace=self.lease_namespace, identity=self.identity
+                )
                 LEADER.set(0)
                 acquiring = asyncio.create_task(lease.acquire())
-                await _first(acquiring, asyncio.create_task(stop.wait()))
+                await _wait_for_first(acquiring, asyncio.create_task(stop.wait()))
                 if not acquiring.done():
                     acquiring.cancel()
                     return 0
@@ -83,46 +85,50 @@ class OperatorProcess:
     def _health(self) -> str | None:
         return next((why for each in self._workers.values() if (why := each.stuck())), None)
 
-    async def _lead(self, kube: Kube, lease: Lease, clock: SystemClock, stop: asyncio.Event) -> int:
+    async def _lead(self, kube: KubeClient, lease: LeaderElector, clock: SystemClock, stop: asyncio.Event) -> int:
         """Run the watches and workers while this process holds the Lease."""
         lost = asyncio.Event()
-        me = f"{self.lease_namespace}/{self.lease_name}"
-        served = await scope.reachable(kube, self.namespaces)
+        operator_id = f"{self.lease_namespace}/{self.lease_name}"
+        watched = await scope.accessible_namespaces(kube, self.namespaces)
 
-        def teller(kind: str) -> Teller:
-            return Teller(kube, kind, self.identity, lease.held, clock.wall)
+        def publisher_for(kind: str) -> StatusPublisher:
+            return StatusPublisher(kube, kind, self.identity, lease.is_leader, clock.wall)
 
-        reconcilers: dict[str, Reconciler | FilesystemReconciler] = {
-            each.kind: Reconciler(kube, self.image, self.identity, lease.held, namespaces=served, kind=each.kind)
+        reconcilers: dict[str, ClusterReconciler | FilesystemReconciler] = {
+            each.kind: ClusterReconciler(
+                kube, self.image, self.identity, lease.is_leader, namespaces=watched, kind=each.kind
+            )
             for each in kinds.CLUSTERS
         }
-        reconcilers[kinds.FILESYSTEM.kind] = FilesystemReconciler(kube, self.image, self.identity, lease.held)
+        reconcilers[kinds.FILESYSTEM.kind] = FilesystemReconciler(kube, self.image, self.identity, lease.is_leader)
         self._workers = workers = {
-            kind: Workers(Ownership(teller(kind), me, each.round).round, clock, kind=kind)
+            kind: WorkQueue(Ownership(publisher_for(kind), operator_id, each.reconcile).reconcile, clock, kind=kind)
             for kind, each in reconcilers.items()
         }
         ending = asyncio.Event()
         tasks = {
-            "lease": asyncio.create_task(lease.keep(lost.set)),
+            "lease": asyncio.create_task(lease.keep_renewing(lost.set)),
             "watch": asyncio.create_task(
                 kopf.operator(
                     registry=watches.registry(lambda kind, namespace, name: workers[kind].wake(namespace, name)),
                     settings=watches.settings(),
                     standalone=True,
                     clusterwide=not self.namespaces,
-                    namespaces=served,
+                    namespaces=watched,
                     stop_flag=ending,
                     identity=None,
                 )
             ),
-            "certificates": asyncio.create_task(node_certificates.serve(kube, served)),
+            "certificates": asyncio.create_task(node_certificates.serve(kube, watched)),
             "lost": asyncio.create_task(lost.wait()),
             "stop": asyncio.create_task(stop.wait()),
         }
-        if served:
-            tasks["scope"] = asyncio.create_task(scope.follow(teller("Lease"), me, self.namespaces, served))
+        if watched:
+            tasks["scope"] = asyncio.create_task(
+                scope.monitor_namespaces(publisher_for("Lease"), operator_id, self.namespaces, watched)
+            )
         try:
-            await _first(*tasks.values())
+            await _wait_for_first(*tasks.values())
             if stop.is_set():
                 log.info("stopping")
                 return 0
@@ -143,5 +149,5 @@ class OperatorProcess:
             self._workers = {}
 
 
-async def _first(*tasks: asyncio.Task[object]) -> None:
+async def _wait_for_first(*tasks: asyncio.Task[object]) -> None:
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

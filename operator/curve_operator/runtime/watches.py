@@ -21,7 +21,7 @@ Wake = Callable[[str, str, str], None]
 OWNED = (("apps", "v1", "statefulsets"), ("apps", "v1", "deployments"), ("", "v1", "secrets"), ("", "v1", "configmaps"))
 
 
-class News:
+class FilesystemEventFilter:
     """A filter that passes only the CurveFilesystem events that need a reconcile.
 
     Changes of usage are ignored. While a client writes, every reconcile would update the usage and trigger the next
@@ -44,7 +44,7 @@ class News:
 def registry(wake: Wake) -> kopf.OperatorRegistry:
     """Return a kopf registry whose handlers call `wake` for the affected resources."""
     found = kopf.OperatorRegistry()
-    news = News()
+    needs_reconcile = FilesystemEventFilter()
 
     def wake_all(label: str | None, namespace: str | None, name: str | None) -> None:
         """Wake the resource under every kind that uses this label.
@@ -65,7 +65,7 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
             WATCH_EVENTS.labels("filesystem" if param is kinds.FILESYSTEM else "cluster").inc()
             if param is not kinds.FILESYSTEM:
                 wake(param.kind, namespace, name)
-            elif news(body, deleted=event["type"] == "DELETED"):
+            elif needs_reconcile(body, deleted=event["type"] == "DELETED"):
                 wake(param.kind, namespace, name)
                 wake_all(
                     names.APPLICATION, namespace, body["spec"].get("clusterName")

@@ -7,12 +7,12 @@ from typing import Any
 
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.api.filesystem import FilesystemStatus
-from curve_operator.model.actions import Finding
+from curve_operator.model.actions import ConditionUpdate
 
 TYPES = ("Reconciling", "Stalled")
 
 
-def standing(before: Mapping[str, Any], after: ClusterStatus | FilesystemStatus) -> list[Finding]:
+def kstatus_conditions(before: Mapping[str, Any], after: ClusterStatus | FilesystemStatus) -> list[ConditionUpdate]:
     """Return the two conditions, of which at most one is True.
 
     `Reconciling` is True from a change of the spec until that change is fully applied. Later failures are reported
@@ -22,16 +22,19 @@ def standing(before: Mapping[str, Any], after: ClusterStatus | FilesystemStatus)
     failed = [now[name] for name in ("Accepted", "Reconciled") if name in now and now[name].status == "False"]
     stuck = next((item for item in failed if item.type == "Accepted" or item.reason == "InternalError"), None)
     if stuck:
-        return [Finding("Reconciling", False, "Stalled"), Finding("Stalled", True, stuck.reason, stuck.message)]
+        return [
+            ConditionUpdate("Reconciling", False, "Stalled"),
+            ConditionUpdate("Stalled", True, stuck.reason, stuck.message),
+        ]
     was = {item["type"]: item["status"] for item in before.get("conditions") or []}
     unfinished = before.get("observedGeneration") != after.observed_generation or "True" in map(was.get, TYPES)
     busy = bool(after.waiting_for) or ("Progressing" in now and now["Progressing"].status == "True")
     if failed:
-        working = Finding("Reconciling", True, failed[0].reason, failed[0].message)
+        working = ConditionUpdate("Reconciling", True, failed[0].reason, failed[0].message)
     elif after.phase in ("Pending", "Creating", "Updating", "Deleting"):
-        working = Finding("Reconciling", True, after.phase, after.message)
+        working = ConditionUpdate("Reconciling", True, after.phase, after.message)
     elif unfinished and busy:
-        working = Finding("Reconciling", True, "SpecChanged", "; ".join(after.waiting_for[:3]))
+        working = ConditionUpdate("Reconciling", True, "SpecChanged", "; ".join(after.waiting_for[:3]))
     else:
-        working = Finding("Reconciling", False, "Settled")
-    return [working, Finding("Stalled", False, "NotStalled")]
+        working = ConditionUpdate("Reconciling", False, "Settled")
+    return [working, ConditionUpdate("Stalled", False, "NotStalled")]

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 from curve_operator import names
 from curve_operator.api.cluster_status import ClusterStatus, Condition
 from curve_operator.api.filesystem import FilesystemStatus
-from curve_operator.kube.client import Kube
-from curve_operator.model.actions import Finding
+from curve_operator.kube.client import KubeClient
+from curve_operator.model.actions import ConditionUpdate
 from curve_operator.status import kstatus
 from curve_operator.status.events import EventText, transitions
 from curve_storage.errors import Aborted, CurveError, NotFound
@@ -21,27 +21,27 @@ log = logs.get("curve_operator.status.publisher")
 
 S = TypeVar("S", ClusterStatus, FilesystemStatus)
 
-REPORTS = {"DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked"}
+NEGATIVE_CONDITIONS = {"DisksRemoved", "MetaserversRemoved", "DisksRefused", "DeletionBlocked"}
 """The conditions that indicate a problem when True. All others indicate one when False."""
 
 
-def unreadable(model: type[S], resource: Mapping[str, Any], error: str, now: datetime) -> S:
+def rejected_status(model: type[S], resource: Mapping[str, Any], error: str, now: datetime) -> S:
     """Return the previous status, marked as Failed because the spec was rejected."""
     before = model.model_validate(resource.get("status") or {})
     generation = int(resource["metadata"].get("generation") or 0)
-    finding = Finding("Accepted", False, "BadSpec", error)
+    update = ConditionUpdate("Accepted", False, "BadSpec", error)
     present = [item.model_dump(by_alias=True) for item in before.conditions]
     return before.model_copy(
         update={
             "observed_generation": generation,
             "phase": "Failed",
             "message": error,
-            "conditions": conditions([finding], present, generation, now, keep=True),
+            "conditions": merge_conditions([update], present, generation, now, keep=True),
         }
     )
 
 
-def interrupted(model: type[S], resource: Mapping[str, Any], error: Exception, now: datetime) -> S:
+def error_status(model: type[S], resource: Mapping[str, Any], error: Exception, now: datetime) -> S:
     """Return the previous status with the error that aborted a reconcile. The next successful one clears it."""
     before = model.model_validate(resource.get("status") or {})
     generation = int(resource["metadata"].get("generation") or 0)
@@ -54,14 +54,14 @@ def interrupted(model: type[S], resource: Mapping[str, Any], error: Exception, n
             "to spec, revert the change, and report the problem with the operator's log"
         )
     present = [item.model_dump(by_alias=True) for item in before.conditions]
-    finding = Finding("Reconciled", False, reason, text)
+    update = ConditionUpdate("Reconciled", False, reason, text)
     return before.model_copy(
-        update={"message": text, "conditions": conditions([finding], present, generation, now, keep=True)}
+        update={"message": text, "conditions": merge_conditions([update], present, generation, now, keep=True)}
     )
 
 
-def conditions(
-    findings: Sequence[Finding],
+def merge_conditions(
+    updates: Sequence[ConditionUpdate],
     before: Sequence[Mapping[str, Any]],
     generation: int,
     now: datetime,
@@ -79,60 +79,62 @@ def conditions(
     if keep:
         for name, item in old.items():
             result[name] = Condition.model_validate(item)
-    for finding in findings:
-        status = {True: "True", False: "False", None: "Unknown"}[finding.ok]
-        same = old.get(finding.type, {}).get("status") == status
-        result[finding.type] = Condition.model_validate(
+    for update in updates:
+        status = {True: "True", False: "False", None: "Unknown"}[update.ok]
+        same = old.get(update.type, {}).get("status") == status
+        result[update.type] = Condition.model_validate(
             {
-                "type": finding.type,
+                "type": update.type,
                 "status": status,
-                "reason": finding.reason,
-                "message": finding.message[:4096],
-                "lastTransitionTime": old[finding.type]["lastTransitionTime"] if same else stamp,
+                "reason": update.reason,
+                "message": update.message[:4096],
+                "lastTransitionTime": old[update.type]["lastTransitionTime"] if same else stamp,
                 "observedGeneration": generation,
             }
         )
     return [result[name] for name in sorted(result)]
 
 
-def with_standing(
+def with_kstatus(
     resource: Mapping[str, Any], status: ClusterStatus | FilesystemStatus, now: datetime
 ) -> ClusterStatus | FilesystemStatus:
     """Return the status with the `Reconciling` and `Stalled` conditions added."""
     before = resource.get("status") or {}
     generation = int(resource["metadata"].get("generation") or 0)
-    summary = conditions(kstatus.standing(before, status), before.get("conditions") or [], generation, now)
+    summary = merge_conditions(
+        kstatus.kstatus_conditions(before, status), before.get("conditions") or [], generation, now
+    )
     others = [item for item in status.conditions if item.type not in kstatus.TYPES]
     return status.model_copy(update={"conditions": sorted([*others, *summary], key=lambda item: item.type)})
 
 
-def changed(before: Mapping[str, Any], after: Mapping[str, Any]) -> bool:
+def has_changed(before: Mapping[str, Any], after: Mapping[str, Any]) -> bool:
     """Return whether the status needs to be written. Condition timestamps are stable, so every difference counts."""
     return {key: value for key, value in before.items() if key in after} != dict(after)
 
 
 @dataclass(frozen=True)
-class Teller:
+class StatusPublisher:
     """A writer of statuses and events for resources of one kind. `wall` returns the Unix time in seconds."""
 
-    kube: Kube
+    kube: KubeClient
     kind: str
     identity: str
-    leading: Callable[[], bool]
+    is_leader: Callable[[], bool]
     wall: Callable[[], float]
 
-    async def guarded(
-        self, model: type[S], resource: dict[str, Any], round_: Callable[[datetime], Awaitable[float]]
+    async def run_reporting_errors(
+        self, model: type[S], resource: dict[str, Any], reconcile: Callable[[datetime], Awaitable[float]]
     ) -> float:
         """Run a reconcile and return its result. If it fails, record the error in the status and re-raise it."""
         now = datetime.fromtimestamp(self.wall(), UTC)
         try:
-            return await round_(now)
+            return await reconcile(now)
         except Exception as error:
             # Transient errors are not worth reporting. Any other error would be invisible without a status.
-            if self.leading() and not (isinstance(error, CurveError) and error.retryable):
+            if self.is_leader() and not (isinstance(error, CurveError) and error.retryable):
                 try:
-                    await self.tell(resource, interrupted(model, resource, error, now))
+                    await self.publish(resource, error_status(model, resource, error, now))
                 # Only log this error, so that the original one is raised.
                 except Exception as second:
                     log.warning(
@@ -142,12 +144,12 @@ class Teller:
                     )
             raise
 
-    async def tell(self, resource: dict[str, Any], status: ClusterStatus | FilesystemStatus) -> None:
+    async def publish(self, resource: dict[str, Any], status: ClusterStatus | FilesystemStatus) -> None:
         """Write the status if it has changed, and emit events for the changes."""
         before = resource.get("status") or {}
-        status = with_standing(resource, status, datetime.fromtimestamp(self.wall(), UTC))
+        status = with_kstatus(resource, status, datetime.fromtimestamp(self.wall(), UTC))
         after = status.model_dump(mode="json", by_alias=True)
-        if not changed(before, after):
+        if not has_changed(before, after):
             return
         metadata = resource["metadata"]
         try:
@@ -166,9 +168,9 @@ class Teller:
                 resource=f"{metadata['namespace']}/{metadata['name']}",
                 reason=event.reason,
             )
-            await self.event(resource, event)
+            await self.emit_event(resource, event)
 
-    async def event(self, resource: dict[str, Any], event: EventText) -> None:
+    async def emit_event(self, resource: dict[str, Any], event: EventText) -> None:
         """Create an event for the resource. A failure is only logged."""
         metadata = resource["metadata"]
         stamp = datetime.fromtimestamp(self.wall(), UTC)

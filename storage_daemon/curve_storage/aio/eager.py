@@ -14,14 +14,14 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
-Over = Callable[[bool], None]
+DoneCallback = Callable[[bool], None]
 """A callback for the end of a coroutine. Its argument is true if the coroutine was cancelled."""
 
-_begun: Final[list[list[Over]]] = []
+_callback_stack: Final[list[list[DoneCallback]]] = []
 """The done callbacks of each eager coroutine that is currently running without a task, innermost last."""
 
 
-class _Rest:
+class _SuspendedCoroutine:
     """Wraps an eager coroutine that has suspended, so that a task can resume it.
 
     The first `send` hands the task the future that the coroutine is already waiting for. asyncio expects
@@ -56,53 +56,53 @@ class _Rest:
         raise TypeError("a suspended eager coroutine cannot be awaited; await its task instead")
 
 
-def begin(work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+def start(work: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
     """Run `work` until it first suspends, and return the task that continues it.
 
     Return None if it finished without suspending. An exception raised before the first suspension propagates to the
     caller.
     """
-    told: list[Over] = []
-    _begun.append(told)
+    callbacks: list[DoneCallback] = []
+    _callback_stack.append(callbacks)
     try:
         awaited = work.send(None)
     except BaseException as end:
-        _begun.pop()
-        for over in told:
-            over(isinstance(end, asyncio.CancelledError))
+        _callback_stack.pop()
+        for callback in callbacks:
+            callback(isinstance(end, asyncio.CancelledError))
         if isinstance(end, StopIteration):
             return None
         raise
-    _begun.pop()
-    rest: Any = _Rest(work, awaited)
-    task: asyncio.Task[None] = asyncio.get_running_loop().create_task(rest)
-    for over in told:
-        _tell(task, over)
+    _callback_stack.pop()
+    suspended: Any = _SuspendedCoroutine(work, awaited)
+    task: asyncio.Task[None] = asyncio.get_running_loop().create_task(suspended)
+    for callback in callbacks:
+        _attach_callback(task, callback)
     return task
 
 
-async def apart(work: Coroutine[Any, Any, None]) -> None:
+async def run_eagerly(work: Coroutine[Any, Any, None]) -> None:
     """Run `work` as a separate eager coroutine and wait for it, so that its done callbacks run when it ends."""
-    task = begin(work)
+    task = start(work)
     if task is not None:
         await task
 
 
-def when_over(over: Over) -> None:
+def add_done_callback(callback: DoneCallback) -> None:
     """Call `callback` when the current eager coroutine ends or, outside of one, when the current task ends."""
-    if _begun:
-        _begun[-1].append(over)
+    if _callback_stack:
+        _callback_stack[-1].append(callback)
     else:
         task = asyncio.current_task()
         assert task is not None
-        _tell(task, over)
+        _attach_callback(task, callback)
 
 
-def _tell(task: asyncio.Task[Any], over: Over) -> None:
-    task.add_done_callback(lambda ended: over(ended.cancelled()))
+def _attach_callback(task: asyncio.Task[Any], callback: DoneCallback) -> None:
+    task.add_done_callback(lambda ended: callback(ended.cancelled()))
 
 
-async def in_a_task() -> None:
+async def ensure_task() -> None:
     """Suspend once if the current eager coroutine has no task yet, so that it continues in its own task."""
-    if _begun:
+    if _callback_stack:
         await asyncio.sleep(0)

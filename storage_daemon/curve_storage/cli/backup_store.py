@@ -28,15 +28,15 @@ _NAME = re.compile(r"curve-.+-\d{8}T\d{6}Z\.db")
 _PARTIAL = ".curve-partial-"
 _ABANDONED_AFTER = 86400.0
 """Seconds after which the temporary file of an interrupted backup is deleted."""
-_PIECE = 8 * MiB
+_READ_BYTES = 8 * MiB
 
 
-def name_of(cluster: str, wall: float) -> str:
+def backup_name(cluster: str, wall: float) -> str:
     """Return the file name for a backup of `cluster` taken at `wall`, in seconds since 1970."""
     return f"curve-{cluster}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime(wall))}.db"
 
 
-def backups(names: Iterable[str]) -> list[str]:
+def list_backups(names: Iterable[str]) -> list[str]:
     """Return the names that are backups, oldest first."""
     return sorted(filter(_NAME.fullmatch, names), key=lambda name: name.rpartition("-")[2])
 
@@ -48,7 +48,7 @@ def newest_of(names: Iterable[str], cluster: str, where: str) -> str:
         NotFound: There is no matching backup.
         InvalidArgument: `cluster` is empty, and several clusters have backups.
     """
-    found = {name.removeprefix("curve-").rpartition("-")[0]: name for name in backups(names)}
+    found = {name.removeprefix("curve-").rpartition("-")[0]: name for name in list_backups(names)}
     if not cluster and len(found) > 1:
         raise InvalidArgument(
             f"there are backups of several clusters: {', '.join(sorted(found))}",
@@ -67,8 +67,8 @@ def surplus(names: Iterable[str], newest: str, keep: int) -> list[str]:
 
     `newest` is always kept, even if a wrong clock has given other backups a later time.
     """
-    mine = newest.rpartition("-")[0]
-    others = [name for name in backups(names) if name.rpartition("-")[0] == mine and name != newest]
+    cluster_prefix = newest.rpartition("-")[0]
+    others = [name for name in list_backups(names) if name.rpartition("-")[0] == cluster_prefix and name != newest]
     return others[: max(0, len(others) - keep + 1)] if keep else []
 
 
@@ -83,7 +83,7 @@ def _errors(where: str) -> Iterator[None]:
         raise CurveError(str(error.strerror), where=where, todo="Check the permissions and the free space") from error
 
 
-class Place:
+class BackupLocation:
     """A backup file, a standard stream, or a directory or S3 prefix that holds several backups.
 
     `options` are the S3 client options. All methods raise CurveError on failure.
@@ -93,12 +93,12 @@ class Place:
         self.where = text
         self._s3 = text.startswith(_S3)
         self._options = options
-        self.folder = not text.endswith(".db") if self._s3 else text != STREAM and Path(text).is_dir()
-        if text.endswith("/") and not self.folder:
+        self.is_directory = not text.endswith(".db") if self._s3 else text != STREAM and Path(text).is_dir()
+        if text.endswith("/") and not self.is_directory:
             raise NotFound("there is no such directory", where=text, todo="Create the directory first")
 
-    def file(self, name: str) -> Place:
-        return Place(f"{self.where.rstrip('/')}/{name}", self._options)
+    def file(self, name: str) -> BackupLocation:
+        return BackupLocation(f"{self.where.rstrip('/')}/{name}", self._options)
 
     @contextmanager
     def scratch(self) -> Iterator[IO[bytes]]:
@@ -135,7 +135,7 @@ class Place:
             with suppress(CurveError):
                 before = await self.listing()
         yield
-        if self.folder:
+        if self.is_directory:
             await self.delete([name for name in surplus(await self.listing(), newest, keep) if name in before])
 
     async def delete(self, names: list[str]) -> None:
@@ -149,17 +149,17 @@ class Place:
     async def write(self, source: IO[bytes]) -> None:
         source.seek(0)
         if self._s3:
-            folder, _, name = self.where.rpartition("/")
-            await open_store(folder, "", self._options).put(name, source.read())
+            directory, _, name = self.where.rpartition("/")
+            await open_store(directory, "", self._options).put(name, source.read())
             return
         with _errors(self.where):
             _write(self.where, source)
 
     async def read(self, target: IO[bytes]) -> None:
         if self._s3:
-            folder, _, name = self.where.rpartition("/")
-            store = open_store(folder, "", self._options)
-            while target.write(await store.get(name, target.tell(), _PIECE)) == _PIECE:
+            directory, _, name = self.where.rpartition("/")
+            store = open_store(directory, "", self._options)
+            while target.write(await store.get(name, target.tell(), _READ_BYTES)) == _READ_BYTES:
                 pass
         else:
             with _errors(self.where):
@@ -167,9 +167,9 @@ class Place:
         target.flush()
 
 
-def _unlink(folder: Path, names: list[str]) -> None:
-    left = [each for each in folder.glob(f"{_PARTIAL}*") if time.time() - each.stat().st_mtime > _ABANDONED_AFTER]
-    for path in (*(folder / name for name in names), *left):
+def _unlink(directory: Path, names: list[str]) -> None:
+    left = [each for each in directory.glob(f"{_PARTIAL}*") if time.time() - each.stat().st_mtime > _ABANDONED_AFTER]
+    for path in (*(directory / name for name in names), *left):
         path.unlink(missing_ok=True)
 
 

@@ -53,7 +53,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:
 
 
 @asynccontextmanager
-async def mds(config: Path | None, timeout: float = 10.0) -> AsyncIterator[MdsClient]:
+async def connect_mds(config: Path | None, timeout: float = 10.0) -> AsyncIterator[MdsClient]:
     """Yield an MDS client whose calls raise Unavailable after `timeout` seconds.
 
     Raises:
@@ -82,7 +82,7 @@ def find_host_socket(explicit: Path | None) -> Path:
     )
 
 
-class Host:
+class VolumeHostClient:
     """A volume host client that converts gRPC errors into CurveError: `await host.call("Attach", request)`."""
 
     def __init__(self, stub: volumehost_pb2_grpc.VolumeHostStub, socket: Path) -> None:
@@ -97,7 +97,7 @@ class Host:
 
 
 @asynccontextmanager
-async def volume_host(explicit: Path | None) -> AsyncIterator[Host]:
+async def connect_volume_host(explicit: Path | None) -> AsyncIterator[VolumeHostClient]:
     """Yield a client for this node's volume host, after checking that its socket is accessible."""
     socket = find_host_socket(explicit)
     if not socket.exists():
@@ -109,7 +109,7 @@ async def volume_host(explicit: Path | None) -> AsyncIterator[Host]:
     if not os.access(socket, os.W_OK):
         raise CurveError("no permission to use the volume host", where=str(socket), todo="Run as root")
     async with unix_channel(socket) as channel:
-        yield Host(volumehost_pb2_grpc.VolumeHostStub(channel), socket)
+        yield VolumeHostClient(volumehost_pb2_grpc.VolumeHostStub(channel), socket)
 
 
 def volume_ref(text: str) -> mds_pb2.VolumeRef:

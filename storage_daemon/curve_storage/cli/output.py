@@ -37,14 +37,14 @@ class Column:
     right: bool = False
 
 
-def plain(message: Message) -> dict[str, Any]:
+def message_to_dict(message: Message) -> dict[str, Any]:
     """Convert a protobuf message to a dict with all fields, enums as lower-case words and timestamps in ISO 8601."""
     result: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         name, out = field.name, _value(field, value)
         if name.endswith("_ms") and name not in ("session_ttl_ms", "oldest_inflight_ms", "stall_ms"):
-            name, out = name.removesuffix("_ms"), iso(int(value))
+            name, out = name.removesuffix("_ms"), format_timestamp(int(value))
         result[name] = out
     return result
 
@@ -59,13 +59,13 @@ def _value(field: Any, value: Any) -> Any:
 
 def _single(field: Any, value: Any) -> Any:
     if field.message_type is not None:
-        return plain(value)
+        return message_to_dict(value)
     if field.enum_type is not None:
-        return enum_word(field.enum_type, value)
+        return enum_name(field.enum_type, value)
     return value.hex() if isinstance(value, bytes) else value
 
 
-def enum_word(enum: EnumDescriptor, number: int) -> str:
+def enum_name(enum: EnumDescriptor, number: int) -> str:
     """Return the short lower-case name of an enum value, such as "normal" for DISK_STATE_NORMAL."""
     known = enum.values_by_number.get(number)
     if known is None:
@@ -74,7 +74,7 @@ def enum_word(enum: EnumDescriptor, number: int) -> str:
     return str(known.name).removeprefix(prefix).lower()
 
 
-def iso(milliseconds: int) -> str | None:
+def format_timestamp(milliseconds: int) -> str | None:
     """Format milliseconds since 1970 as an ISO 8601 time in UTC. Return None for 0, which means "never"."""
     if not milliseconds:
         return None
@@ -156,6 +156,6 @@ HEALTH_STYLE = {
 }
 
 
-def word(text: str) -> Text:
+def styled_state(text: str) -> Text:
     """Return a state such as "healthy" in the color that belongs to it."""
     return Text(text, style=HEALTH_STYLE.get(text, ""))

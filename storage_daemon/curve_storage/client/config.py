@@ -60,9 +60,9 @@ def load_client_config(explicit: Path | None = None, environ: Mapping[str, str] 
     """
     # Ignore environment overrides such as CURVE_TLS, which are meant for daemons.
     config = load(ClientConfig, find_config_file(explicit, environ), {})
-    if config.tls is None or not (folder := environ.get(node_certificate.FOLDER_VARIABLE)):
+    if config.tls is None or not (directory := environ.get(node_certificate.DIRECTORY_VARIABLE)):
         return config
-    return config.model_copy(update={"tls": node_certificate.in_place_of(config.tls, Path(folder))})
+    return config.model_copy(update={"tls": node_certificate.tls_files_with_fallback(config.tls, Path(directory))})
 
 
 def client_name() -> str:

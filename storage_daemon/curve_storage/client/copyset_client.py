@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.retry import Backoff, Verdict, judge
+from curve_storage.client.retry import Backoff, RetryDecision, classify_error
 from curve_storage.client.routing import REFRESH_INTERVAL, Route
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import (
@@ -30,7 +30,7 @@ from curve_storage.errors import (
     StoreReadOnly,
     Unavailable,
 )
-from curve_storage.wire.channel import Answer, Channel, ChannelPool, Outcome, Reply
+from curve_storage.wire.channel import Channel, ChannelPool, Outcome, Reply, ReplyCallback
 
 Buffer = bytes | bytearray | memoryview
 
@@ -44,18 +44,18 @@ STALLED_AFTER: Final = 1.0
 """Seconds after which an unanswered request is reported to the stall monitor."""
 MAX_REDIRECTS: Final = 3
 """How many consecutive redirects are followed before the client searches for the leader itself."""
-CORRUPT_ATTEMPTS: Final = 5
+MAX_CORRUPTION_ATTEMPTS: Final = 5
 """How many attempts may fail with Corruption before the error is returned to the caller."""
-DOUBT_AFTER: Final = 3
+RECHECK_LEADER_AFTER_ATTEMPTS: Final = 3
 """After this many attempts, a server that keeps rejecting a request is suspected of no longer being the leader."""
 ANY_LENGTH: Final = -1
 
-Pack = Callable[[int, CurveError | None], bytes]
+HeaderEncoder = Callable[[int, CurveError | None], bytes]
 """Encodes the header of one attempt, given the session's current generation and the previous attempt's error."""
-Ended = Callable[[Reply | None, BaseException | None], None]
+AttemptCallback = Callable[[Reply | None, BaseException | None], None]
 
 
-class Grant(Protocol):
+class AccessSession(Protocol):
     """The session that authorizes requests to copysets, such as `block.client.session.VolumeSession`."""
 
     token: bytes
@@ -69,11 +69,11 @@ class Grant(Protocol):
     async def renew_or_reopen(self, generation: int) -> None: ...
 
 
-class _Moved(Unavailable):
+class _LeaderChanged(Unavailable):
     """Ends an attempt because the copyset has a new leader, to which the request must be resent."""
 
 
-class Flight:
+class PendingRequest:
     """The retry state of one request, or of one batch, that is in flight.
 
     `key` identifies the request to the stall monitor. It is 0 until the request first has to wait.
@@ -83,37 +83,37 @@ class Flight:
         "address",
         "attempts",
         "backoff",
-        "corrupt",
+        "corruption_errors",
         "deadline",
         "future",
         "key",
         "kind",
-        "node",
+        "member_id",
         "redirects",
         "route",
-        "sent",
+        "sent_at",
     )
 
     def __init__(self, kind: int, route: Route, deadline: float | None) -> None:
         self.kind = kind
         self.route = route
         self.deadline = deadline
-        self.node = 0
+        self.member_id = 0
         self.address = ""
-        self.sent = 0.0
+        self.sent_at = 0.0
         self.future: Outcome | None = None
         self.key = 0
         self.attempts = 0
-        self.corrupt = 0
+        self.corruption_errors = 0
         self.redirects = 0
         self.backoff: Backoff | None = None
 
 
-Failure = tuple[Flight, int, CurveError]
+FailedAttempt = tuple[PendingRequest, int, CurveError]
 """A failed attempt: the request's state, the session's generation when it was sent, and the error."""
 
 
-class GroupCaller:
+class CopysetClient:
     """Sends one session's requests to copyset leaders, with retries and failover.
 
     Args:
@@ -130,43 +130,43 @@ class GroupCaller:
     def __init__(
         self,
         cluster: Cluster,
-        session: Grant,
+        session: AccessSession,
         stall: StallMonitor,
         *,
-        patience: float | None,
-        words: Mapping[int, str],
-        member: str,
+        timeout: float | None,
+        operation_names: Mapping[int, str],
+        server_kind: str,
     ) -> None:
         self._session = session
         self._router = cluster.router
         self._health = cluster.health
         self._stall = stall
-        self._patience = patience
+        self._timeout = timeout
         self._rng = random.Random()
-        self._words = words
-        self._member = member
+        self._operation_names = operation_names
+        self._server_kind = server_kind
         self._monotonic = cluster.clock.monotonic
         self._pool: ChannelPool = cluster.channels(lambda: session.token)
         self._channels: dict[str, Channel] = {}
         self._routes: dict[int, Route] = {}
         # A dict keeps the order of arrival, so that requests are redirected and failed in that order.
-        self._flights: dict[Flight, None] = {}
+        self._pending: dict[PendingRequest, None] = {}
         self._keys = 0
-        self._watch: asyncio.Task[None] | None = None
-        self.dead: CurveError | None = None
+        self._watchdog: asyncio.Task[None] | None = None
+        self.fatal_error: CurveError | None = None
         self.retries = 0
         self.on_fenced: Callable[[Fenced], None] = lambda _error: None
-        self.on_look: Callable[[], None] = lambda: None
-        self._router.on_change.append(self._route_changed)
-        self._router.links.pools[self._pool] = None
+        self.on_watchdog: Callable[[], None] = lambda: None
+        self._router.on_change.append(self._on_route_changed)
+        self._router.reachability.pools[self._pool] = None
 
     def start(self) -> None:
         """Start the watchdog."""
-        self._watch = asyncio.get_running_loop().create_task(self._watch_forever())
+        self._watchdog = asyncio.get_running_loop().create_task(self._watch_forever())
 
     @property
     def inflight(self) -> int:
-        return len(self._flights)
+        return len(self._pending)
 
     def next_key(self) -> int:
         """Return a new key that identifies a request to the stall monitor."""
@@ -175,27 +175,27 @@ class GroupCaller:
 
     def deadline(self) -> float | None:
         """Return the monotonic deadline for a request that starts now, or None if there is no timeout."""
-        return None if self._patience is None else self._monotonic() + self._patience
+        return None if self._timeout is None else self._monotonic() + self._timeout
 
-    def die(self, error: CurveError) -> None:
+    def fail_all(self, error: CurveError) -> None:
         """Fail all current and future requests with `error`."""
-        if self.dead is not None:
+        if self.fatal_error is not None:
             return
-        self.dead = error
-        for flight in list(self._flights):
-            if flight.future is not None and not flight.future.done():
-                flight.future.set_exception(error)
+        self.fatal_error = error
+        for pending in list(self._pending):
+            if pending.future is not None and not pending.future.done():
+                pending.future.set_exception(error)
         if isinstance(error, Fenced):
             self.on_fenced(error)
 
     async def close(self, error: CurveError) -> None:
         """Fail all current and future requests with `error`, stop the watchdog and close the connections."""
-        self.die(error)
-        self._router.on_change.remove(self._route_changed)
-        self._router.links.pools.pop(self._pool, None)
-        if self._watch is not None:
-            self._watch.cancel()
-            await asyncio.gather(self._watch, return_exceptions=True)
+        self.fail_all(error)
+        self._router.on_change.remove(self._on_route_changed)
+        self._router.reachability.pools.pop(self._pool, None)
+        if self._watchdog is not None:
+            self._watchdog.cancel()
+            await asyncio.gather(self._watchdog, return_exceptions=True)
         await self._pool.close()
 
     async def pause(self, key: int, delay: float, deadline: float | None, reason: str, error: CurveError) -> None:
@@ -208,7 +208,7 @@ class GroupCaller:
         if deadline is not None and self._monotonic() + delay >= deadline:
             self._stall.done(key)
             raise DeadlineExceeded(
-                f"timed out after {self._patience:g} s, waiting for {reason}",
+                f"timed out after {self._timeout:g} s, waiting for {reason}",
                 where=self._session.where,
                 todo="See `curve status`",
             ) from error
@@ -222,60 +222,69 @@ class GroupCaller:
             found = self._routes[group] = self._router.route(group)
         return found
 
-    def aim(self, flight: Flight) -> bool:
+    def choose_target(self, pending: PendingRequest) -> bool:
         """Choose the member to send the request to. Return False if the copyset's members are not known yet."""
-        flight.node, flight.address = flight.route.target(self._health)
-        return flight.node != 0
+        pending.member_id, pending.address = pending.route.target(self._health)
+        return pending.member_id != 0
 
     def _channel(self, address: str) -> Channel:
-        found = self._channels.get(address)
-        if found is None:
-            found = self._channels[address] = self._pool.channel(address)
-        return found
+        channel = self._channels.get(address)
+        if channel is None:
+            channel = self._channels[address] = self._pool.channel(address)
+        return channel
 
-    def _landed(self, flight: Flight) -> None:
+    def _untrack(self, pending: PendingRequest) -> None:
         """Stop tracking a request, whether it succeeded or failed."""
-        del self._flights[flight]
-        if flight.key:
-            self._stall.done(flight.key)
+        del self._pending[pending]
+        if pending.key:
+            self._stall.done(pending.key)
 
-    def _answered(self, flight: Flight) -> None:
-        self._health.answered(flight.address)
-        flight.route.leader = flight.node
+    def _record_success(self, pending: PendingRequest) -> None:
+        self._health.record_success(pending.address)
+        pending.route.leader = pending.member_id
 
-    def wrong_length(self, group: int, asked: int, got: int) -> CurveError:
+    def length_mismatch_error(self, group: int, requested: int, got: int) -> CurveError:
         """Build the error for a reply whose payload has an unexpected length."""
         return CurveError(
-            f"the reply has {got} bytes of data, but {asked} were requested",
+            f"the reply has {got} bytes of data, but {requested} were requested",
             where=str(self._routes[group]),
             todo="Use a client of the cluster's version",
         )
 
     # ---- A single attempt, without a task
 
-    def begin(self, flight: Flight, kind: int, meta: bytes, payload: Sequence[Buffer], ended: Ended) -> None:
+    def send_once(
+        self, pending: PendingRequest, kind: int, meta: bytes, payload: Sequence[Buffer], on_done: AttemptCallback
+    ) -> None:
         """Send one attempt to the member that `choose_target` selected, and pass the outcome to `on_done`.
 
         If the attempt fails, the caller retries the request with `call`.
         """
 
         def landed(reply: Reply | None, error: BaseException | None) -> None:
-            self._landed(flight)
+            self._untrack(pending)
             if reply is not None:
-                self._answered(flight)
-            ended(reply, error)
+                self._record_success(pending)
+            on_done(reply, error)
 
-        flight.sent = self._monotonic()
-        flight.future = answer = Answer(landed)
-        self._flights[flight] = None
-        channel = self._channel(flight.address)
-        channel.begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, answer=answer)
+        pending.sent_at = self._monotonic()
+        pending.future = outcome = ReplyCallback(landed)
+        self._pending[pending] = None
+        channel = self._channel(pending.address)
+        channel.begin(kind, meta, payload, timeout=ATTEMPT_TIMEOUT, outcome=outcome)
         channel.flush()
 
     # ---- A request with retries
 
     async def call(
-        self, kind: int, group: int, pack: Pack, payload: Buffer, *, length: int, failure: Failure | None = None
+        self,
+        kind: int,
+        group: int,
+        pack: HeaderEncoder,
+        payload: Buffer,
+        *,
+        length: int,
+        failure: FailedAttempt | None = None,
     ) -> Reply:
         """Send a request to the copyset's leader, retrying as necessary, and return the reply.
 
@@ -287,177 +296,188 @@ class GroupCaller:
             CurveError: An error that is not retried, the error passed to `fail_all`, or DeadlineExceeded.
         """
         session = self._session
-        flight = Flight(kind, self.route(group), self.deadline())
-        self._flights[flight] = None
+        pending = PendingRequest(kind, self.route(group), self.deadline())
+        self._pending[pending] = None
         last = failure[2] if failure is not None else None
         try:
             if failure is not None:
-                flight.node, flight.address = failure[0].node, failure[0].address
-                await self._failed(flight, failure[1], failure[2])
+                pending.member_id, pending.address = failure[0].member_id, failure[0].address
+                await self._handle_failure(pending, failure[1], failure[2])
             while True:
-                if self.dead is not None:
-                    raise self.dead
-                if not self.aim(flight):
-                    await self._find_leader(flight, Unavailable("the MDS has not reported the members of the copyset"))
+                if self.fatal_error is not None:
+                    raise self.fatal_error
+                if not self.choose_target(pending):
+                    await self._find_leader(pending, Unavailable("the MDS has not reported the members of the copyset"))
                     continue
                 generation = session.generation
                 meta = pack(generation, last)
-                flight.sent = self._monotonic()
-                channel = self._channel(flight.address)
-                flight.future = future = channel.call(kind, meta, payload, timeout=self._attempt_timeout(flight))
+                pending.sent_at = self._monotonic()
+                channel = self._channel(pending.address)
+                pending.future = future = channel.call(kind, meta, payload, timeout=self._attempt_timeout(pending))
                 channel.flush()
                 try:
                     reply = await future
                 except CurveError as error:
                     last = error
                 else:
-                    self._answered(flight)
+                    self._record_success(pending)
                     if length != ANY_LENGTH and len(reply.payload) != length:
-                        raise self.wrong_length(group, length, len(reply.payload))
+                        raise self.length_mismatch_error(group, length, len(reply.payload))
                     return reply
-                await self._failed(flight, generation, last)
+                await self._handle_failure(pending, generation, last)
         finally:
-            self._landed(flight)
+            self._untrack(pending)
 
-    def _attempt_timeout(self, flight: Flight) -> float:
+    def _attempt_timeout(self, pending: PendingRequest) -> float:
         timeout = ATTEMPT_TIMEOUT
-        if flight.attempts:
-            timeout = min(MAX_ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT * 2.0 ** min(flight.attempts, 8))
-        if flight.deadline is not None:
-            timeout = max(0.05, min(timeout, flight.deadline - flight.sent))
+        if pending.attempts:
+            timeout = min(MAX_ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT * 2.0 ** min(pending.attempts, 8))
+        if pending.deadline is not None:
+            timeout = max(0.05, min(timeout, pending.deadline - pending.sent_at))
         return timeout
 
-    async def _failed(self, flight: Flight, generation: int, error: CurveError) -> None:
+    async def _handle_failure(self, pending: PendingRequest, generation: int, error: CurveError) -> None:
         """Handle a failed attempt. Return when the request may be retried, or raise the error for the caller."""
-        if self.dead is not None:
-            raise self.dead
-        flight.future = None
-        flight.attempts += 1
+        if self.fatal_error is not None:
+            raise self.fatal_error
+        pending.future = None
+        pending.attempts += 1
         self.retries += 1
-        verdict = judge(error)
-        flight.corrupt += isinstance(error, Corruption)
-        if isinstance(error, Corruption) and flight.corrupt < CORRUPT_ATTEMPTS:
+        decision = classify_error(error)
+        pending.corruption_errors += isinstance(error, Corruption)
+        if isinstance(error, Corruption) and pending.corruption_errors < MAX_CORRUPTION_ATTEMPTS:
             # Retry, because the server is repairing the corrupt block from another replica.
-            verdict = Verdict.WAIT
-        match verdict:
-            case _ if isinstance(error, _Moved):
+            decision = RetryDecision.WAIT
+        match decision:
+            case _ if isinstance(error, _LeaderChanged):
                 return
-            case Verdict.FAIL:
+            case RetryDecision.FAIL:
                 raise error
-            case Verdict.FENCED:
+            case RetryDecision.FENCED:
                 if generation == self._session.generation:
-                    self.die(error)
+                    self.fail_all(error)
                     raise error
                 # The request was sent before this session was reopened, and the session's own new generation fenced it.
                 # Retry.
-            case Verdict.REDIRECT:
-                await self._redirected(flight, error)
-            case Verdict.SEARCH:
+            case RetryDecision.REDIRECT:
+                await self._follow_redirect(pending, error)
+            case RetryDecision.SEARCH:
                 if isinstance(error, DeadlineExceeded):
-                    self._health.timed_out(flight.address)
+                    self._health.record_timeout(pending.address)
                 elif isinstance(error, Unavailable):
-                    self._health.refused(flight.address)
+                    self._health.record_connection_failure(pending.address)
                 else:
-                    flight.route.refreshed = float("-inf")
-                await self._find_leader(flight, error)
-            case Verdict.AUTHENTICATE:
-                self._doubt_leader(flight)
-                await self._authenticate(flight, generation, error)
-            case Verdict.WAIT:
+                    pending.route.refreshed_at = float("-inf")
+                await self._find_leader(pending, error)
+            case RetryDecision.AUTHENTICATE:
+                self._recheck_leader(pending)
+                await self._authenticate(pending, generation, error)
+            case RetryDecision.WAIT:
                 # Only a leader returns these two errors.
                 if not isinstance(error, (NoSpace, StoreReadOnly)):
-                    self._doubt_leader(flight)
-                await self._wait(flight, error, str(error))
+                    self._recheck_leader(pending)
+                await self._wait(pending, error, str(error))
 
-    def _doubt_leader(self, flight: Flight) -> None:
+    def _recheck_leader(self, pending: PendingRequest) -> None:
         """Search for the leader if the same request keeps being rejected.
 
         A server that rejects requests early, for example because of overload, never reports that it has lost
         leadership.
         """
-        if flight.attempts >= DOUBT_AFTER and self._monotonic() - flight.route.refreshed >= REFRESH_INTERVAL:
-            self._router.search(flight.route, self._pool)
+        if (
+            pending.attempts >= RECHECK_LEADER_AFTER_ATTEMPTS
+            and self._monotonic() - pending.route.refreshed_at >= REFRESH_INTERVAL
+        ):
+            self._router.search(pending.route, self._pool)
 
-    async def _redirected(self, flight: Flight, error: CurveError) -> None:
+    async def _follow_redirect(self, pending: PendingRequest, error: CurveError) -> None:
         leader = int(error.leader) if isinstance(error, NotLeader) and error.leader.isdigit() else 0
-        if leader and leader not in flight.route.members:
+        if leader and leader not in pending.route.members:
             # The leader is a member that this client does not know, so force a refresh of the member list.
-            flight.route.refreshed = float("-inf")
-        if self._router.redirect(flight.route, flight.node, leader):
-            flight.redirects += 1
-            if flight.redirects <= MAX_REDIRECTS:
+            pending.route.refreshed_at = float("-inf")
+        if self._router.redirect(pending.route, pending.member_id, leader):
+            pending.redirects += 1
+            if pending.redirects <= MAX_REDIRECTS:
                 return
-            flight.redirects = 0
-        elif flight.route.leader == flight.node:
-            flight.route.leader = 0
-        await self._find_leader(flight, error)
+            pending.redirects = 0
+        elif pending.route.leader == pending.member_id:
+            pending.route.leader = 0
+        await self._find_leader(pending, error)
 
-    async def _find_leader(self, flight: Flight, error: CurveError) -> None:
-        await asyncio.wait({self._router.search(flight.route, self._pool)})
-        leader = flight.route.leader
-        if leader and leader != flight.node and not self._health.shunned(flight.route.members.get(leader, "")):
-            flight.redirects = 0
+    async def _find_leader(self, pending: PendingRequest, error: CurveError) -> None:
+        await asyncio.wait({self._router.search(pending.route, self._pool)})
+        leader = pending.route.leader
+        if (
+            leader
+            and leader != pending.member_id
+            and not self._health.is_avoided(pending.route.members.get(leader, ""))
+        ):
+            pending.redirects = 0
             return
-        asked = f"asked {self._member} {flight.node}: {error}" if flight.node else str(error)
-        await self._wait(flight, error, f"a leader of {flight.route}; {asked}", cap=0.25)
+        asked = f"asked {self._server_kind} {pending.member_id}: {error}" if pending.member_id else str(error)
+        await self._wait(pending, error, f"a leader of {pending.route}; {asked}", cap=0.25)
 
-    async def _authenticate(self, flight: Flight, generation: int, error: CurveError) -> None:
+    async def _authenticate(self, pending: PendingRequest, generation: int, error: CurveError) -> None:
         token = self._session.token
         try:
             await self._session.renew_or_reopen(generation)
         except CurveError as refused:
-            if self.dead is not None:
-                raise self.dead from refused
+            if self.fatal_error is not None:
+                raise self.fatal_error from refused
             error = refused
-        if self._session.token != token and flight.attempts <= 2:
+        if self._session.token != token and pending.attempts <= 2:
             return
-        await self._wait(flight, error, f"a capability token: {error}")
+        await self._wait(pending, error, f"a capability token: {error}")
 
-    async def _wait(self, flight: Flight, error: CurveError, reason: str, cap: float = 1.0) -> None:
-        if flight.key == 0:
-            flight.key = self.next_key()
-        if flight.backoff is None:
-            flight.backoff = Backoff(0.01, cap, rng=self._rng)
-        await self.pause(flight.key, flight.backoff.next(), flight.deadline, reason, error)
+    async def _wait(self, pending: PendingRequest, error: CurveError, reason: str, cap: float = 1.0) -> None:
+        if pending.key == 0:
+            pending.key = self.next_key()
+        if pending.backoff is None:
+            pending.backoff = Backoff(0.01, cap, rng=self._rng)
+        await self.pause(pending.key, pending.backoff.next(), pending.deadline, reason, error)
 
     # ---- Watchdog and route changes
 
     async def _watch_forever(self) -> None:
         while True:
             await asyncio.sleep(WATCH_INTERVAL)
-            if self._flights:
-                self._look_at_slow_ones()
-                self.on_look()
+            if self._pending:
+                self._check_slow_requests()
+                self.on_watchdog()
 
-    def _look_at_slow_ones(self) -> None:
+    def _check_slow_requests(self) -> None:
         """Redirect slow requests whose leader has changed. For the others, search for the leader and report stalls."""
         now = self._monotonic()
-        for flight in list(self._flights):
-            age = now - flight.sent
-            if flight.future is None or flight.future.done() or age < SLOW_AFTER:
+        for pending in list(self._pending):
+            age = now - pending.sent_at
+            if pending.future is None or pending.future.done() or age < SLOW_AFTER:
                 continue
-            leader = flight.route.leader
+            leader = pending.route.leader
             # A later request has already found the new leader.
-            if leader and leader != flight.node:
-                self._move(flight)
+            if leader and leader != pending.member_id:
+                self._redirect_attempt(pending)
                 continue
-            self._health.timed_out(flight.address)
-            self._router.search(flight.route, self._pool)
+            self._health.record_timeout(pending.address)
+            self._router.search(pending.route, self._pool)
             if age >= STALLED_AFTER:
-                flight.key = flight.key or self.next_key()
-                word = self._words.get(flight.kind, "request")
-                who = f"{self._member} {flight.node} ({flight.address})"
-                self._stall.waiting(flight.key, f"{who} to answer a {word} of {flight.route}", age)
+                pending.key = pending.key or self.next_key()
+                operation = self._operation_names.get(pending.kind, "request")
+                server = f"{self._server_kind} {pending.member_id} ({pending.address})"
+                self._stall.waiting(pending.key, f"{server} to answer a {operation} of {pending.route}", age)
 
-    def _route_changed(self, route: Route) -> None:
-        for flight in list(self._flights):
-            if flight.route is not route:
+    def _on_route_changed(self, route: Route) -> None:
+        for pending in list(self._pending):
+            if pending.route is not route:
                 continue
-            if (route.leader and flight.node != route.leader) or route.members.get(flight.node) != flight.address:
-                self._move(flight)
+            if (route.leader and pending.member_id != route.leader) or route.members.get(
+                pending.member_id
+            ) != pending.address:
+                self._redirect_attempt(pending)
 
-    def _move(self, flight: Flight) -> None:
+    def _redirect_attempt(self, pending: PendingRequest) -> None:
         """End the current attempt, so that the request is resent to the new leader or address."""
-        future = flight.future
+        future = pending.future
         if future is not None and not future.done():
-            future.set_exception(_Moved(f"{flight.route} is led by {self._member} {flight.route.leader} now"))
+            future.set_exception(
+                _LeaderChanged(f"{pending.route} is led by {self._server_kind} {pending.route.leader} now")
+            )

@@ -11,18 +11,18 @@ from curve_storage.errors import Aborted, CurveError
 from curve_storage.proto import metadata_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 
-_PAIRS_AT_ONCE = 2000
+_PAIRS_PER_REQUEST = 2000
 """How many key-value pairs are uploaded in one request."""
 _LOAD_TIMEOUT = 600.0
-_ATTEMPTS = 5
-_LOOK_EVERY = 0.5
+_MAX_ATTEMPTS = 5
+_POLL_INTERVAL = 0.5
 """Seconds between retries, and between polls of the restore's progress."""
 
 
 async def fetch(mds: MdsClient, file: IO[bytes]) -> None:
     """Download an etcd snapshot through the MDS and write it to `file`. Raise CurveError or OSError on failure."""
-    number, offset = secrets.randbits(64), 0
-    while (piece := await mds.metadata.Backup(pb.BackupRequest(id=number, offset=offset))).data:
+    backup_id, offset = secrets.randbits(64), 0
+    while (piece := await mds.metadata.Backup(pb.BackupRequest(id=backup_id, offset=offset))).data:
         file.write(piece.data)
         offset += len(piece.data)
     file.flush()
@@ -42,27 +42,29 @@ async def load(
     request = pb.RestoreRequest(
         id=secrets.randbits(64), pairs=len(pairs), force=force, skip_unreachable=skip_unreachable
     )
-    every = [pb.Pair(key=key, value=value) for key, value in pairs.items()]
-    for attempts_left in reversed(range(_ATTEMPTS)):
-        for start in range(0, len(every), _PAIRS_AT_ONCE):
-            await mds.metadata.Stage(pb.StageRequest(id=request.id, pairs=every[start : start + _PAIRS_AT_ONCE]))
+    encoded_pairs = [pb.Pair(key=key, value=value) for key, value in pairs.items()]
+    for attempts_left in reversed(range(_MAX_ATTEMPTS)):
+        for start in range(0, len(encoded_pairs), _PAIRS_PER_REQUEST):
+            await mds.metadata.Stage(
+                pb.StageRequest(id=request.id, pairs=encoded_pairs[start : start + _PAIRS_PER_REQUEST])
+            )
         try:
             await mds.metadata.Restore(request, timeout=_LOAD_TIMEOUT)
             return
         except Aborted:
             if not attempts_left:
                 raise
-        await asyncio.sleep(_LOOK_EVERY)
+        await asyncio.sleep(_POLL_INTERVAL)
 
 
-async def restored(mds: MdsClient, on_step: Callable[[str], None]) -> pb.State:
+async def wait_until_restored(mds: MdsClient, on_step: Callable[[str], None]) -> pb.State:
     """Wait without a timeout until no restore is in progress, and return the state of the MDS.
 
     `on_step` is called with a description of the current step whenever the step changes.
     """
-    said = ""
+    last_step = ""
     while True:
-        await asyncio.sleep(_LOOK_EVERY)
+        await asyncio.sleep(_POLL_INTERVAL)
         try:
             state: pb.State = await mds.metadata.GetState(pb.Empty())
             if not state.restoring:
@@ -72,5 +74,5 @@ async def restored(mds: MdsClient, on_step: Callable[[str], None]) -> pb.State:
             if not error.retryable:
                 raise
             step = error.what
-        if said != (said := step):
+        if last_step != (last_step := step):
             on_step(step)

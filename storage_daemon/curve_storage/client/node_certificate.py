@@ -17,12 +17,12 @@ from typing import Final
 from curve_storage.config import TlsFiles
 from curve_storage.errors import ConfigError
 
-FOLDER_VARIABLE: Final = "CURVE_NODE_CERTIFICATE_DIR"
+DIRECTORY_VARIABLE: Final = "CURVE_NODE_CERTIFICATE_DIR"
 _CURRENT: Final = "current"
-_OWN: Final = "own-"
+_OWN_PREFIX: Final = "own-"
 
 
-def in_place_of(shared: TlsFiles, folder: Path) -> TlsFiles:
+def tls_files_with_fallback(shared: TlsFiles, directory: Path) -> TlsFiles:
     """Return TLS paths that lead to the node's own certificate, or to `shared` until one is stored.
 
     The files of `shared` must be `tls.crt` and `tls.key` in one directory, but need not exist yet.
@@ -31,35 +31,35 @@ def in_place_of(shared: TlsFiles, folder: Path) -> TlsFiles:
         ConfigError: The directory or the link cannot be created.
     """
     try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         with suppress(FileExistsError):
-            (folder / _CURRENT).symlink_to(shared.cert.parent)
+            (directory / _CURRENT).symlink_to(shared.cert.parent)
     except OSError as error:
         raise ConfigError(
             f"cannot create the directory for this node's certificate: {error.strerror}",
-            where=str(folder),
-            todo=f"Correct {FOLDER_VARIABLE}",
+            where=str(directory),
+            todo=f"Correct {DIRECTORY_VARIABLE}",
         ) from error
-    return TlsFiles(ca=shared.ca, cert=folder / _CURRENT / "tls.crt", key=folder / _CURRENT / "tls.key")
+    return TlsFiles(ca=shared.ca, cert=directory / _CURRENT / "tls.crt", key=directory / _CURRENT / "tls.key")
 
 
-def read(folder: Path) -> tuple[bytes, bytes]:
+def read(directory: Path) -> tuple[bytes, bytes]:
     """Return the node's own certificate and key as PEM, or two empty byte strings if it has none."""
     with suppress(FileNotFoundError):
-        own = folder / os.readlink(folder / _CURRENT)
-        if own.name.startswith(_OWN):
+        own = directory / os.readlink(directory / _CURRENT)
+        if own.name.startswith(_OWN_PREFIX):
             return (own / "tls.crt").read_bytes(), (own / "tls.key").read_bytes()
     return b"", b""
 
 
-def store(folder: Path, cert: bytes, key: bytes) -> None:
+def store(directory: Path, cert: bytes, key: bytes) -> None:
     """Replace the node's certificate and key atomically and durably. Concurrent calls are not safe.
 
     Raises:
         OSError: The files cannot be written.
     """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    own = Path(tempfile.mkdtemp(prefix=_OWN, dir=folder))
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    own = Path(tempfile.mkdtemp(prefix=_OWN_PREFIX, dir=directory))
     try:
         for name, content in (("tls.crt", cert), ("tls.key", key)):
             (own / name).touch(mode=0o600)
@@ -67,12 +67,12 @@ def store(folder: Path, cert: bytes, key: bytes) -> None:
             _sync(own / name)
         (own / _CURRENT).symlink_to(own.name)
         _sync(own)
-        os.replace(own / _CURRENT, folder / _CURRENT)
+        os.replace(own / _CURRENT, directory / _CURRENT)
     except OSError:
         shutil.rmtree(own, ignore_errors=True)
         raise
-    _sync(folder)
-    for old in folder.glob(f"{_OWN}*"):
+    _sync(directory)
+    for old in directory.glob(f"{_OWN_PREFIX}*"):
         if old != own:
             shutil.rmtree(old)
 

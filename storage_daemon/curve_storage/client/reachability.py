@@ -21,21 +21,21 @@ from curve_storage.telemetry import logs
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType, split_group
 
-CUT_AFTER: Final = 5.0
+UNREACHABLE_AFTER: Final = 5.0
 """Seconds without a reply after which a leader counts as unreachable.
 
 This is longer than an election, so a leader that other members still name afterwards must be alive.
 """
-TELL_EVERY: Final = 2.0
+MIN_REPORT_INTERVAL: Final = 2.0
 """The minimum seconds between leadership transfer requests for one copyset."""
-REMIND_EVERY: Final = 60.0
+REMINDER_INTERVAL: Final = 60.0
 """Seconds between repeated reports while a member stays unreachable."""
 _TIMEOUT: Final = 1.0
 
 _log = logs.get("client")
 
 
-class Known(Protocol):
+class CopysetView(Protocol):
     """The client's view of a copyset. `members` maps member IDs to host:port addresses."""
 
     group: int
@@ -43,11 +43,11 @@ class Known(Protocol):
     members: dict[int, str]
 
 
-Ask = Callable[[ChannelPool], Awaitable[Collection[int]]]
+ProbeMembers = Callable[[ChannelPool], Awaitable[Collection[int]]]
 """Queries all members of a copyset for its leader, and returns the IDs of those that replied."""
 
 
-class BrokenLinks:
+class ReachabilityReporter:
     """Detects leaders that this process cannot reach, and reports the reachable members to their copysets.
 
     `client` is the name of this process in the reports. `pools` holds the connection pools of the open volumes, any of
@@ -59,27 +59,33 @@ class BrokenLinks:
         self._client = client
         self._health = health
         self._clock = clock
-        self._told: dict[int, float] = {}
+        self._reported_at: dict[int, float] = {}
         self._reminders: dict[int, asyncio.Task[None]] = {}
 
-    async def searched(self, copyset: Known, reached: Collection[int], pool: ChannelPool, ask: Ask) -> None:
+    async def on_search_result(
+        self, copyset: CopysetView, reached: Collection[int], pool: ChannelPool, probe: ProbeMembers
+    ) -> None:
         """Request a leadership transfer if a leader search has shown that the leader is alive but unreachable.
 
         `reached` lists the members that have just replied and named the leader.
         """
         now, leader = self._clock.monotonic(), copyset.leader
-        silent = self._health.silent_for(copyset.members.get(leader, ""))
-        if leader in reached or silent < CUT_AFTER or now - self._told.get(copyset.group, float("-inf")) < TELL_EVERY:
+        unreachable_seconds = self._health.unreachable_seconds(copyset.members.get(leader, ""))
+        if (
+            leader in reached
+            or unreachable_seconds < UNREACHABLE_AFTER
+            or now - self._reported_at.get(copyset.group, float("-inf")) < MIN_REPORT_INTERVAL
+        ):
             return
-        self._told[copyset.group] = now
+        self._reported_at[copyset.group] = now
         _log.warning(
             "cannot reach a copyset's leader although other members can; requesting a leadership transfer",
             copyset="{}/{}".format(*split_group(copyset.group)), leader=leader, address=copyset.members.get(leader, ""),
-            silent_seconds=round(silent, 1), reached=sorted(reached),
+            silent_seconds=round(unreachable_seconds, 1), reached=sorted(reached),
         )  # fmt: skip
-        await self._tell(copyset, reached, pool)
+        await self._report(copyset, reached, pool)
         if copyset.group not in self._reminders:
-            self._reminders[copyset.group] = asyncio.get_running_loop().create_task(self._remind(copyset, ask))
+            self._reminders[copyset.group] = asyncio.get_running_loop().create_task(self._remind(copyset, probe))
 
     async def close(self) -> None:
         tasks = list(self._reminders.values())
@@ -87,22 +93,22 @@ class BrokenLinks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _remind(self, copyset: Known, ask: Ask) -> None:
+    async def _remind(self, copyset: CopysetView, probe: ProbeMembers) -> None:
         """Repeat the report until all members are reachable or no volume is open."""
         try:
-            whole = False
-            while not whole:
-                await asyncio.sleep(REMIND_EVERY)
+            all_reachable = False
+            while not all_reachable:
+                await asyncio.sleep(REMINDER_INTERVAL)
                 pool = next(iter(self.pools), None)
                 if pool is None:
                     break
-                reached = await ask(pool)
-                whole = copyset.members.keys() <= set(reached)
-                await self._tell(copyset, reached, pool)
+                reached = await probe(pool)
+                all_reachable = copyset.members.keys() <= set(reached)
+                await self._report(copyset, reached, pool)
         finally:
             del self._reminders[copyset.group]
 
-    async def _tell(self, copyset: Known, reached: Collection[int], pool: ChannelPool) -> None:
+    async def _report(self, copyset: CopysetView, reached: Collection[int], pool: ChannelPool) -> None:
         """Send a REACH message to each reachable member."""
         meta = msgspec.msgpack.encode({"group": copyset.group, "client": self._client, "reached": sorted(reached)})
         addresses = [copyset.members[member] for member in reached if member in copyset.members]

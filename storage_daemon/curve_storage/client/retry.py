@@ -9,7 +9,7 @@ from curve_storage import errors
 from curve_storage.errors import CurveError
 
 
-class Verdict(Enum):
+class RetryDecision(Enum):
     # Another member of the copyset is the leader: resend the request there.
     """What the client does after a failed attempt."""
 
@@ -26,28 +26,28 @@ class Verdict(Enum):
     FAIL = "fail"
 
 
-def judge(error: CurveError) -> Verdict:
+def classify_error(error: CurveError) -> RetryDecision:
     """Decide how to handle the error of a data-plane request.
 
     Unexpected errors are retried, because an application must never see an I/O error while a quorum is healthy.
     """
     match error:
         case errors.NotLeader():
-            return Verdict.REDIRECT
+            return RetryDecision.REDIRECT
         case errors.StoreReadOnly():
-            return Verdict.WAIT
+            return RetryDecision.WAIT
         case errors.Fenced():
-            return Verdict.FENCED
+            return RetryDecision.FENCED
         case errors.Unauthenticated():
-            return Verdict.AUTHENTICATE
+            return RetryDecision.AUTHENTICATE
         case errors.ChunkNotExist() | errors.InvalidArgument() | errors.PermissionDenied():
-            return Verdict.FAIL
+            return RetryDecision.FAIL
         case errors.Corruption() | errors.Unimplemented() | errors.Cancelled():
-            return Verdict.FAIL
+            return RetryDecision.FAIL
         case errors.Unavailable() | errors.DeadlineExceeded() | errors.NotFound() | errors.DiskFailed():
-            return Verdict.SEARCH
+            return RetryDecision.SEARCH
         case _:
-            return Verdict.WAIT
+            return RetryDecision.WAIT
 
 
 class Backoff:

@@ -15,7 +15,7 @@ import msgspec
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.peer_health import PeerHealth
-from curve_storage.client.reachability import BrokenLinks
+from curve_storage.client.reachability import ReachabilityReporter
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.proto import mds_pb2
@@ -23,14 +23,14 @@ from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType, split_group
 
-ASK_TIMEOUT = 0.3
+QUERY_TIMEOUT = 0.3
 """Seconds to wait for a member to name its leader."""
 REFRESH_TIMEOUT = 2.0
 REFRESH_INTERVAL = 1.0
 """The minimum seconds between requests to the MDS for one copyset's members."""
 
 
-class LeaderAnswer(msgspec.Struct):
+class LeaderReply(msgspec.Struct):
     """A member's reply to GET_LEADER: the leader's ID, or 0 if unknown, and the member's Raft term."""
 
     leader: int = 0
@@ -43,16 +43,16 @@ class Route:
     `members` maps member IDs to host:port addresses. `leader` is 0 if the leader is unknown.
     """
 
-    __slots__ = ("_turn", "group", "leader", "members", "refreshed", "search", "term")
+    __slots__ = ("_round_robin", "group", "leader", "members", "refreshed_at", "search", "term")
 
     def __init__(self, group: int) -> None:
         self.group = group
         self.members: dict[int, str] = {}
         self.leader = 0
         self.term = 0
-        self.refreshed = float("-inf")
+        self.refreshed_at = float("-inf")
         self.search: asyncio.Task[None] | None = None
-        self._turn = 0
+        self._round_robin = 0
 
     def target(self, health: PeerHealth) -> tuple[int, str]:
         """Return the ID and address of the member to send a request to, or (0, "") if no member is known.
@@ -61,15 +61,15 @@ class Route:
         redirect the request.
         """
         address = self.members.get(self.leader)
-        if address is not None and not health.shunned(address):
+        if address is not None and not health.is_avoided(address):
             return self.leader, address
         if not self.members:
             return 0, ""
-        candidates = [item for item in self.members.items() if not health.shunned(item[1])] or list(
+        candidates = [item for item in self.members.items() if not health.is_avoided(item[1])] or list(
             self.members.items()
         )
-        self._turn += 1
-        return candidates[self._turn % len(candidates)]
+        self._round_robin += 1
+        return candidates[self._round_robin % len(candidates)]
 
     def __str__(self) -> str:
         pool, copyset = split_group(self.group)
@@ -86,7 +86,7 @@ class Router:
     def __init__(self, mds: MdsClient, health: PeerHealth, clock: Clock, client: str) -> None:
         self._mds = mds
         self.health = health
-        self.links = BrokenLinks(client, health, clock)
+        self.reachability = ReachabilityReporter(client, health, clock)
         self._clock = clock
         self._routes: dict[int, Route] = {}
         self._background = TaskSet()
@@ -103,7 +103,7 @@ class Router:
         if leader in (0, sender) or leader not in route.members:
             return False
         route.leader = leader
-        return not self.health.shunned(route.members[leader])
+        return not self.health.is_avoided(route.members[leader])
 
     def search(self, route: Route, pool: ChannelPool) -> asyncio.Task[None]:
         """Return the running leader search for the copyset, starting one if necessary.
@@ -117,7 +117,7 @@ class Router:
 
     async def load(self, route: Route, pool: ChannelPool) -> None:
         """Fetch the copyset's members from the MDS. Raise CurveError if the MDS does not reply in time."""
-        route.refreshed = self._clock.monotonic()
+        route.refreshed_at = self._clock.monotonic()
         pool_id, copyset_id = split_group(route.group)
         reply = await self._mds.topology.GetCopysets(
             mds_pb2.GetCopysetsRequest(pool_id=pool_id, copyset_ids=[copyset_id]), timeout=REFRESH_TIMEOUT
@@ -129,26 +129,26 @@ class Router:
             before, route.members = route.members, members
             if route.leader not in members:
                 route.leader = copyset.leader if copyset.leader in members else 0
-            for node, now in members.items():
-                if before.get(node, now) != now:
-                    self._background.spawn(self._readdress(route, node, before[node], now, pool))
+            for member_id, address in members.items():
+                if before.get(member_id, address) != address:
+                    self._background.spawn(self._update_address(route, member_id, before[member_id], address, pool))
             if before and before != members:
-                self._tell(route)
+                self._notify(route)
 
-    async def _readdress(self, told: Route, node: int, old: str, new: str, pool: ChannelPool) -> None:
+    async def _update_address(self, source_route: Route, member_id: int, old: str, new: str, pool: ChannelPool) -> None:
         """Update a member's address in every route, if the old address no longer responds.
 
         When a pod restarts with a new IP address, requests to the old one time out. This way only one copyset pays for
         that timeout. An old address that still works is kept, because the MDS's information may be stale or restored
         from a backup.
         """
-        if pool in self.links.pools and await self._ask(told, node, old, pool) is None:
+        if pool in self.reachability.pools and await self._query_leader(source_route, member_id, old, pool) is None:
             for route in list(self._routes.values()):
-                if route.members.get(node) == old:
-                    route.members = {**route.members, node: new}
-                    self._tell(route)
+                if route.members.get(member_id) == old:
+                    route.members = {**route.members, member_id: new}
+                    self._notify(route)
 
-    def _tell(self, route: Route) -> None:
+    def _notify(self, route: Route) -> None:
         for listener in list(self.on_change):
             listener(route)
 
@@ -157,72 +157,74 @@ class Router:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self.links.close()
+        await self.reachability.close()
 
     async def _search(self, route: Route, pool: ChannelPool) -> None:
         before = route.leader
-        if self._clock.monotonic() - route.refreshed >= REFRESH_INTERVAL:
+        if self._clock.monotonic() - route.refreshed_at >= REFRESH_INTERVAL:
             refresh = self._background.spawn(self._refresh(route, pool))
             # The MDS may be unavailable or out of date, so wait for it only if there are no known members to query.
             if not route.members:
                 await asyncio.wait({refresh})
-        members = self._ask_all(route, pool)
-        asked, reached, named = set(members), set[int](), False
-        while asked:
-            done, asked = await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
+        members = self._query_all(route, pool)
+        pending, reached, named = set(members), set[int](), False
+        while pending:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             reached.update(members[task] for task in done if task.result() is not None)
-            named = self._elect(route, (task.result() for task in done)) or named
+            named = self._adopt_leader(route, (task.result() for task in done)) or named
             if named and route.leader != before:
                 # A new leader was found, so the remaining replies are not needed.
                 break
         if route.leader != before:
-            self._tell(route)
+            self._notify(route)
         elif named and route.leader not in reached:
-            self._background.spawn(self.links.searched(route, reached, pool, lambda pool: self._reached(route, pool)))
+            self._background.spawn(
+                self.reachability.on_search_result(route, reached, pool, lambda pool: self._probe_members(route, pool))
+            )
 
-    def _ask_all(self, route: Route, pool: ChannelPool) -> dict[asyncio.Task[LeaderAnswer | None], int]:
+    def _query_all(self, route: Route, pool: ChannelPool) -> dict[asyncio.Task[LeaderReply | None], int]:
         """Start a leader query to every member, and return a map from each task to its member ID."""
         return {
-            self._background.spawn(self._ask(route, node, address, pool)): node
-            for node, address in route.members.items()
+            self._background.spawn(self._query_leader(route, member_id, address, pool)): member_id
+            for member_id, address in route.members.items()
         }
 
-    async def _reached(self, route: Route, pool: ChannelPool) -> set[int]:
+    async def _probe_members(self, route: Route, pool: ChannelPool) -> set[int]:
         """Return the IDs of the members that reply to a leader query."""
-        members = self._ask_all(route, pool)
+        members = self._query_all(route, pool)
         await asyncio.gather(*members)
-        return {node for task, node in members.items() if task.result() is not None}
+        return {member_id for task, member_id in members.items() if task.result() is not None}
 
-    def _elect(self, route: Route, answers: Iterable[LeaderAnswer | None]) -> bool:
+    def _adopt_leader(self, route: Route, replies: Iterable[LeaderReply | None]) -> bool:
         """Adopt the leader with the highest term. Return whether any reply was as recent as the cached term."""
-        found = False
-        for answer in answers:
-            if answer is None or answer.leader not in route.members or answer.term < route.term:
+        adopted = False
+        for reply in replies:
+            if reply is None or reply.leader not in route.members or reply.term < route.term:
                 continue
             # A term has at most one leader, so replies with the same term cannot conflict.
-            route.term, route.leader, found = answer.term, answer.leader, True
-        return found
+            route.term, route.leader, adopted = reply.term, reply.leader, True
+        return adopted
 
     async def _refresh(self, route: Route, pool: ChannelPool) -> None:
         with contextlib.suppress(CurveError):
             await self.load(route, pool)
 
-    async def _ask(self, route: Route, node: int, address: str, pool: ChannelPool) -> LeaderAnswer | None:
+    async def _query_leader(self, route: Route, member_id: int, address: str, pool: ChannelPool) -> LeaderReply | None:
         """Ask one member for the leader and update its health. Return None if there is no usable reply."""
         try:
             reply = await pool.channel(address).call(
-                MessageType.GET_LEADER, msgspec.msgpack.encode({"group": route.group}), timeout=ASK_TIMEOUT
+                MessageType.GET_LEADER, msgspec.msgpack.encode({"group": route.group}), timeout=QUERY_TIMEOUT
             )
-            answer = msgspec.msgpack.decode(reply.meta, type=LeaderAnswer)
+            leader_reply = msgspec.msgpack.decode(reply.meta, type=LeaderReply)
         except (Unavailable, DeadlineExceeded):
-            self.health.unheard(address)
+            self.health.record_probe_failure(address)
             return None
         except (CurveError, msgspec.MsgspecError):
-            self.health.heard(address)
+            self.health.record_probe_reply(address)
             return None
-        self.health.heard(address)
-        if answer.leader == node:
+        self.health.record_probe_reply(address)
+        if leader_reply.leader == member_id:
             # The member is alive and is the leader. Even if it is slow, no other member can serve requests, so stop
             # avoiding it.
-            self.health.answered(address)
-        return answer
+            self.health.record_success(address)
+        return leader_reply

@@ -17,54 +17,54 @@ from typing import Final
 from curve_storage.errors import CurveError, NoSpace, NotLeader, Overloaded, StoreReadOnly
 
 _NO_SPACE: Final = (NoSpace, StoreReadOnly)
-_NOT_TAKEN: Final = (NotLeader, Overloaded)
+_NOT_PROPOSED: Final = (NotLeader, Overloaded)
 """Errors that, like lack of space, are returned before the command is proposed to Raft.
 
 After any other error, the mutation may still be applied.
 """
 
 
-class Attempts:
+class RetryNumbering:
     """Chooses the sequence number for each retry of one mutation."""
 
-    __slots__ = ("_first", "_seq", "_sequence", "_unsure")
+    __slots__ = ("_first", "_may_be_applied", "_seq", "_sequence")
 
-    def __init__(self, sequence: Sequence, seq: int) -> None:
+    def __init__(self, sequence: SequenceAllocator, seq: int) -> None:
         self._sequence = sequence
         self._first = self._seq = seq
-        self._unsure = False
+        self._may_be_applied = False
 
-    def failed(self, error: CurveError) -> int:
+    def next_after(self, error: CurveError) -> int:
         """Record a failed attempt and return the number for the next one.
 
         The number changes only if the attempt was rejected for lack of space and no earlier attempt can have been
         applied.
         """
         if isinstance(error, _NO_SPACE):
-            if not self._unsure:
-                self._seq = self._sequence.renew(self._first)
-        elif not isinstance(error, _NOT_TAKEN):
-            self._unsure = True
+            if not self._may_be_applied:
+                self._seq = self._sequence.renumber(self._first)
+        elif not isinstance(error, _NOT_PROPOSED):
+            self._may_be_applied = True
         return self._seq
 
 
-class Sequence:
+class SequenceAllocator:
     """Allocates one writer's sequence numbers for one copyset, and tracks which of them are pending."""
 
-    __slots__ = ("_next", "_open", "_renewed")
+    __slots__ = ("_next", "_pending", "_renumbered")
 
     def __init__(self) -> None:
         self._next = 1
         # The pending numbers. Insertion order keeps them sorted.
-        self._open: dict[int, None] = {}
+        self._pending: dict[int, None] = {}
         # Maps a renumbered mutation's original number to its current one.
-        self._renewed: dict[int, int] = {}
+        self._renumbered: dict[int, int] = {}
 
     def begin(self) -> int:
         """Allocate the next number and mark it as pending."""
         seq = self._next
         self._next = seq + 1
-        self._open[seq] = None
+        self._pending[seq] = None
         return seq
 
     def end(self, seq: int) -> None:
@@ -72,20 +72,20 @@ class Sequence:
 
         Once a later mutation carries a low-water mark above its number, the copyset no longer applies it.
         """
-        del self._open[self._renewed.pop(seq, seq)]
+        del self._pending[self._renumbered.pop(seq, seq)]
 
-    def renew(self, first: int) -> int:
+    def renumber(self, first: int) -> int:
         """Give a new number to the mutation whose original number is `first`. Pass the original number to `end`."""
-        del self._open[self._renewed.get(first, first)]
-        self._renewed[first] = seq = self.begin()
+        del self._pending[self._renumbered.get(first, first)]
+        self._renumbered[first] = seq = self.begin()
         return seq
 
     @property
     def low(self) -> int:
         """The low-water mark: the lowest pending number, or the next number if none is pending."""
-        for seq in self._open:
+        for seq in self._pending:
             return seq
         return self._next
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._pending)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from curve_storage.clock import Clock
 from curve_storage.telemetry import logs
 
-NOTICE_AFTER = 1.0
+STALL_THRESHOLD_SECONDS = 1.0
 """Seconds that a request must wait before it counts as stalled. Elections and reconnects usually take less."""
 
 _log = logs.get("client")
@@ -23,7 +23,7 @@ class StallMonitor:
         self._waiting: dict[int, float] = {}
         self._reason = ""
         self._stalled_since: float | None = None
-        self._past = 0.0
+        self._past_stall_seconds = 0.0
         self.count = 0
 
     def waiting(self, key: int, reason: str, age: float = 0.0) -> None:
@@ -34,7 +34,7 @@ class StallMonitor:
         now = self._clock.monotonic()
         since = self._waiting.setdefault(key, now - age)
         self._reason = reason
-        if self._stalled_since is None and now - since >= NOTICE_AFTER:
+        if self._stalled_since is None and now - since >= STALL_THRESHOLD_SECONDS:
             self._stalled_since = since
             self.count += 1
             _log.warning("io_stalled", volume=self._where, waiting_for=reason)
@@ -44,7 +44,7 @@ class StallMonitor:
         if self._waiting.pop(key, None) is None or self._waiting or self._stalled_since is None:
             return
         stalled = self._clock.monotonic() - self._stalled_since
-        self._past += stalled
+        self._past_stall_seconds += stalled
         self._stalled_since = None
         _log.warning("io_resumed", volume=self._where, stalled_seconds=round(stalled, 3), waited_for=self._reason)
 
@@ -53,9 +53,9 @@ class StallMonitor:
         if not self._waiting:
             return None
         oldest = next(iter(self._waiting.values()))
-        return self._reason if self._clock.monotonic() - oldest >= NOTICE_AFTER else None
+        return self._reason if self._clock.monotonic() - oldest >= STALL_THRESHOLD_SECONDS else None
 
     @property
     def seconds(self) -> float:
         running = self._clock.monotonic() - self._stalled_since if self._stalled_since is not None else 0.0
-        return self._past + running
+        return self._past_stall_seconds + running

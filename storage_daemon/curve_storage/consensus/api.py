@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from curve_storage.errors import CurveError
 
 Buffer = bytes | bytearray | memoryview
-Ended = Callable[[Any, CurveError | None], None]
+CompletionCallback = Callable[[Any, CurveError | None], None]
 """Callback for the outcome of a command: called with (result, None) on success, or (None, error) on failure."""
 
 
@@ -54,9 +54,9 @@ class Membership:
 
 
 @lru_cache(maxsize=4096)
-def _members(*nodes: tuple[int, ...]) -> frozenset[int]:
+def _members(*member_ids: tuple[int, ...]) -> frozenset[int]:
     """Return the union of the given member IDs. The result is cached because the write path needs it often."""
-    return frozenset(node for part in nodes for node in part)
+    return frozenset(member_id for part in member_ids for member_id in part)
 
 
 @dataclass(slots=True)
@@ -87,7 +87,7 @@ class GroupStatus:
 
 
 @dataclass(slots=True)
-class Piece:
+class SnapshotPiece:
     """A part of one named file of a Raft snapshot, at most 1 MiB long."""
 
     name: str
@@ -96,7 +96,7 @@ class Piece:
 
 
 @dataclass(frozen=True, slots=True)
-class CheckpointPace:
+class CheckpointPolicy:
     """When a state machine should be checkpointed. The WAL keeps its commands until then.
 
     Attributes:
@@ -119,7 +119,7 @@ class SnapshotSource(Protocol):
 
     index: int
 
-    def leave_out(self, held: bytes) -> None:
+    def exclude_existing(self, held: bytes) -> None:
         """Omit the data that the receiver already has. Must be called before `pieces`.
 
         Args:
@@ -127,7 +127,7 @@ class SnapshotSource(Protocol):
         """
         ...
 
-    def pieces(self) -> AsyncIterator[Piece]: ...
+    def pieces(self) -> AsyncIterator[SnapshotPiece]: ...
 
     def close(self) -> None: ...
 
@@ -138,7 +138,7 @@ class SnapshotSink(Protocol):
     held: bytes
     """The data that the receiver already has, in a format defined by the state machine. Empty means "send all"."""
 
-    async def piece(self, piece: Piece) -> None: ...
+    async def piece(self, piece: SnapshotPiece) -> None: ...
 
     async def commit(self, index: int) -> None:
         """Atomically and durably replace the state, after which `durable_index` returns `index`."""
@@ -169,7 +169,7 @@ class StateMachine(Protocol):
         """
         ...
 
-    def settle(self) -> None:
+    def flush_applied(self) -> None:
         """Finish the work that `apply` deferred so that results could be sent first.
 
         Nothing else runs on the event loop between `apply` and this call. Exceptions are treated as in `apply`.
@@ -182,7 +182,7 @@ class StateMachine(Protocol):
     def on_membership(self, membership: Membership) -> None:
         """Handle a change of the membership in effect, which may not be committed yet."""
 
-    def pace(self) -> CheckpointPace | None:
+    def checkpoint_policy(self) -> CheckpointPolicy | None:
         """Return when to checkpoint, or None for the host's default. This is called often and must be cheap."""
         ...
 
@@ -197,10 +197,10 @@ class StateMachine(Protocol):
         """Prepare to receive a Raft snapshot from the leader."""
 
 
-class Addresses(Protocol):
+class AddressResolver(Protocol):
     """Resolves member IDs to network addresses."""
 
-    def address(self, node: int) -> str | None:
+    def address(self, member_id: int) -> str | None:
         """Return the member's data-plane address as host:port, or None if it is not known yet."""
         ...
 
@@ -208,7 +208,7 @@ class Addresses(Protocol):
 class ConsensusHost(Protocol):
     """The multi-Raft host of a process, as its servers use it. Implemented by `consensus.host.raft_host.RaftHost`."""
 
-    node_id: int
+    member_id: int
     notice: Callable[[], int]
     """Returns the notice for each outgoing frame: 16 bits of server status for the peers, or 0 for none."""
     notices: dict[int, int]
@@ -249,7 +249,7 @@ class ConsensusHost(Protocol):
         """
         ...
 
-    def submit(self, group: int, header: bytes, payload: Buffer, ended: Ended) -> None:
+    def submit(self, group: int, header: bytes, payload: Buffer, on_complete: CompletionCallback) -> None:
         """Propose a command like `propose`, but report the outcome through a callback.
 
         `on_complete` is called once, possibly before `StateMachine.flush_applied`, and must not raise. Errors that are
@@ -272,7 +272,7 @@ class ConsensusHost(Protocol):
 
     def statuses(self) -> list[GroupStatus]: ...
 
-    def news(self) -> list[GroupStatus]:
+    def take_changed_statuses(self) -> list[GroupStatus]:
         """Return the status of each group that has had any activity since the previous call."""
         ...
 

@@ -8,9 +8,9 @@ from typing import Final
 from curve_storage.errors import ConfigError
 from curve_storage.units import GiB, KiB, MiB
 
-LARGEST_SEGMENT: Final = 4 * GiB
+MAX_SEGMENT_SIZE: Final = 4 * GiB
 """Upper limit for a WAL segment in bytes, because an entry's offset is stored in 32 bits."""
-FEWEST_SEGMENTS: Final = 3
+MIN_SEGMENTS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class RaftConfig:
             )
 
 
-def timing(election_timeout: float, former: float = 0.0) -> RaftConfig:
+def scaled_raft_config(election_timeout: float, former: float = 0.0) -> RaftConfig:
     """Return the default Raft configuration, scaled to the given election timeout.
 
     Args:
@@ -89,9 +89,9 @@ class LogConfig:
     def __post_init__(self) -> None:
         if self.segment_size % (4 * KiB) or self.segment_size < 32 * KiB:
             raise ConfigError("segment_size must be a multiple of 4 KiB, at least 32 KiB", where="log")
-        if self.segment_size > LARGEST_SEGMENT:
-            raise ConfigError(f"segment_size must be at most {LARGEST_SEGMENT} bytes", where="log")
-        if self.max_size < FEWEST_SEGMENTS * self.segment_size:
+        if self.segment_size > MAX_SEGMENT_SIZE:
+            raise ConfigError(f"segment_size must be at most {MAX_SEGMENT_SIZE} bytes", where="log")
+        if self.max_size < MIN_SEGMENTS * self.segment_size:
             raise ConfigError("max_size must hold at least three segments", where="log", todo="Raise log.max_size")
 
 

@@ -21,7 +21,7 @@ _MEMBERSHIP: Final = Struct("<QHHH")
 _MEMBERSHIP_VERSION: Final = 1
 
 
-class Entry:
+class LogEntry:
     """One Raft log entry. `payload` is shared without copying, so the proposer must never modify it."""
 
     __slots__ = ("_crc", "header", "index", "kind", "payload", "size", "term")
@@ -56,11 +56,11 @@ class HardState(NamedTuple):
 
 
 def pack_membership(membership: Membership) -> bytes:
-    nodes = (*membership.voters, *membership.outgoing, *membership.learners)
+    member_ids = (*membership.voters, *membership.outgoing, *membership.learners)
     head = _MEMBERSHIP.pack(
         membership.epoch, len(membership.voters), len(membership.outgoing), len(membership.learners)
     )
-    return bytes((_MEMBERSHIP_VERSION,)) + head + Struct(f"<{len(nodes)}Q").pack(*nodes)
+    return bytes((_MEMBERSHIP_VERSION,)) + head + Struct(f"<{len(member_ids)}Q").pack(*member_ids)
 
 
 def check_known(kind: int, header: Buffer) -> None:
@@ -88,12 +88,12 @@ def unpack_membership(data: Buffer) -> Membership:
         if data[0] != _MEMBERSHIP_VERSION:
             raise Corruption(f"cannot decode a Raft membership: invalid format version {data[0]}")
         epoch, voters, outgoing, learners = _MEMBERSHIP.unpack_from(data, 1)
-        nodes = Struct(f"<{voters + outgoing + learners}Q").unpack(memoryview(data)[1 + _MEMBERSHIP.size :])
+        member_ids = Struct(f"<{voters + outgoing + learners}Q").unpack(memoryview(data)[1 + _MEMBERSHIP.size :])
     except (error, IndexError) as failure:
         raise Corruption(f"cannot decode a Raft membership: {failure}") from failure
     return Membership(
-        voters=nodes[:voters],
-        outgoing=nodes[voters : voters + outgoing],
-        learners=nodes[voters + outgoing :],
+        voters=member_ids[:voters],
+        outgoing=member_ids[voters : voters + outgoing],
+        learners=member_ids[voters + outgoing :],
         epoch=epoch,
     )

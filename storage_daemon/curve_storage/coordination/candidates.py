@@ -14,45 +14,45 @@ from curve_storage.coordination.model import KeyValue
 from curve_storage.coordination.watch import watch
 from curve_storage.errors import CurveError
 
-PATIENCE = 2.5
+POLL_SECONDS = 2.5
 """Seconds to wait for another task's listing before reading the candidates directly."""
-_PAUSE = 0.5
+_RETRY_DELAY_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class CandidateListing:
     """The candidates' keys at one revision, with the leader's first."""
 
     keys: list[KeyValue]
     revision: int
 
 
-class Roll:
+class CandidateReader:
     """Reads the candidates' keys from etcd and passes each listing to the tasks waiting for one."""
 
     def __init__(self, client: EtcdClient, prefix: bytes) -> None:
         self._client = client
         self._prefix = prefix
         self._revision = 0
-        self._next: asyncio.Future[Reading] | None = None
+        self._next: asyncio.Future[CandidateListing] | None = None
 
-    async def read(self, *, deadline: float | None = None) -> Reading:
+    async def read(self, *, deadline: float | None = None) -> CandidateListing:
         keys, revision = await self._client.get_prefix(self._prefix, deadline=deadline)
-        reading = Reading(sorted(keys, key=lambda kv: kv.create_revision), revision)
+        listing = CandidateListing(sorted(keys, key=lambda kv: kv.create_revision), revision)
         self._revision = max(self._revision, revision)
         if self._next is not None and not self._next.done():
-            self._next.set_result(reading)
+            self._next.set_result(listing)
         self._next = None
-        return reading
+        return listing
 
-    async def next(self) -> Reading:
+    async def next(self) -> CandidateListing:
         """Return the next listing that any task reads, or read one after `POLL_SECONDS`.
 
         It may have an earlier revision than a previous listing. Errors of `read` are propagated.
         """
         if self._next is None:
             self._next = asyncio.get_running_loop().create_future()
-        done, _ = await asyncio.wait([self._next], timeout=PATIENCE)
+        done, _ = await asyncio.wait([self._next], timeout=POLL_SECONDS)
         return done.pop().result() if done else await self.read()
 
     async def follow(self) -> None:
@@ -64,4 +64,4 @@ class Roll:
                     async for events in changes:
                         if events[-1].kv.mod_revision > self._revision:
                             await self.read()
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_RETRY_DELAY_SECONDS)

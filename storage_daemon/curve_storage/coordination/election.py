@@ -21,15 +21,15 @@ from contextlib import suppress
 
 import msgspec
 
-from curve_storage.clock import Clock, to_next
-from curve_storage.coordination.candidates import Reading, Roll
+from curve_storage.clock import Clock, seconds_to_next_tick
+from curve_storage.coordination.candidates import CandidateListing, CandidateReader
 from curve_storage.coordination.etcd import EtcdClient
-from curve_storage.coordination.model import Compare, KeyValue, Lease
+from curve_storage.coordination.model import Compare, EtcdLease, KeyValue
 from curve_storage.errors import CurveError, InvalidArgument, NotLeader
 from curve_storage.telemetry import logs, metrics
 
-_PAUSE = 0.25
-DOUBT = 2
+_RETRY_DELAY_SECONDS = 0.25
+MAX_DOUBT_TTLS = 2
 """For how many lease durations a candidate stays in doubt before it gives up.
 
 This delays other candidates only if its renewals still reach etcd.
@@ -58,7 +58,7 @@ class Candidate(msgspec.Struct, frozen=True):
     level: int = 0
 
 
-class Election:
+class EtcdElection:
     """One process's participation in a leader election.
 
     `ttl` is the lease duration, and `margin` is how long before the lease expires the leader stops acting, both in
@@ -90,8 +90,8 @@ class Election:
             raise InvalidArgument(
                 f"a margin of {self._margin:g} s does not fit a lease of {ttl:g} s", todo="Choose a longer lease"
             )
-        self._lease: Lease | None = None
-        self._own = b""
+        self._lease: EtcdLease | None = None
+        self._own_key = b""
         self._revision = 0
         # The lease cannot have expired before this monotonic time.
         self._deadline = 0.0
@@ -99,23 +99,23 @@ class Election:
         self._lost = asyncio.Event()
         self._lost_reason = ""
         # Set when the lease is confirmed or lost.
-        self._news = asyncio.Event()
+        self._lease_changed = asyncio.Event()
         self.on_resumed: Callable[[float], None] = lambda seconds: None
         self._renewing: asyncio.Task[None] | None = None
         self._checking: asyncio.Task[None] | None = None
         self._following: asyncio.Task[None] | None = None
-        self._roll = Roll(client, self._key + b"/")
+        self._candidate_reader = CandidateReader(client, self._key + b"/")
 
     # ---- leadership state
 
     def is_leader(self) -> bool:
         return self._leading and self._clock.monotonic() < self._deadline
 
-    async def settled(self) -> None:
+    async def wait_while_in_doubt(self) -> None:
         """Wait while the leader is in doubt. Afterwards this process either leads or has lost its leadership."""
         while self._leading and not self.is_leader():
-            self._news.clear()
-            await self._news.wait()
+            self._lease_changed.clear()
+            await self._lease_changed.wait()
 
     @property
     def lease_id(self) -> int:
@@ -129,7 +129,7 @@ class Election:
     @property
     def key(self) -> bytes:
         """This candidate's key in etcd."""
-        return self._own
+        return self._own_key
 
     def commit_key(self, slot: int) -> bytes:
         """Return the key of a `FencedStore` commit slot, which is attached to this candidate's lease."""
@@ -140,7 +140,7 @@ class Election:
         """A transaction condition that holds as long as this candidate leads. Raises NotLeader if it does not."""
         if not self.is_leader():
             raise NotLeader("this process is not the leader", todo="Send the request to the leader")
-        return Compare.created(self._own, self._revision)
+        return Compare.created(self._own_key, self._revision)
 
     async def wait_lost(self) -> str:
         """Wait until leadership is lost and return the reason. Returns immediately if it is not held."""
@@ -158,7 +158,7 @@ class Election:
         self._deadline = 0.0
         self._lost_reason = self._lost_reason or reason
         self._lost.set()
-        self._news.set()
+        self._lease_changed.set()
 
     # ---- campaigning
 
@@ -168,7 +168,7 @@ class Election:
             await self.resign()
         while True:
             try:
-                if await self._try():
+                if await self._campaign_once():
                     log.info("elected", name=self._name, term=self._revision)
                     return
             except CurveError as error:
@@ -176,45 +176,45 @@ class Election:
                     "leader election was interrupted by an etcd error; will retry", name=self._name, error=str(error)
                 )
                 await self._withdraw("the campaign was interrupted")
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_RETRY_DELAY_SECONDS)
             except BaseException:
                 await self._withdraw("the campaign was cancelled")
                 raise
 
-    async def _try(self) -> bool:
+    async def _campaign_once(self) -> bool:
         await self._withdraw("a new campaign")
         sent = self._clock.monotonic()
         lease = self._lease = await self._client.grant(self._ttl)
         self._deadline = sent + lease.ttl - self._margin
         self._lost = asyncio.Event()
         self._lost_reason = ""
-        self._own = self._key + b"/%016x" % lease.id
+        self._own_key = self._key + b"/%016x" % lease.id
         self._renewing = asyncio.get_running_loop().create_task(self._renew(lease))
-        self._renewing.add_done_callback(self._renewals_ended)
+        self._renewing.add_done_callback(self._on_renewal_task_done)
         body = msgspec.json.encode({"name": self._name, "value": self._value, "level": self._level})
         result = await self._client.txn(
-            [Compare.absent(self._own)],
-            {self._own: body},
+            [Compare.absent(self._own_key)],
+            {self._own_key: body},
             lease=lease.id,
-            otherwise_get=[self._own],
+            otherwise_get=[self._own_key],
             repeatable=True,
         )
         if result.succeeded:
             self._revision = result.revision
         # An earlier attempt of this same transaction has taken effect.
         else:
-            mine = result.found[0]
-            assert mine is not None
-            self._revision = mine.create_revision
-        self._following = asyncio.get_running_loop().create_task(self._roll.follow())
+            own_entry = result.found[0]
+            assert own_entry is not None
+            self._revision = own_entry.create_revision
+        self._following = asyncio.get_running_loop().create_task(self._candidate_reader.follow())
         while not self._lost.is_set():
-            reading = await self._roll.next()
+            listing = await self._candidate_reader.next()
             # A listing that began before our key was created may miss a candidate that came just before us.
-            if reading.revision >= self._revision and not self._behind(reading):
+            if listing.revision >= self._revision and not self._has_earlier_candidate(listing):
                 break
         # Winning may only mean that all leases have expired, including ours, so read our key again.
-        mine = await self._client.get(self._own)
-        if mine is None or mine.create_revision != self._revision or self._lost.is_set():
+        own_entry = await self._client.get(self._own_key)
+        if own_entry is None or own_entry.create_revision != self._revision or self._lost.is_set():
             return False
         self._leading = True
         # The replies took longer than the lease.
@@ -225,21 +225,23 @@ class Election:
         _won.inc()
         return True
 
-    def _behind(self, reading: Reading) -> bool:
-        return any(kv.create_revision < self._revision for kv in reading.keys)
+    def _has_earlier_candidate(self, listing: CandidateListing) -> bool:
+        return any(kv.create_revision < self._revision for kv in listing.keys)
 
     # ---- renewing
 
-    async def _renew(self, lease: Lease) -> None:
+    async def _renew(self, lease: EtcdLease) -> None:
         """Renew the lease three times per duration, and check after every second renewal that our key exists."""
         clock = self._clock
-        least, most = lease.ttl / 5, lease.ttl / 2
-        interval, attempt, renewed = lease.ttl / 3, least, 0
+        min_timeout, max_timeout = lease.ttl / 5, lease.ttl / 2
+        interval, attempt, renewed = lease.ttl / 3, min_timeout, 0
         while True:
             now = clock.monotonic()
-            await asyncio.sleep(min(to_next(interval, now), max(self._deadline - attempt - now, least / 10)))
+            await asyncio.sleep(
+                min(seconds_to_next_tick(interval, now), max(self._deadline - attempt - now, min_timeout / 10))
+            )
             sent = clock.monotonic()
-            if self._given_up(lease):
+            if self._should_give_up(lease):
                 self.abandon("the lease could not be renewed in time")
                 return
             try:
@@ -248,18 +250,18 @@ class Election:
                 log.info("failed to renew the etcd election lease; will retry", name=self._name, error=str(error))
                 # Start with a short timeout, to move away from a dead etcd member quickly. Then increase it, because
                 # short timeouts never succeed if all members are slow.
-                interval, attempt = min(0.1, lease.ttl / 10), min(most, 2 * attempt)
+                interval, attempt = min(0.1, lease.ttl / 10), min(max_timeout, 2 * attempt)
                 continue
             if ttl <= 0:
                 self.abandon("the lease has expired")
                 return
-            interval, attempt = lease.ttl / 3, min(most, max(least, 3 * (clock.monotonic() - sent)))
+            interval, attempt = lease.ttl / 3, min(max_timeout, max(min_timeout, 3 * (clock.monotonic() - sent)))
             renewed += 1
-            resumed = not self._given_up(lease) and self._extend(sent + ttl - self._margin)
+            resumed = not self._should_give_up(lease) and self._extend(sent + ttl - self._margin)
             if (resumed or not renewed % 2) and (self._checking is None or self._checking.done()):
                 self._checking = asyncio.get_running_loop().create_task(self._check(lease))
 
-    def _renewals_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_renewal_task_done(self, task: asyncio.Task[None]) -> None:
         """Give up leadership if the renewal task has crashed, since nothing else would end the period of doubt."""
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error(
@@ -269,8 +271,8 @@ class Election:
             )
             self.abandon(f"the renewal of the lease has failed with {error!r}")
 
-    def _given_up(self, lease: Lease) -> bool:
-        return self._lost.is_set() or self._clock.monotonic() >= self._deadline + DOUBT * lease.ttl
+    def _should_give_up(self, lease: EtcdLease) -> bool:
+        return self._lost.is_set() or self._clock.monotonic() >= self._deadline + MAX_DOUBT_TTLS * lease.ttl
 
     def _extend(self, deadline: float) -> bool:
         """Extend the lease to `deadline`, and return whether this ends a leader's period of doubt."""
@@ -288,18 +290,18 @@ class Election:
         )
         _resumed.inc()
         self.on_resumed(doubted)
-        self._news.set()
+        self._lease_changed.set()
         return True
 
-    async def _check(self, lease: Lease) -> None:
+    async def _check(self, lease: EtcdLease) -> None:
         """List the candidates, and give up leadership if our key is gone.
 
         This runs separately from the renewals, because a read may have to wait for etcd's disks.
         """
         led = self._leading
         with suppress(CurveError):
-            reading = await self._roll.read(deadline=lease.ttl)
-            if led and all(kv.create_revision != self._revision for kv in reading.keys):
+            listing = await self._candidate_reader.read(deadline=lease.ttl)
+            if led and all(kv.create_revision != self._revision for kv in listing.keys):
                 self.abandon("the leader key was deleted")
 
     # ---- leaving
@@ -333,11 +335,11 @@ class Election:
 
     async def candidates(self) -> list[Candidate]:
         """Return all candidates, with the leader first."""
-        return [_candidate(kv) for kv in (await self._roll.read()).keys]
+        return [_candidate(kv) for kv in (await self._candidate_reader.read()).keys]
 
     async def next_candidates(self) -> list[Candidate]:
         """Return the candidates after the next change, or after at most `candidates.POLL_SECONDS`."""
-        return [_candidate(kv) for kv in (await self._roll.next()).keys]
+        return [_candidate(kv) for kv in (await self._candidate_reader.next()).keys]
 
 
 def _candidate(kv: KeyValue) -> Candidate:

@@ -19,8 +19,8 @@ from grpc import aio
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.config import EtcdConfig
-from curve_storage.coordination.keepalive import Renewals
-from curve_storage.coordination.model import Compare, KeyValue, Lease, TxnResult
+from curve_storage.coordination.keepalive import KeepAliveStream
+from curve_storage.coordination.model import Compare, EtcdLease, KeyValue, TxnResult
 from curve_storage.errors import (
     Aborted,
     Corruption,
@@ -30,7 +30,7 @@ from curve_storage.errors import (
     Overloaded,
     Unavailable,
 )
-from curve_storage.rpc.channel import FLOW, read_pem, tls_stamp
+from curve_storage.rpc.channel import FLOW_CONTROL_OPTIONS, read_pem, tls_stamp
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.telemetry import metrics
 from curve_storage.units import MiB
@@ -38,8 +38,8 @@ from curve_storage.units import MiB
 MAX_TXN_OPERATIONS = 128
 """The default of etcd's --max-txn-ops."""
 _PAGE = 1000
-_FIRST_PAUSE = 0.05
-_LAST_PAUSE = 0.5
+_MIN_BACKOFF_SECONDS = 0.05
+_MAX_BACKOFF_SECONDS = 0.5
 # With this metadata, a member without a quorum returns an error instead of blocking.
 METADATA = (("hasleader", "true"),)
 _OPTIONS: tuple[tuple[str, int | str], ...] = (
@@ -55,7 +55,7 @@ _OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
     ("grpc.use_local_subchannel_pool", 1),
-    *FLOW,
+    *FLOW_CONTROL_OPTIONS,
 )
 
 
@@ -92,7 +92,7 @@ class EtcdClient:
         self._members: list[Stubs | None] = [None] * len(self._targets)
         self._current = random.randrange(len(self._targets))
         self._background = TaskSet()
-        self._renewals = Renewals()
+        self._renewals = KeepAliveStream()
         self._closed = False
 
     async def close(self) -> None:
@@ -107,7 +107,7 @@ class EtcdClient:
     def endpoints(self) -> list[str]:
         return self._config.endpoints
 
-    def follow(self, endpoints: list[str]) -> None:
+    def set_endpoints(self, endpoints: list[str]) -> None:
         """Replace the endpoints, keeping the connections to those that remain. Raises InvalidArgument."""
         targets = [_parse_endpoint(endpoint, self._config) for endpoint in endpoints]
         before = dict(zip(self._targets, self._members, strict=True))
@@ -152,14 +152,16 @@ class EtcdClient:
             last = bytes(reply.kvs[-1].key)
             if last < start:
                 where = f"etcd {self._targets[self._current][0]}"
-                self.leave(self._current)
+                self.fail_over(self._current)
                 raise Corruption(f"etcd returned the key {last!r} out of order", where=where, todo="Read again")
             start = last + b"\0"
 
     async def get_from_each(self, key: bytes) -> list[tuple[str, KeyValue]]:
         """Return each member's address and its own copy of the key, omitting those that lack it or do not reply."""
         request = rpc.RangeRequest(key=self._prefix + key)
-        replies = await asyncio.gather(*(self._ask(position, request) for position in range(len(self._targets))))
+        replies = await asyncio.gather(
+            *(self._read_from_member(position, request) for position in range(len(self._targets)))
+        )
         return [(address, self._key_value(kv)) for address, reply in replies if reply is not None for kv in reply.kvs]
 
     async def count_on_each(self, prefix: bytes, revision: int, expected: int) -> dict[str, int]:
@@ -169,22 +171,24 @@ class EtcdClient:
         """
         start = self._prefix + prefix
         request = rpc.RangeRequest(key=start, range_end=prefix_end(start), revision=revision, count_only=True)
-        asked = [asyncio.ensure_future(self._ask(position, request)) for position in range(len(self._targets))]
+        reads = [
+            asyncio.ensure_future(self._read_from_member(position, request)) for position in range(len(self._targets))
+        ]
         found: dict[str, int] = {}
         try:
-            for answered in asyncio.as_completed(asked):
-                address, reply = await answered
+            for completed in asyncio.as_completed(reads):
+                address, reply = await completed
                 if reply is not None:
                     found[address] = int(reply.count)
-                if 2 * sum(count == expected for count in found.values()) > len(asked):
+                if 2 * sum(count == expected for count in found.values()) > len(reads):
                     break
         finally:
-            for one in asked:
-                one.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            for read in reads:
+                read.cancel()
+            await asyncio.gather(*reads, return_exceptions=True)
         return found
 
-    async def _ask(self, position: int, request: Any) -> tuple[str, Any]:
+    async def _read_from_member(self, position: int, request: Any) -> tuple[str, Any]:
         """Send a range read to one member, and return its address with the reply or None.
 
         The read is linearizable: the member replies from its own copy, but only after catching up, so no reply is
@@ -279,11 +283,11 @@ class EtcdClient:
 
     # ---- leases
 
-    async def grant(self, ttl: float, *, deadline: float | None = None) -> Lease:
+    async def grant(self, ttl: float, *, deadline: float | None = None) -> EtcdLease:
         """Create a lease for `ttl` seconds, rounded. etcd grants at least 1.5 times its election timeout."""
         request = rpc.LeaseGrantRequest(TTL=max(1, round(ttl)))
         reply = await self.call(lambda stubs: stubs.lease.LeaseGrant, request, deadline=deadline)
-        return Lease(int(reply.ID), float(reply.TTL))
+        return EtcdLease(int(reply.ID), float(reply.TTL))
 
     async def renew(self, lease: int, *, deadline: float | None = None, attempt: float | None = None) -> float:
         """Renew a lease and return its minimum lifetime in seconds from the time of sending, or 0 if it is gone."""
@@ -313,14 +317,14 @@ class EtcdClient:
         """Send a request to the last working member, and fail over to the others until the deadline."""
         loop = asyncio.get_running_loop()
         limit = self._deadline if deadline is None else deadline
-        longest = self._attempt if attempt is None else attempt
+        attempt_timeout = self._attempt if attempt is None else attempt
         end = loop.time() + limit
-        pause = _FIRST_PAUSE
+        pause = _MIN_BACKOFF_SECONDS
         failures = 0
         while True:
             position = self._current
             stubs = self.member(position)
-            timeout = max(0.05, min(longest, end - loop.time()))
+            timeout = max(0.05, min(attempt_timeout, end - loop.time()))
             started = perf_counter()
             try:
                 reply = await method(stubs)(request, timeout=timeout, metadata=METADATA)
@@ -328,15 +332,19 @@ class EtcdClient:
                 return reply
             except aio.AioRpcError as raised:
                 error = _translate(raised, stubs.address)
-                again = raised.code() in _TRY_ANOTHER
+                retryable = raised.code() in _FAILOVER_CODES
                 _failures.inc()
                 unsent = "failed to connect" in (raised.details() or "").lower()
             except Unavailable as raised:
-                error, again, unsent = raised, True, False
+                error, retryable, unsent = raised, True, False
             # The channel was closed during the call.
             except aio.UsageError as raised:
-                error, again, unsent = Unavailable(str(raised), where=f"etcd {stubs.address}"), not self._closed, True
-            if not again:
+                error, retryable, unsent = (
+                    Unavailable(str(raised), where=f"etcd {stubs.address}"),
+                    not self._closed,
+                    True,
+                )
+            if not retryable:
                 raise error
             if not repeatable and not unsent:
                 raise Aborted(
@@ -344,18 +352,18 @@ class EtcdClient:
                     where=error.where,
                     todo="Read again",
                 )
-            self.leave(position)
+            self.fail_over(position)
             failures += 1
-            rest = end - loop.time()
-            if rest <= 0.05:
+            remaining = end - loop.time()
+            if remaining <= 0.05:
                 raise Unavailable(
                     f"etcd did not answer within {limit:g} s ({error.what})",
                     where=", ".join(target[0] for target in self._targets),
                     todo="Check that a majority of the etcd members are running and that their addresses are correct",
                 )
             if failures % len(self._targets) == 0:
-                await asyncio.sleep(min(rest, pause * random.uniform(0.5, 1.0)))
-                pause = min(_LAST_PAUSE, pause * 2)
+                await asyncio.sleep(min(remaining, pause * random.uniform(0.5, 1.0)))
+                pause = min(_MAX_BACKOFF_SECONDS, pause * 2)
 
     @property
     def current(self) -> int:
@@ -373,11 +381,11 @@ class EtcdClient:
         stubs = self._members[position]
         if stubs is not None and stubs.stamp == stamp:
             return stubs
-        for place, old in enumerate(self._members):
+        for index, old in enumerate(self._members):
             # The certificates were rotated. Close all old channels once their calls have finished, because an unused
             # one would keep reconnecting every second with its old certificates.
             if old is not None and old.stamp != stamp:
-                self._members[place] = None
+                self._members[index] = None
                 self._retire(old)
         if not secure:
             channel = aio.insecure_channel(address, options=_OPTIONS)
@@ -395,7 +403,7 @@ class EtcdClient:
         """Close a member's channel in the background, allowing its calls to finish."""
         self._background.spawn(stubs.channel.close(grace=10))
 
-    def leave(self, position: int) -> None:
+    def fail_over(self, position: int) -> None:
         """Switch from the failed member at `position` to the next, unless another call has already switched."""
         if self._current == position:
             self._current = (position + 1) % len(self._targets)
@@ -417,7 +425,7 @@ class EtcdClient:
         )
 
 
-_TRY_ANOTHER = (
+_FAILOVER_CODES = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.CANCELLED,

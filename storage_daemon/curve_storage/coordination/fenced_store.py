@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from curve_storage.coordination.election import Election
+from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import MAX_TXN_OPERATIONS, EtcdClient
 from curve_storage.coordination.model import Compare
 from curve_storage.errors import Aborted, CurveError, InvalidArgument, NotFound, NotLeader, Unavailable
@@ -26,17 +26,17 @@ _SLOTS = 64
 MAX_COMMIT_OPERATIONS = MAX_TXN_OPERATIONS - 1
 
 
-class GuardedStore:
+class FencedStore:
     """Commits transactions while `election` is the leader. Up to 64 run concurrently, and further ones wait."""
 
-    def __init__(self, client: EtcdClient, election: Election, *, deadline: float = 5.0) -> None:
+    def __init__(self, client: EtcdClient, election: EtcdElection, *, deadline: float = 5.0) -> None:
         self._client = client
         self._election = election
         self._deadline = deadline
         self._term = 0
         self._slots: dict[int, bytes] = {}
         self._free = list(range(_SLOTS))
-        self._turn = asyncio.Semaphore(_SLOTS)
+        self._slot_semaphore = asyncio.Semaphore(_SLOTS)
         self._count = 0
         self._newest = (0, 0)
         """The revision and slot of this term's newest acknowledged commit. The revision is 0 if there is none."""
@@ -64,7 +64,7 @@ class GuardedStore:
                 f"an etcd commit of {len(operations)} operations is too large",
                 todo=f"Split it into parts of {MAX_COMMIT_OPERATIONS}",
             )
-        async with self._turn:
+        async with self._slot_semaphore:
             slot = self._free.pop()
             try:
                 return await self._commit(slot, operations, compares)
@@ -73,22 +73,22 @@ class GuardedStore:
 
     async def _commit(self, slot: int, operations: list[object], compares: Sequence[Compare]) -> int:
         election = self._election
-        await election.settled()
+        await election.wait_while_in_doubt()
         guard = election.guard
         term = election.term
         if term != self._term:
             self._term, self._slots, self._newest = term, {}, (0, 0)
         self._count += 1
-        identity = b"%d.%d" % (term, self._count)
+        commit_id = b"%d.%d" % (term, self._count)
         key = election.commit_key(slot)
         previous = self._slots.get(slot)
         condition = Compare.absent(key) if previous is None else Compare.equals(key, previous)
-        revision, its_slot = self._newest
-        not_set_back = Compare(election.commit_key(its_slot), "mod", ">", revision - 1)
-        mark = self._client.put_operation(key, identity, election.lease_id)
+        revision, newest_slot = self._newest
+        not_rolled_back = Compare(election.commit_key(newest_slot), "mod", ">", revision - 1)
+        mark = self._client.put_operation(key, commit_id, election.lease_id)
         try:
             result = await self._client.submit(
-                [guard, condition, not_set_back, *compares],
+                [guard, condition, not_rolled_back, *compares],
                 [*operations, mark],
                 otherwise_get=[guard.key, key],
                 repeatable=True,
@@ -111,11 +111,11 @@ class GuardedStore:
                 ) from error
             raise
         if result.succeeded:
-            return self._done(term, slot, identity, result.revision)
-        leader, mine = result.found
+            return self._done(term, slot, commit_id, result.revision)
+        leader, slot_entry = result.found
         # An earlier attempt took effect, but its reply was lost.
-        if mine is not None and mine.value == identity:
-            return self._done(term, slot, identity, mine.mod_revision)
+        if slot_entry is not None and slot_entry.value == commit_id:
+            return self._done(term, slot, commit_id, slot_entry.mod_revision)
         if leader is None or leader.create_revision != term:
             election.abandon("the leader key is gone")
             raise NotLeader("this process is no longer the leader", todo="Send the request to the leader")
@@ -124,8 +124,8 @@ class GuardedStore:
         election.abandon("the commit slots were changed by another writer, or etcd was rolled back")
         raise NotLeader("this process is no longer the only writer", todo="Send the request to the leader")
 
-    def _done(self, term: int, slot: int, identity: bytes, revision: int) -> int:
+    def _done(self, term: int, slot: int, commit_id: bytes, revision: int) -> int:
         if self._term == term:
-            self._slots[slot] = identity
+            self._slots[slot] = commit_id
             self._newest = max(self._newest, (revision, slot))
         return revision

@@ -10,21 +10,21 @@ from grpc import aio
 from curve_storage.errors import Unavailable
 
 
-class Renewals:
+class KeepAliveStream:
     """A lease keep-alive stream, which is reopened after any failure.
 
     Only one renewal is in flight at a time, so that each reply can be matched to its request.
     """
 
     def __init__(self) -> None:
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._stub: Any = None
         self._stream: Any = None
 
     async def renew(self, stub: Any, request: Any, *, timeout: float, metadata: Any) -> Any:
         """Send one renewal through a member's lease `stub`. Raises Unavailable or the stream's gRPC error."""
         try:
-            async with asyncio.timeout(timeout), self._turn:
+            async with asyncio.timeout(timeout), self._lock:
                 if self._stream is None or self._stub is not stub:
                     self.close()
                     self._stub, self._stream = stub, stub.LeaseKeepAlive(metadata=metadata)

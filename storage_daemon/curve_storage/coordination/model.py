@@ -19,7 +19,7 @@ class KeyValue:
 
 
 @dataclass(frozen=True, slots=True)
-class Lease:
+class EtcdLease:
     """An etcd lease. `ttl` is the granted duration in seconds, which may be longer than requested."""
 
     id: int
@@ -62,7 +62,7 @@ class TxnResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class WatchEvent:
     """A change reported by a watch. For a deletion, `kv.value` is empty."""
 
     kind: Literal["put", "delete"]

@@ -19,9 +19,9 @@ from grpc import aio
 from curve_storage.coordination.etcd import METADATA, EtcdClient
 from curve_storage.errors import Corruption, Unavailable
 
-_TIME = 1800.0
+_TIMEOUT_SECONDS = 1800.0
 """Seconds allowed for transferring a whole snapshot."""
-_DIGEST = 32
+_DIGEST_SIZE = 32
 _MAGIC, _VERSION = 0xED0CDAED, 2
 # Page header: ID, flags, element count, overflow pages.
 _PAGE = struct.Struct("<QHHI")
@@ -34,9 +34,9 @@ _LEAF_ELEMENT = struct.Struct("<IIII")
 # Bucket: root page (0 if its only page follows inline), sequence.
 _BUCKET = struct.Struct("<QQ")
 _BRANCH, _LEAF = 1, 2
-_REVISION = 17
+_REVISION_KEY_SIZE = 17
 """The size of a key in the `key` bucket, in bytes. The key of a tombstone is one byte longer."""
-_DEEPEST = 32
+_MAX_TREE_DEPTH = 32
 
 File = bytes | mmap
 
@@ -45,14 +45,14 @@ async def take(client: EtcdClient) -> AsyncGenerator[bytes]:
     """Yield a snapshot in pieces, from a member that has a quorum and all committed data. Raises Unavailable."""
     await client.get(b"snapshot")
     stubs = client.member(client.current)
-    call = stubs.maintenance.Snapshot(rpc.SnapshotRequest(), timeout=_TIME, metadata=METADATA)
+    call = stubs.maintenance.Snapshot(rpc.SnapshotRequest(), timeout=_TIMEOUT_SECONDS, metadata=METADATA)
     try:
         async for reply in call:
             yield bytes(reply.blob)
     except (aio.AioRpcError, aio.UsageError) as error:
-        said = error.details() if isinstance(error, aio.AioRpcError) else error
+        details = error.details() if isinstance(error, aio.AioRpcError) else error
         raise Unavailable(
-            f"failed to take an etcd snapshot: {said}", where=f"etcd {stubs.address}", todo="Retry the backup"
+            f"failed to take an etcd snapshot: {details}", where=f"etcd {stubs.address}", todo="Retry the backup"
         ) from error
     finally:
         call.cancel()
@@ -66,8 +66,8 @@ def read(file: File, prefix: bytes, *, where: str, checksum: bool = True) -> dic
     try:
         return _pairs(file, prefix, checksum)
     except (ValueError, struct.error, DecodeError) as error:
-        why = str(error) if isinstance(error, ValueError) else "the database pages are damaged"
-        raise Corruption(f"not a valid etcd snapshot: {why}", where=where, todo="Use another backup") from None
+        reason = str(error) if isinstance(error, ValueError) else "the database pages are damaged"
+        raise Corruption(f"not a valid etcd snapshot: {reason}", where=where, todo="Use another backup") from None
 
 
 def _pairs(file: File, prefix: bytes, checksum: bool) -> dict[bytes, bytes]:
@@ -81,7 +81,7 @@ def _pairs(file: File, prefix: bytes, checksum: bool) -> dict[bytes, bytes]:
     found: dict[bytes, bytes] = {}
     for revision, value in _walk(file, size, page * size) if page else _walk(bucket, size, _BUCKET.size):
         pair = rpc.KeyValue.FromString(value)
-        if len(revision) > _REVISION:
+        if len(revision) > _REVISION_KEY_SIZE:
             found.pop(pair.key, None)
         elif pair.key.startswith(prefix):
             found[pair.key] = pair.value
@@ -89,10 +89,10 @@ def _pairs(file: File, prefix: bytes, checksum: bool) -> dict[bytes, bytes]:
 
 
 def _verify(file: File) -> None:
-    if len(file) % 512 != _DIGEST:
+    if len(file) % 512 != _DIGEST_SIZE:
         raise ValueError("the file does not end with a checksum and may be truncated")
-    with memoryview(file) as whole, whole[:-_DIGEST] as database:
-        if hashlib.sha256(database).digest() != file[-_DIGEST:]:
+    with memoryview(file) as whole, whole[:-_DIGEST_SIZE] as database:
+        if hashlib.sha256(database).digest() != file[-_DIGEST_SIZE:]:
             raise ValueError("the checksum does not match")
 
 
@@ -122,7 +122,7 @@ def _fnv(data: bytes) -> int:
 def _walk(file: File, size: int, start: int, depth: int = 0) -> Iterator[tuple[bytes, bytes]]:
     """Yield, in order, the key-value pairs of the tree whose root page is at offset `start`."""
     _, flags, count, _ = _PAGE.unpack_from(file, start)
-    if flags not in (_BRANCH, _LEAF) or depth > _DEEPEST:
+    if flags not in (_BRANCH, _LEAF) or depth > _MAX_TREE_DEPTH:
         raise ValueError("the database pages are damaged")
     for number in range(count):
         at = start + _PAGE.size + number * _LEAF_ELEMENT.size

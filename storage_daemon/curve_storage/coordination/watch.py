@@ -10,7 +10,7 @@ from aetcd import rpc
 from grpc import aio
 
 from curve_storage.coordination.etcd import METADATA, EtcdClient, prefix_end
-from curve_storage.coordination.model import Event, KeyValue
+from curve_storage.coordination.model import KeyValue, WatchEvent
 from curve_storage.errors import Aborted, Unavailable
 
 _PAUSE = 0.2
@@ -18,7 +18,7 @@ _PAUSE = 0.2
 
 async def watch(
     client: EtcdClient, key: bytes, *, prefix: bool = False, start_revision: int = 0
-) -> AsyncGenerator[list[Event], None]:
+) -> AsyncGenerator[list[WatchEvent], None]:
     """Yield batches of events from `start_revision` on (0 means now), reconnecting without missing any.
 
     An unreachable member is detected only by keepalive, after up to 9 s. Callers that cannot wait so long must also
@@ -57,7 +57,7 @@ async def watch(
                     revision = events[-1].kv.mod_revision + 1
                     yield events
         except (aio.AioRpcError, aio.UsageError, Unavailable, asyncio.InvalidStateError):
-            client.leave(position)
+            client.fail_over(position)
             await asyncio.sleep(_PAUSE * random.uniform(0.5, 1.0))
         # gRPC also raises this when the channel is closed while the stream is open.
         except asyncio.CancelledError:
@@ -68,9 +68,9 @@ async def watch(
             stream.cancel()
 
 
-def _event(client: EtcdClient, event: rpc.Event) -> Event:
+def _event(client: EtcdClient, event: rpc.Event) -> WatchEvent:
     kv = event.kv
-    return Event(
+    return WatchEvent(
         "delete" if event.type == rpc.Event.DELETE else "put",
         KeyValue(
             client.bare_key(bytes(kv.key)), bytes(kv.value), kv.create_revision, kv.mod_revision, kv.version, kv.lease

@@ -13,7 +13,7 @@ from typing import Final
 MAJOR: Final = 7
 MINOR: Final = 41
 """The highest minor version that is implemented. With an older kernel, the kernel's version is used."""
-MINOR_LEAST: Final = 31
+MIN_MINOR: Final = 31
 
 ROOT_INODE: Final = 1
 MIN_READ_BUFFER: Final = 8192

@@ -31,7 +31,7 @@ class _Slab:
         self.leases = 0
 
 
-class Lease:
+class BufferLease:
     """A part of a slab that holds one request's payload.
 
     `data` is valid until `release` is called, which must happen exactly once.
@@ -45,7 +45,7 @@ class Lease:
         self.data = data
 
     def release(self) -> None:
-        self._pool._released(self._slab)
+        self._pool._on_released(self._slab)
 
 
 class SlabPool:
@@ -55,29 +55,29 @@ class SlabPool:
         self._request_size = -(-request_size // _PAGE) * _PAGE
         self._free = [_Slab(2 * self._request_size) for _ in range(slabs)]
         self._current = self._free.pop()
-        self._space: memoryview | None = self._current.view[: self._request_size]
+        self._buffer: memoryview | None = self._current.view[: self._request_size]
 
-    def space(self) -> memoryview | None:
+    def next_buffer(self) -> memoryview | None:
         """Return the buffer for the next request, or None if every slab is in use.
 
         The same buffer is returned until `take` is called.
         """
-        if self._space is None:
-            self._space = self._find()
-        return self._space
+        if self._buffer is None:
+            self._buffer = self._find_free_buffer()
+        return self._buffer
 
-    def take(self, size: int) -> Lease:
+    def take(self, size: int) -> BufferLease:
         """Lease the first `size` bytes of the buffer that `next_buffer` returned."""
-        space = self._space
+        space = self._buffer
         if space is None or size > len(space):
             raise ValueError(f"cannot lease {size} bytes: the current request buffer is missing or too small")
         slab = self._current
         slab.leases += 1
         slab.start += -(-size // _PAGE) * _PAGE
-        self._space = None
-        return Lease(self, slab, space[:size])
+        self._buffer = None
+        return BufferLease(self, slab, space[:size])
 
-    def _find(self) -> memoryview | None:
+    def _find_free_buffer(self) -> memoryview | None:
         slab = self._current
         if slab.end - slab.start < self._request_size:
             if not self._free:
@@ -85,11 +85,11 @@ class SlabPool:
             slab = self._current = self._free.pop()
         return slab.view[slab.start : slab.start + self._request_size]
 
-    def _released(self, slab: _Slab) -> None:
+    def _on_released(self, slab: _Slab) -> None:
         slab.leases -= 1
         if slab.leases == 0:
             if slab is not self._current:
                 slab.start = 0
                 self._free.append(slab)
-            elif self._space is None:
+            elif self._buffer is None:
                 slab.start = 0

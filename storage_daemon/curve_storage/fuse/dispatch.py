@@ -17,7 +17,7 @@ from curve_storage.fuse.request import Request
 Handler = Callable[[Operations, Request, int, memoryview], Awaitable[bytes | int]]
 
 
-def error_number(error: BaseException) -> int:
+def errno_for(error: BaseException) -> int:
     """Return the errno to report to the application for an exception. Re-raise anything that is not an `Exception`."""
     if isinstance(error, OSError):
         return error.errno or errno.EIO
@@ -59,68 +59,68 @@ def _attribute_reply(ops: Operations, attributes: Attributes) -> bytes:
     return abi.ATTR_OUT_HEAD.pack(ops.caching.attributes, 0, 0) + encode_attributes(attributes)
 
 
-async def _lookup(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
-    attributes = await ops.lookup(request, node, bytes(body).partition(b"\0")[0])
+async def _lookup(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
+    attributes = await ops.lookup(request, ino, bytes(body).partition(b"\0")[0])
     caching = ops.caching
     head = abi.ENTRY_OUT_HEAD.pack(attributes.inode, 0, caching.entry, caching.attributes, 0, 0)
     return head + encode_attributes(attributes)
 
 
-async def _getattr(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
-    return _attribute_reply(ops, await ops.getattr(request, node))
+async def _getattr(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
+    return _attribute_reply(ops, await ops.getattr(request, ino))
 
 
-async def _setattr(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
+async def _setattr(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     fields = abi.SETATTR_IN.unpack_from(body)
     valid, size, mtime, mode, uid, gid = fields[0], fields[3], fields[6], fields[11], fields[13], fields[14]
-    wanted = Attributes(inode=node, mode=mode, size=size, uid=uid, gid=gid, time=float(mtime))
-    return _attribute_reply(ops, await ops.setattr(request, node, abi.SetAttr(valid), wanted))
+    requested = Attributes(inode=ino, mode=mode, size=size, uid=uid, gid=gid, time=float(mtime))
+    return _attribute_reply(ops, await ops.setattr(request, ino, abi.SetAttr(valid), requested))
 
 
-async def _open(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
-    opened = await ops.open(request, node, abi.OPEN_IN.unpack_from(body)[0])
+async def _open(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
+    opened = await ops.open(request, ino, abi.OPEN_IN.unpack_from(body)[0])
     return abi.OPEN_OUT.pack(opened.handle, opened.flags, 0)
 
 
-async def _opendir(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
+async def _opendir(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     return abi.OPEN_OUT.pack(0, 0, 0)
 
 
-async def _readdir(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
+async def _readdir(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     fields = abi.IO_IN.unpack_from(body)
-    return encode_entries(await ops.readdir(request, node, fields[1]), fields[1], fields[2])
+    return encode_entries(await ops.readdir(request, ino, fields[1]), fields[1], fields[2])
 
 
-async def _flush(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
-    await ops.flush(request, node, abi.FLUSH_IN.unpack_from(body)[0])
+async def _flush(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
+    await ops.flush(request, ino, abi.FLUSH_IN.unpack_from(body)[0])
     return b""
 
 
-async def _fsync(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
+async def _fsync(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     handle, flags, _ = abi.FSYNC_IN.unpack_from(body)
-    await ops.fsync(request, node, handle, bool(flags & 1))
+    await ops.fsync(request, ino, handle, bool(flags & 1))
     return b""
 
 
-async def _release(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
-    await ops.release(request, node, abi.RELEASE_IN.unpack_from(body)[0])
+async def _release(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
+    await ops.release(request, ino, abi.RELEASE_IN.unpack_from(body)[0])
     return b""
 
 
-async def _fallocate(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
+async def _fallocate(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     handle, offset, length, mode, _ = abi.FALLOCATE_IN.unpack_from(body)
-    await ops.fallocate(request, node, handle, offset, length, abi.Fallocate(mode))
+    await ops.fallocate(request, ino, handle, offset, length, abi.Fallocate(mode))
     return b""
 
 
-async def _statfs(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
-    space = await ops.statfs(request, node)
+async def _statfs(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
+    space = await ops.statfs(request, ino)
     return abi.STATFS_OUT.pack(
         space.blocks, space.free, space.free, space.files, space.files_free, space.block_size, 255, space.block_size, 0
     )
 
 
-async def _nothing(ops: Operations, request: Request, node: int, body: memoryview) -> bytes:
+async def _reply_empty(ops: Operations, request: Request, ino: int, body: memoryview) -> bytes:
     return b""
 
 
@@ -133,12 +133,12 @@ HANDLERS: dict[int, Handler] = {
     abi.Opcode.READDIR: _readdir,
     abi.Opcode.FLUSH: _flush,
     abi.Opcode.FSYNC: _fsync,
-    abi.Opcode.FSYNCDIR: _nothing,
+    abi.Opcode.FSYNCDIR: _reply_empty,
     abi.Opcode.RELEASE: _release,
-    abi.Opcode.RELEASEDIR: _nothing,
+    abi.Opcode.RELEASEDIR: _reply_empty,
     abi.Opcode.FALLOCATE: _fallocate,
     abi.Opcode.STATFS: _statfs,
-    abi.Opcode.DESTROY: _nothing,
+    abi.Opcode.DESTROY: _reply_empty,
 }
 
 # Only these requests are cancelled when the kernel interrupts them. All others run to completion, because an abandoned

@@ -12,7 +12,7 @@ from curve_storage.units import KiB, MiB
 
 MAX_WRITE = MiB
 _PAGE = 4 * KiB
-WANTED = (
+DEFAULT_INIT_FLAGS = (
     abi.Init.ASYNC_READ
     | abi.Init.BIG_WRITES
     | abi.Init.ASYNC_DIO
@@ -25,11 +25,11 @@ WANTED = (
 """The capabilities that are requested unless a file system sets `Operations.init_flags`."""
 # The limit on asynchronous requests in flight. The kernel's default of 12 is too low for a block device.
 _MAX_BACKGROUND = 512
-_CONGESTION = 384
+_CONGESTION_THRESHOLD = 384
 
 
 @dataclass(frozen=True, slots=True)
-class SessionFacts:
+class SessionParameters:
     """The parameters that INIT negotiated. They stay fixed for the lifetime of the connection.
 
     Attributes:
@@ -43,7 +43,7 @@ class SessionFacts:
     max_write: int
 
     @property
-    def resend(self) -> bool:
+    def supports_resend(self) -> bool:
         """Whether the kernel can resend unanswered requests to a process that takes over."""
         return bool(self.flags & abi.Init.HAS_RESEND)
 
@@ -51,31 +51,33 @@ class SessionFacts:
         return asdict(self)
 
     @classmethod
-    def from_dict(cls, data: Mapping[str, Any]) -> SessionFacts:
+    def from_dict(cls, data: Mapping[str, Any]) -> SessionParameters:
         return cls(minor=int(data["minor"]), flags=int(data["flags"]), max_write=int(data["max_write"]))
 
 
-def negotiate(request: bytes | memoryview, wanted: int = WANTED) -> tuple[SessionFacts, bytes]:
+def negotiate(
+    request: bytes | memoryview, requested_flags: int = DEFAULT_INIT_FLAGS
+) -> tuple[SessionParameters, bytes]:
     """Process the body of an INIT request, and return the negotiated parameters and the body of the reply.
 
     Raises:
         OSError: EPROTO if the kernel's protocol version is too old.
     """
     major, minor, readahead, flags = abi.INIT_IN.unpack_from(request)
-    if major != abi.MAJOR or minor < abi.MINOR_LEAST:
+    if major != abi.MAJOR or minor < abi.MIN_MINOR:
         raise OSError(
             errno.EPROTO,
-            f"the kernel supports FUSE {major}.{minor}, but at least {abi.MAJOR}.{abi.MINOR_LEAST} is required",
+            f"the kernel supports FUSE {major}.{minor}, but at least {abi.MAJOR}.{abi.MIN_MINOR} is required",
         )
     if flags & abi.Init.INIT_EXT and len(request) >= abi.INIT_IN.size + abi.INIT_IN_FLAGS2.size:
         flags |= abi.INIT_IN_FLAGS2.unpack_from(request, abi.INIT_IN.size)[0] << 32
-    granted = int(flags & wanted)
-    facts = SessionFacts(minor=min(minor, abi.MINOR), flags=granted, max_write=MAX_WRITE)
+    granted = int(flags & requested_flags)
+    parameters = SessionParameters(minor=min(minor, abi.MINOR), flags=granted, max_write=MAX_WRITE)
     # A stack depth of 1 excludes backing files on stacked file systems, but still allows overlayfs on top of this
     # mount.
     depth = 1 if granted & abi.Init.PASSTHROUGH else 0
     body = abi.INIT_OUT.pack(
-        abi.MAJOR, facts.minor, readahead, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION,
+        abi.MAJOR, parameters.minor, readahead, granted & 0xFFFFFFFF, _MAX_BACKGROUND, _CONGESTION_THRESHOLD,
         MAX_WRITE, 1, MAX_WRITE // _PAGE, 0, granted >> 32, depth,
     )  # fmt: skip
-    return facts, body
+    return parameters, body

@@ -46,8 +46,10 @@ def mount_shared(descriptor: int, target: Path, source: str, *, read_only: bool)
     _mount(descriptor, target, source, SHARED_TYPE, flags, ",allow_other")
 
 
-def _mount(descriptor: int, target: Path, source: str, kind: str, flags: int, more: str) -> None:
-    options = f"fd={descriptor},rootmode=40000,user_id=0,group_id=0,default_permissions,max_read={MAX_WRITE}{more}"
+def _mount(descriptor: int, target: Path, source: str, kind: str, flags: int, extra_options: str) -> None:
+    options = (
+        f"fd={descriptor},rootmode=40000,user_id=0,group_id=0,default_permissions,max_read={MAX_WRITE}{extra_options}"
+    )
     if _libc.mount(source.encode(), os.fsencode(target), kind.encode(), flags, options.encode()):
         code = ctypes.get_errno()
         raise FailedPrecondition(

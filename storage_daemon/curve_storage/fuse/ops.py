@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from curve_storage.fuse import abi
-from curve_storage.fuse.handshake import WANTED
+from curve_storage.fuse.handshake import DEFAULT_INIT_FLAGS
 from curve_storage.fuse.request import Request
 
 Buffer = bytes | bytearray | memoryview
-Done = Callable[[Buffer, BaseException | None], None]
+CompletionCallback = Callable[[Buffer, BaseException | None], None]
 """The completion callback of a fast-path request. It is called once, in a later iteration of the event loop.
 
 Its arguments are the data that was read (empty for a write) and the error, which is None on success.
@@ -47,7 +47,7 @@ class Attributes:
 
 
 @dataclass(frozen=True, slots=True)
-class Caching:
+class CacheTimeouts:
     """How many seconds the kernel may cache directory entries and attributes."""
 
     entry: int = 0
@@ -55,7 +55,7 @@ class Caching:
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class OpenResult:
     """The result of opening a file: a file handle and a combination of `abi.Open` flags."""
 
     handle: int = 0
@@ -96,17 +96,17 @@ class Operations:
             body of the reply, or the errno of an expected failure, which is cheaper than raising it.
     """
 
-    caching = Caching()
-    errands = False
+    caching = CacheTimeouts()
+    run_eagerly = False
     """Whether operations may run as eager coroutines (`curve_storage.aio.eager`), which start without a task."""
-    patience = 0.0
+    interrupt_delay = 0.0
     """Seconds after a request starts during which a signal does not cancel it, unless it is waiting for a lock.
 
     The kernel sends INTERRUPT for every handled signal, even with SA_RESTART, and programs do not expect EINTR from
     stat(2) or read(2).
     """
-    wanted: int = WANTED
-    ordinary: Container[int] = (errno.ENOSYS, errno.ENOENT, errno.EINTR)
+    init_flags: int = DEFAULT_INIT_FLAGS
+    expected_errnos: Container[int] = (errno.ENOSYS, errno.ENOENT, errno.EINTR)
     """The errno values that occur in normal operation and are neither counted nor logged."""
     handlers: Mapping[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes | int]]] = {}
 
@@ -116,10 +116,10 @@ class Operations:
     async def getattr(self, request: Request, inode: int) -> Attributes:
         _unsupported()
 
-    async def setattr(self, request: Request, inode: int, valid: abi.SetAttr, wanted: Attributes) -> Attributes:
+    async def setattr(self, request: Request, inode: int, valid: abi.SetAttr, requested: Attributes) -> Attributes:
         _unsupported()
 
-    async def open(self, request: Request, inode: int, flags: int) -> Opened:
+    async def open(self, request: Request, inode: int, flags: int) -> OpenResult:
         _unsupported()
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
@@ -130,18 +130,18 @@ class Operations:
         """Write `data` at `offset` and return the number of bytes written. `data` is valid only during the call."""
         _unsupported()
 
-    def start_read(self, inode: int, handle: int, offset: int, size: int, done: Done) -> bool:
+    def start_read(self, inode: int, handle: int, offset: int, size: int, done: CompletionCallback) -> bool:
         """Queue a read on the fast path, which needs no task. It is submitted by the next call to `submit`.
 
         Return False if the request does not qualify, in which case the session calls `read`.
         """
         return False
 
-    def start_write(self, inode: int, handle: int, offset: int, data: memoryview, done: Done) -> bool:
+    def start_write(self, inode: int, handle: int, offset: int, data: memoryview, done: CompletionCallback) -> bool:
         """Queue a write on the fast path, like `start_read`. Success means that all of `data` was written."""
         return False
 
-    def push(self) -> None:
+    def submit(self) -> None:
         """Submit the queued fast-path requests. The session calls this after each batch that it reads."""
 
     async def flush(self, request: Request, inode: int, handle: int) -> None:

@@ -14,13 +14,13 @@ class Request:
         write_flags: For reads and writes, the FUSE flags of the request, such as `abi.WRITE_CACHE`.
     """
 
-    __slots__ = ("flags", "gid", "pid", "repeated", "uid", "unique", "write_flags")
+    __slots__ = ("flags", "fuse_request_id", "gid", "pid", "resent", "uid", "write_flags")
 
     def __init__(
-        self, unique: int, repeated: bool, uid: int, gid: int, pid: int, flags: int = 0, write_flags: int = 0
+        self, fuse_request_id: int, resent: bool, uid: int, gid: int, pid: int, flags: int = 0, write_flags: int = 0
     ) -> None:
-        self.unique = unique
-        self.repeated = repeated
+        self.fuse_request_id = fuse_request_id
+        self.resent = resent
         self.uid = uid
         self.gid = gid
         self.pid = pid

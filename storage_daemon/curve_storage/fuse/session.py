@@ -18,12 +18,12 @@ from typing import Any, Final
 from curve_storage.aio import eager
 from curve_storage.clock import Clock
 from curve_storage.fuse import abi
-from curve_storage.fuse.buffers import Lease, SlabPool
-from curve_storage.fuse.dispatch import HANDLERS, INTERRUPTIBLE, error_number
-from curve_storage.fuse.handshake import MAX_WRITE, SessionFacts, negotiate
+from curve_storage.fuse.buffers import BufferLease, SlabPool
+from curve_storage.fuse.dispatch import HANDLERS, INTERRUPTIBLE, errno_for
+from curve_storage.fuse.handshake import MAX_WRITE, SessionParameters, negotiate
 from curve_storage.fuse.ops import Buffer, Operations
 from curve_storage.fuse.request import Request
-from curve_storage.fuse.statistics import Statistics
+from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.telemetry import logs
 
 _READ: Final = int(abi.Opcode.READ)
@@ -31,13 +31,13 @@ _WRITE: Final = int(abi.Opcode.WRITE)
 _OUT_OF_ORDER: Final = {int(abi.Opcode.FORGET), int(abi.Opcode.BATCH_FORGET), int(abi.Opcode.INTERRUPT)}
 # How many earlier request IDs are checked for requests that were lost with a previous process.
 """Requests whose IDs and order of arrival say nothing about the progress of ordinary requests."""
-_LOST_WINDOW: Final = 1 << 17
+_LOST_REQUEST_WINDOW: Final = 1 << 17
 # How many requests are read before other work on the event loop gets to run.
-_BATCH: Final = 32
+_MAX_BATCH: Final = 32
 # How many empty reads are tried before the session goes back to waiting on the event loop.
-_LINGER: Final = 20
+_MAX_BUSY_POLLS: Final = 20
 # How many times busy polling is skipped after it found no request.
-_IMPATIENT: Final = 16
+_BUSY_POLL_COOLDOWN: Final = 16
 _in_header: Final = abi.IN_HEADER_START.unpack_from
 _caller: Final = abi.IN_HEADER_CALLER.unpack_from
 _io_in: Final = abi.IO_IN_START.unpack_from
@@ -47,25 +47,25 @@ _write_reply: Final = abi.WRITE_REPLY.pack
 DEFAULT_SLABS: Final = 24
 
 
-class _Small:
+class _FastRequest:
     """A read or write that runs without a task. `lease` holds a write's payload until it completes."""
 
-    __slots__ = ("lease", "length", "session", "unique")
+    __slots__ = ("fuse_request_id", "lease", "length", "session")
 
-    def __init__(self, session: Session, unique: int, length: int, lease: Lease | None) -> None:
+    def __init__(self, session: FuseSession, fuse_request_id: int, length: int, lease: BufferLease | None) -> None:
         self.session = session
-        self.unique = unique
+        self.fuse_request_id = fuse_request_id
         self.length = length
         self.lease = lease
 
     def done(self, data: Buffer, error: BaseException | None) -> None:
-        self.session.small_done(self, data, error)
+        self.session.on_fast_done(self, data, error)
 
     def cancel(self) -> None:
-        self.session.small_cancelled(self)
+        self.session.on_fast_cancelled(self)
 
 
-class Session:
+class FuseSession:
     """The server side of one FUSE connection.
 
     Args:
@@ -83,13 +83,13 @@ class Session:
         ops: Operations,
         *,
         clock: Clock,
-        facts: SessionFacts | None = None,
-        on_facts: Callable[[SessionFacts], None] | None = None,
+        parameters: SessionParameters | None = None,
+        on_negotiated: Callable[[SessionParameters], None] | None = None,
         on_end: Callable[[], None] | None = None,
         slabs: int = DEFAULT_SLABS,
     ) -> None:
-        self.facts = facts
-        self.statistics = Statistics()
+        self.parameters = parameters
+        self.statistics = SessionStatistics()
         # If set, failed requests are left unanswered, so that the kernel resends them to the next process.
         self.withhold_errors = False
         self.withheld = 0
@@ -97,24 +97,24 @@ class Session:
         self._ops = ops
         self._handlers = {**HANDLERS, **ops.handlers}
         self._now = clock.monotonic
-        self._on_facts = on_facts
+        self._on_negotiated = on_negotiated
         self._on_end = on_end
         self._pool = SlabPool(max(MAX_WRITE, abi.MIN_READ_BUFFER), slabs)
         self._header = bytearray(abi.HEADERS_SIZE)
-        self._inflight: dict[int, tuple[float, int, asyncio.Task[None] | _Small | None]] = {}
+        self._inflight: dict[int, tuple[float, int, asyncio.Task[None] | _FastRequest | None]] = {}
         """The start time, opcode and worker of each request. The worker is None while it runs eagerly."""
-        self._errands = ops.errands
-        self._impatient = 0
+        self._run_eagerly = ops.run_eagerly
+        self._polls_to_skip = 0
         self._interrupted: set[int] = set()
-        self._repeats: set[int] = set()
+        self._pending_resent: set[int] = set()
         # Whether a request has arrived that was not resent.
-        self._fresh = False
+        self._seen_new_request = False
         self._idle: asyncio.Future[None] | None = None
         self._reading = False
         self._paused = False
         self._ended = False
         # Whether to fail the requests that a previous process lost, as soon as the next request ID is known.
-        self._lost_before_next = False
+        self._must_fail_lost = False
         self._loop = asyncio.get_running_loop()
         self._log = logs.get("fuse")
 
@@ -123,9 +123,9 @@ class Session:
     def start(self, *, takeover: bool = False) -> None:
         """Start reading requests. With `takeover`, first recover those that a previous process left unanswered."""
         if takeover:
-            self._ask_resend()
+            self._request_resend()
         self._reading = True
-        self._loop.add_reader(self._fd, self._readable)
+        self._loop.add_reader(self._fd, self._on_readable)
 
     def stop_reading(self) -> None:
         """Stop accepting requests. Requests in flight continue."""
@@ -152,7 +152,7 @@ class Session:
     def inflight(self) -> int:
         return len(self._inflight)
 
-    def oldest(self) -> float:
+    def oldest_request_age(self) -> float:
         """Return the age in seconds of the oldest request in flight, or 0 if there is none."""
         for started, _, _ in self._inflight.values():
             return self._now() - started
@@ -201,12 +201,12 @@ class Session:
                 continue
 
     @property
-    def settled(self) -> bool:
+    def is_takeover_complete(self) -> bool:
         """Whether all requests that a previous process left unanswered have been answered.
 
         The kernel resends those first, so the set is complete once a new request arrives.
         """
-        return self._fresh and not self._repeats
+        return self._seen_new_request and not self._pending_resent
 
     def _invalidate(self, inode: int, offset: int) -> None:
         body = abi.NOTIFY_INVAL_INODE.pack(inode, offset, 0)
@@ -219,17 +219,17 @@ class Session:
 
     # -- Reading requests
 
-    def _readable(self) -> None:
-        self._take_requests()
-        self._ops.push()
+    def _on_readable(self) -> None:
+        self._read_requests()
+        self._ops.submit()
 
-    def _take_requests(self) -> None:
+    def _read_requests(self) -> None:
         """Read and start up to one batch of requests. Pause reading if no buffer is free."""
         header, pool, read = self._header, self._pool, os.readv
         now, inflight, ops = self._now, self._inflight, self._ops
         taken = tries = 0
-        while taken < _BATCH:
-            space = pool.space()
+        while taken < _MAX_BATCH:
+            space = pool.next_buffer()
             if space is None:
                 self._paused = True
                 self._loop.remove_reader(self._fd)
@@ -237,7 +237,7 @@ class Session:
             try:
                 read(self._fd, (header, space))
             except BlockingIOError:
-                if not self._lingers(tries):
+                if not self._should_poll_again(tries):
                     return
                 tries += 1
                 continue
@@ -248,219 +248,228 @@ class Session:
                 self._end(error)
                 return
             taken, tries = taken + 1, 0
-            length, opcode, unique, node = _in_header(header)
-            if self._lost_before_next and opcode not in _OUT_OF_ORDER:
-                self._lost_before_next = False
-                self._fail_lost(unique)
-            if unique & abi.RESEND_BIT:
+            length, opcode, fuse_request_id, ino = _in_header(header)
+            if self._must_fail_lost and opcode not in _OUT_OF_ORDER:
+                self._must_fail_lost = False
+                self._fail_lost(fuse_request_id)
+            if fuse_request_id & abi.RESEND_BIT:
                 self.statistics.resent += 1
-            elif not self._fresh and opcode not in _OUT_OF_ORDER:
-                self._fresh = True
-                self._repeats = {number for number in inflight if number & abi.RESEND_BIT}
+            elif not self._seen_new_request and opcode not in _OUT_OF_ORDER:
+                self._seen_new_request = True
+                self._pending_resent = {number for number in inflight if number & abi.RESEND_BIT}
             if opcode == _READ:
                 handle, offset, size = _io_in(header, 40)
                 started = now()
-                small = _Small(self, unique, size, None)
-                if ops.start_read(node, handle, offset, size, small.done):
-                    inflight[unique] = (started, opcode, small)
+                fast_request = _FastRequest(self, fuse_request_id, size, None)
+                if ops.start_read(ino, handle, offset, size, fast_request.done):
+                    inflight[fuse_request_id] = (started, opcode, fast_request)
                 else:
-                    request = self._io_request(unique)
-                    work = self._read(request, unique, node, handle, offset, size, started)
-                    self._begin(unique, opcode, started, work)
+                    request = self._io_request(fuse_request_id)
+                    work = self._read(request, fuse_request_id, ino, handle, offset, size, started)
+                    self._start_request(fuse_request_id, opcode, started, work)
             elif opcode == _WRITE:
                 handle, offset, size = _io_in(header, 40)
                 started = now()
                 lease = pool.take(size)
-                small = _Small(self, unique, size, lease)
-                if ops.start_write(node, handle, offset, lease.data, small.done):
-                    inflight[unique] = (started, opcode, small)
+                fast_request = _FastRequest(self, fuse_request_id, size, lease)
+                if ops.start_write(ino, handle, offset, lease.data, fast_request.done):
+                    inflight[fuse_request_id] = (started, opcode, fast_request)
                 else:
-                    request = self._io_request(unique)
-                    work = self._write(request, unique, node, handle, offset, lease, started)
-                    self._begin(unique, opcode, started, work)
+                    request = self._io_request(fuse_request_id)
+                    work = self._write(request, fuse_request_id, ino, handle, offset, lease, started)
+                    self._start_request(fuse_request_id, opcode, started, work)
             else:
                 inside = length - len(header)
                 body = bytes(header[40:length]) + (bytes(space[:inside]) if inside > 0 else b"")
-                self._other(opcode, unique, node, memoryview(body))
+                self._dispatch(opcode, fuse_request_id, ino, memoryview(body))
             if not self._reading:
                 return
 
-    def _lingers(self, tries: int) -> bool:
+    def _should_poll_again(self, tries: int) -> bool:
         """Return whether to retry an empty read immediately instead of waiting on the event loop.
 
         A program that has just received a reply usually sends its next request within microseconds, and a wake-up takes
         longer than serving a small request. After polling has failed, it is skipped for a while.
         """
-        if not self._errands or self._inflight:
+        if not self._run_eagerly or self._inflight:
             return False
-        if self._impatient:
-            self._impatient -= 1
+        if self._polls_to_skip:
+            self._polls_to_skip -= 1
             return False
-        if tries == _LINGER:
-            self._impatient = _IMPATIENT
-        return tries < _LINGER
+        if tries == _MAX_BUSY_POLLS:
+            self._polls_to_skip = _BUSY_POLL_COOLDOWN
+        return tries < _MAX_BUSY_POLLS
 
-    def _begin(self, unique: int, opcode: int, started: float, work: Coroutine[Any, Any, None]) -> None:
-        self._inflight[unique] = (started, opcode, None)
-        task = eager.begin(work) if self._errands else self._loop.create_task(work)
+    def _start_request(
+        self, fuse_request_id: int, opcode: int, started: float, work: Coroutine[Any, Any, None]
+    ) -> None:
+        self._inflight[fuse_request_id] = (started, opcode, None)
+        task = eager.start(work) if self._run_eagerly else self._loop.create_task(work)
         if task is not None:
-            self._inflight[unique] = (started, opcode, task)
+            self._inflight[fuse_request_id] = (started, opcode, task)
 
-    def _request(self, unique: int) -> Request:
+    def _request(self, fuse_request_id: int) -> Request:
         """Build the `Request` for the header that was read last."""
         uid, gid, pid = _caller(self._header, abi.IN_HEADER_START.size)
-        return Request(unique & ~abi.RESEND_BIT, unique & abi.RESEND_BIT != 0, uid, gid, pid)
+        return Request(fuse_request_id & ~abi.RESEND_BIT, fuse_request_id & abi.RESEND_BIT != 0, uid, gid, pid)
 
-    def _io_request(self, unique: int) -> Request:
+    def _io_request(self, fuse_request_id: int) -> Request:
         fields = abi.IO_IN.unpack_from(self._header, abi.IN_HEADER.size)
-        request = self._request(unique)
+        request = self._request(fuse_request_id)
         request.flags, request.write_flags = fields[5], fields[3]
         return request
 
-    def _other(self, opcode: int, unique: int, node: int, body: memoryview) -> None:
+    def _dispatch(self, opcode: int, fuse_request_id: int, ino: int, body: memoryview) -> None:
         handler = self._handlers.get(opcode)
         if handler is not None:
             started = self._now()
-            operation = handler(self._ops, self._request(unique), node, body)
-            self._begin(unique, opcode, started, self._call(operation, unique, started))
+            operation = handler(self._ops, self._request(fuse_request_id), ino, body)
+            self._start_request(fuse_request_id, opcode, started, self._call(operation, fuse_request_id, started))
         elif opcode == abi.Opcode.INIT:
-            self._init(unique, body)
+            self._init(fuse_request_id, body)
         elif opcode == abi.Opcode.INTERRUPT:
-            self._interrupt(unique, abi.INTERRUPT_IN.unpack_from(body)[0])
+            self._interrupt(fuse_request_id, abi.INTERRUPT_IN.unpack_from(body)[0])
         elif opcode == abi.Opcode.FORGET:
-            self._ops.forget(node, abi.FORGET_IN.unpack_from(body)[0])
+            self._ops.forget(ino, abi.FORGET_IN.unpack_from(body)[0])
         elif opcode == abi.Opcode.BATCH_FORGET:
             count, _ = abi.BATCH_FORGET_IN.unpack_from(body)
             for number in range(count):
                 at = abi.BATCH_FORGET_IN.size + number * abi.FORGET_ONE.size
                 self._ops.forget(*abi.FORGET_ONE.unpack_from(body, at))
         else:
-            self._send_error(unique, errno.ENOSYS)
+            self._send_error(fuse_request_id, errno.ENOSYS)
 
-    def _init(self, unique: int, body: memoryview) -> None:
+    def _init(self, fuse_request_id: int, body: memoryview) -> None:
         try:
-            facts, reply = negotiate(body, self._ops.wanted)
+            parameters, reply = negotiate(body, self._ops.init_flags)
         except OSError as error:
             self._log.error("rejected the kernel's FUSE INIT request; the mount is unusable", reason=str(error))
-            self._send_error(unique, errno.EPROTO)
+            self._send_error(fuse_request_id, errno.EPROTO)
             return
-        self.facts = facts
-        self._send(unique, reply)
-        if self._on_facts is not None:
-            self._on_facts(facts)
+        self.parameters = parameters
+        self._send(fuse_request_id, reply)
+        if self._on_negotiated is not None:
+            self._on_negotiated(parameters)
 
-    def _interrupt(self, unique: int, target: int) -> None:
+    def _interrupt(self, fuse_request_id: int, target: int) -> None:
         """Handle an INTERRUPT for the request `target` by scheduling its cancellation, if it is interruptible."""
-        found = self._inflight.get(target)
-        if found is None:
+        entry = self._inflight.get(target)
+        if entry is None:
             # The target has not been read yet or was just answered. EAGAIN makes the kernel requeue the interrupt if
             # needed.
-            self._send_error(unique, errno.EAGAIN)
-        elif found[1] in INTERRUPTIBLE:
-            left = 0.0 if found[1] == abi.Opcode.SETLKW else found[0] + self._ops.patience - self._now()
+            self._send_error(fuse_request_id, errno.EAGAIN)
+        elif entry[1] in INTERRUPTIBLE:
+            left = 0.0 if entry[1] == abi.Opcode.SETLKW else entry[0] + self._ops.interrupt_delay - self._now()
             # Always defer the cancellation: a task that is cancelled before it starts would never send a reply.
             self._loop.call_later(max(0.0, left), self._cancel, target)
 
-    def _cancel(self, unique: int) -> None:
-        if (found := self._inflight.get(unique)) is not None and found[2] is not None:
-            self._interrupted.add(unique)
-            found[2].cancel()
+    def _cancel(self, fuse_request_id: int) -> None:
+        if (entry := self._inflight.get(fuse_request_id)) is not None and entry[2] is not None:
+            self._interrupted.add(fuse_request_id)
+            entry[2].cancel()
 
     # -- Running requests
 
-    def small_done(self, small: _Small, data: Buffer, error: BaseException | None) -> None:
+    def on_fast_done(self, fast_request: _FastRequest, data: Buffer, error: BaseException | None) -> None:
         """Reply to a fast-path request that has completed."""
-        lease, unique = small.lease, small.unique
+        lease, fuse_request_id = fast_request.lease, fast_request.fuse_request_id
         if lease is not None:
             self._release(lease)
-        found = self._inflight.get(unique)
-        if found is None or found[2] is not small:
+        entry = self._inflight.get(fuse_request_id)
+        if entry is None or entry[2] is not fast_request:
             # The request was cancelled in the meantime.
             return
         if error is not None:
-            self._failed(unique, error)
+            self._handle_failure(fuse_request_id, error)
         elif lease is None:
-            self._send(unique, data)
+            self._send(fuse_request_id, data)
         else:
-            self._written(unique, small.length)
-        self._finish(unique)
+            self._send_write_reply(fuse_request_id, fast_request.length)
+        self._finish(fuse_request_id)
         statistics = self.statistics.reads if lease is None else self.statistics.writes
-        statistics.answered(self._now() - found[0], small.length if error is None else 0)
+        statistics.record(self._now() - entry[0], fast_request.length if error is None else 0)
 
-    def small_cancelled(self, small: _Small) -> None:
+    def on_fast_cancelled(self, fast_request: _FastRequest) -> None:
         """Cancel a fast-path request, replying only if the kernel interrupted it. I/O already submitted continues."""
-        self._failed(small.unique, asyncio.CancelledError())
-        self._finish(small.unique)
+        self._handle_failure(fast_request.fuse_request_id, asyncio.CancelledError())
+        self._finish(fast_request.fuse_request_id)
 
     async def _read(
-        self, request: Request, unique: int, node: int, handle: int, offset: int, size: int, started: float
+        self, request: Request, fuse_request_id: int, ino: int, handle: int, offset: int, size: int, started: float
     ) -> None:
         done = 0
         try:
-            data = await self._ops.read(request, node, handle, offset, size)
+            data = await self._ops.read(request, ino, handle, offset, size)
             done = len(data)
-            self._send(unique, data)
+            self._send(fuse_request_id, data)
         except BaseException as error:
-            self._failed(unique, error)
+            self._handle_failure(fuse_request_id, error)
         finally:
-            self._finish(unique)
-            self.statistics.reads.answered(self._now() - started, done)
+            self._finish(fuse_request_id)
+            self.statistics.reads.record(self._now() - started, done)
 
     async def _write(
-        self, request: Request, unique: int, node: int, handle: int, offset: int, lease: Lease, started: float
+        self,
+        request: Request,
+        fuse_request_id: int,
+        ino: int,
+        handle: int,
+        offset: int,
+        lease: BufferLease,
+        started: float,
     ) -> None:
         done = 0
         try:
-            done = await self._ops.write(request, node, handle, offset, lease.data)
-            self._written(unique, done)
+            done = await self._ops.write(request, ino, handle, offset, lease.data)
+            self._send_write_reply(fuse_request_id, done)
         except BaseException as error:
-            self._failed(unique, error)
+            self._handle_failure(fuse_request_id, error)
         finally:
             self._release(lease)
-            self._finish(unique)
-            self.statistics.writes.answered(self._now() - started, done)
+            self._finish(fuse_request_id)
+            self.statistics.writes.record(self._now() - started, done)
 
-    def _release(self, lease: Lease) -> None:
+    def _release(self, lease: BufferLease) -> None:
         lease.release()
         if self._paused and self._reading:
             self._paused = False
-            self._loop.add_reader(self._fd, self._readable)
+            self._loop.add_reader(self._fd, self._on_readable)
 
-    async def _call(self, operation: Any, unique: int, started: float) -> None:
+    async def _call(self, operation: Any, fuse_request_id: int, started: float) -> None:
         try:
             reply = await operation
             if isinstance(reply, int):
-                self._send_error(unique, reply)
+                self._send_error(fuse_request_id, reply)
             else:
-                self._send(unique, reply)
+                self._send(fuse_request_id, reply)
             # The request may have completed despite an interrupt.
-            self._interrupted.discard(unique)
+            self._interrupted.discard(fuse_request_id)
         except BaseException as error:
-            self._failed(unique, error)
+            self._handle_failure(fuse_request_id, error)
         finally:
-            self._finish(unique)
-            self.statistics.others.answered(self._now() - started, 0)
+            self._finish(fuse_request_id)
+            self.statistics.others.record(self._now() - started, 0)
 
-    def _finish(self, unique: int) -> None:
-        del self._inflight[unique]
-        if self._repeats:
-            self._repeats.discard(unique)
+    def _finish(self, fuse_request_id: int) -> None:
+        del self._inflight[fuse_request_id]
+        if self._pending_resent:
+            self._pending_resent.discard(fuse_request_id)
         if self._idle is not None and not self._inflight and not self._idle.done():
             self._idle.set_result(None)
 
-    def _failed(self, unique: int, error: BaseException) -> None:
+    def _handle_failure(self, fuse_request_id: int, error: BaseException) -> None:
         if isinstance(error, asyncio.CancelledError):
-            if unique not in self._interrupted:
+            if fuse_request_id not in self._interrupted:
                 # The request was abandoned. It stays unanswered, so that the kernel resends it to the next process.
                 return
-            self._interrupted.discard(unique)
-            self._send_error(unique, errno.EINTR)
+            self._interrupted.discard(fuse_request_id)
+            self._send_error(fuse_request_id, errno.EINTR)
             return
         if self.withhold_errors:
             self.withheld += 1
             return
-        number = error_number(error)
-        if number not in self._ops.ordinary:
+        number = errno_for(error)
+        if number not in self._ops.expected_errnos:
             self.statistics.errors += 1
             reason = f"{type(error).__name__}: {error}"
             self._log.warning(
@@ -468,40 +477,40 @@ class Session:
                 errno=errno.errorcode.get(number, number),
                 reason=reason,
             )
-        self._send_error(unique, number)
+        self._send_error(fuse_request_id, number)
 
     # -- Sending replies
 
-    def _send(self, unique: int, body: bytes | bytearray | memoryview) -> None:
+    def _send(self, fuse_request_id: int, body: bytes | bytearray | memoryview) -> None:
         try:
-            os.writev(self._fd, (_out_header(16 + len(body), 0, unique), body))
+            os.writev(self._fd, (_out_header(16 + len(body), 0, fuse_request_id), body))
         except OSError as error:
-            self._reply_refused(error)
+            self._on_reply_rejected(error)
 
-    def _written(self, unique: int, size: int) -> None:
+    def _send_write_reply(self, fuse_request_id: int, size: int) -> None:
         try:
-            os.write(self._fd, _write_reply(24, 0, unique, size, 0))
+            os.write(self._fd, _write_reply(24, 0, fuse_request_id, size, 0))
         except OSError as error:
-            self._reply_refused(error)
+            self._on_reply_rejected(error)
 
-    def _send_error(self, unique: int, number: int) -> None:
+    def _send_error(self, fuse_request_id: int, number: int) -> None:
         try:
-            os.write(self._fd, _out_header(16, -number, unique))
+            os.write(self._fd, _out_header(16, -number, fuse_request_id))
         except OSError as error:
-            self._reply_refused(error)
+            self._on_reply_rejected(error)
 
-    def _reply_refused(self, error: OSError) -> None:
+    def _on_reply_rejected(self, error: OSError) -> None:
         # ENOENT means that the request was aborted, and ENODEV that the file system was unmounted. Neither needs any
         # action.
         if error.errno not in (errno.ENOENT, errno.ENODEV):
             self._log.error("the kernel rejected a FUSE reply", reason=str(error))
 
-    def _ask_resend(self) -> None:
-        if self.facts is not None and not self.facts.resend:
+    def _request_resend(self) -> None:
+        if self.parameters is not None and not self.parameters.supports_resend:
             self._log.warning(
                 "the kernel cannot resend FUSE requests; those in flight during the crash will fail with EIO"
             )
-            self._lost_before_next = True
+            self._must_fail_lost = True
             return
         try:
             os.write(self._fd, _out_header(16, abi.Notify.RESEND, 0))
@@ -512,7 +521,7 @@ class Session:
                 hint="Use Linux 6.9 or newer",
             )
 
-    def _fail_lost(self, next_unique: int) -> None:
+    def _fail_lost(self, next_request_id: int) -> None:
         """Reply with EIO to the requests that a previous process read but never answered.
 
         This is the fallback for kernels without RESEND. Request IDs increase by two and are read in order, so all lost
@@ -520,11 +529,11 @@ class Session:
         waiting for.
         """
         failed = 0
-        for unique in range(next_unique - 2, max(0, next_unique - 2 * _LOST_WINDOW), -2):
-            if unique in self._inflight:
+        for fuse_request_id in range(next_request_id - 2, max(0, next_request_id - 2 * _LOST_REQUEST_WINDOW), -2):
+            if fuse_request_id in self._inflight:
                 continue
             try:
-                os.write(self._fd, _out_header(16, -errno.EIO, unique))
+                os.write(self._fd, _out_header(16, -errno.EIO, fuse_request_id))
                 failed += 1
             except OSError:
                 continue

@@ -7,7 +7,7 @@ from typing import Any
 from curve_storage.telemetry.latencies import Latencies
 
 
-class Requests(Latencies):
+class RequestStatistics(Latencies):
     """A latency histogram that also tracks the bytes transferred and the longest duration."""
 
     __slots__ = ("bytes", "longest")
@@ -17,7 +17,7 @@ class Requests(Latencies):
         self.bytes = 0
         self.longest = 0.0
 
-    def answered(self, seconds: float, size: int) -> None:
+    def record(self, seconds: float, size: int) -> None:
         """Record a completed request that took `seconds` and transferred `size` bytes."""
         self.observe(seconds)
         self.bytes += size
@@ -32,7 +32,7 @@ class Requests(Latencies):
         return {"counts": list(self.counts), "seconds": self.seconds, "bytes": self.bytes, "longest": self.longest}
 
 
-class Statistics:
+class SessionStatistics:
     """The request statistics of one session.
 
     Attributes:
@@ -46,9 +46,9 @@ class Statistics:
     __slots__ = ("errors", "others", "reads", "resent", "writes")
 
     def __init__(self) -> None:
-        self.reads = Requests()
-        self.writes = Requests()
-        self.others = Requests()
+        self.reads = RequestStatistics()
+        self.writes = RequestStatistics()
+        self.others = RequestStatistics()
         self.errors = 0
         self.resent = 0
 

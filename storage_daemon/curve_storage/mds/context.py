@@ -18,13 +18,13 @@ from curve_storage.mds.state.records import BLOCK, PoolRecord
 from curve_storage.mds.state.tables import ClusterState, CopysetKey, Tables
 from curve_storage.mds.view import capacity
 from curve_storage.mds.view.builder import RETIRED
-from curve_storage.mds.view.cluster_time import CommonTime
-from curve_storage.mds.view.operations import Operators
-from curve_storage.mds.view.reports import Limits, Monitor, Online
-from curve_storage.wire.token import Identity
+from curve_storage.mds.view.cluster_time import ClusterClock
+from curve_storage.mds.view.operations import Operations
+from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts, OnlineState
+from curve_storage.wire.token import TokenClaims
 
 DEFAULT_POOLSET = "default"
-LATEST = 3 << 30
+MAX_PLAUSIBLE_TIME = 3 << 30
 """The latest plausible wall time, in seconds since 1970 (the year 2072). A later clock is not used for IDs."""
 
 
@@ -38,20 +38,20 @@ class Fencer(Protocol):
     async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None:
         """Delete these chunks of a removed volume from a copyset."""
 
-    async def hand_over(self, key: CopysetKey, heirs: list[int]) -> None:
+    async def request_leader_transfer(self, key: CopysetKey, successors: list[int]) -> None:
         """Request that one of the given members become the copyset's leader."""
 
 
 class Signer(Protocol):
     """Signs and verifies access tokens. `wire.token.Keyring` implements it."""
 
-    def issued(self, token: bytes) -> Identity: ...
+    def read_claims(self, token: bytes) -> TokenClaims: ...
 
     def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes: ...
 
 
 @dataclass(slots=True)
-class Core:
+class MdsContext:
     """The configuration, records, chunkserver reports and locks that the services of a leadership term share."""
 
     config: MdsConfig
@@ -65,11 +65,11 @@ class Core:
     # One lock per directory ID. It protects the directory's list of children and is held only briefly.
     directories: KeyedLocks = field(default_factory=KeyedLocks)
     # Protects changes of chunkserver, pool and copyset records.
-    topology: asyncio.Lock = field(default_factory=asyncio.Lock)
+    topology_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     # The same object as `clock`: the local clock, corrected by the times that chunkservers report.
-    time: CommonTime = field(init=False)
-    monitor: Monitor = field(init=False)
-    operators: Operators = field(init=False)
+    time: ClusterClock = field(init=False)
+    monitor: ClusterMonitor = field(init=False)
+    operations: Operations = field(init=False)
     # Set when an operation finishes, so that the schedulers run immediately.
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     # The number of allocations in progress, by pool ID. Such a pool cannot be deleted.
@@ -77,20 +77,20 @@ class Core:
     # Pools whose deletion is being committed.
     closing_pools: set[int] = field(default_factory=set)
     # Bytes reserved by volume creations and expansions that are in progress, by poolset.
-    promising: dict[str, int] = field(default_factory=dict)
+    reserved_bytes: dict[str, int] = field(default_factory=dict)
     # What a running restore is doing or waiting for. It is empty if there is no restore.
-    restoring: str = ""
+    restore_status: str = ""
     # When a disk that belongs to another cluster last contacted this MDS, by the ID of that cluster.
-    orphans: dict[str, float] = field(default_factory=dict)
+    foreign_clusters: dict[str, float] = field(default_factory=dict)
     on_event: Callable[[str, dict[str, object]], None] = lambda event, fields: None
 
     def __post_init__(self) -> None:
-        self.clock = self.time = self.clock if isinstance(self.clock, CommonTime) else CommonTime(self.clock)
+        self.clock = self.time = self.clock if isinstance(self.clock, ClusterClock) else ClusterClock(self.clock)
         beat = self.config.heartbeat
-        limits = Limits(beat.unhealthy_after, beat.offline_after, beat.grace, self.config.schedulers.cooling)
-        self.monitor = Monitor(limits, self.clock.monotonic())
+        limits = LivenessTimeouts(beat.unhealthy_after, beat.offline_after, beat.grace, self.config.schedulers.cooling)
+        self.monitor = ClusterMonitor(limits, self.clock.monotonic())
         schedulers = self.config.schedulers
-        self.operators = Operators(schedulers.transfer_timeout, schedulers.change_timeout)
+        self.operations = Operations(schedulers.transfer_timeout, schedulers.change_timeout)
 
     @property
     def tables(self) -> Tables:
@@ -99,36 +99,36 @@ class Core:
     def now_ms(self) -> int:
         return int(self.clock.wall() * 1000)
 
-    def knows_time(self) -> bool:
+    def is_time_trusted(self) -> bool:
         """Return whether `now_ms` can be trusted: most chunkservers have reported, or the grace period is over."""
         now = self.clock.monotonic()
         if now - self.monitor.started >= self.config.heartbeat.grace:
             return True
         in_use = [r.id for r in self.tables.chunkservers.values() if r.admin != RETIRED]
-        return 2 * sum(map(self.monitor.heard, in_use)) > len(in_use)
+        return 2 * sum(map(self.monitor.has_reported, in_use)) > len(in_use)
 
     def lost_clusters(self) -> list[str]:
         """Return the IDs of the clusters whose metadata etcd appears to have lost.
 
         These are the clusters whose disks have recently contacted this MDS while it has no chunkservers of its own.
         """
-        now, patience = self.clock.monotonic(), self.config.heartbeat.grace
+        now, grace = self.clock.monotonic(), self.config.heartbeat.grace
         if self.tables.chunkservers:
             return []
-        return sorted(cluster for cluster, last in self.orphans.items() if now - last < patience)
+        return sorted(cluster for cluster, last in self.foreign_clusters.items() if now - last < grace)
 
     def scheduler_enabled(self, name: str) -> bool:
         configured: bool = getattr(self.config.schedulers, name)
         return self.tables.schedulers.get(name, configured)
 
-    def later_than(self, number: int) -> int:
+    def next_epoch(self, previous: int) -> int:
         """Return the epoch or generation that follows the given one.
 
         The result is at least the wall time in seconds, so that values issued just before a loss of metadata are not
         issued again. A clock that is decades ahead is ignored, because these values have only 32 bits.
         """
         now = int(self.clock.wall())
-        return max(number + 1, now if now < LATEST else 0)
+        return max(previous + 1, now if now < MAX_PLAUSIBLE_TIME else 0)
 
     # ---- Pools and capacity
 
@@ -165,7 +165,7 @@ class Core:
         """Return the IDs of the chunkservers that hold copysets of the pool."""
         return sorted(self.tables.members_in.get(pool.id, ()))
 
-    def reported(self, chunkserver: int) -> tuple[int, int]:
+    def disk_usage(self, chunkserver: int) -> tuple[int, int]:
         """Return a chunkserver's (capacity, used) bytes from its last heartbeat, or else from its record."""
         state = self.monitor.servers.get(chunkserver)
         if state is not None and state.beat.capacity:
@@ -190,7 +190,7 @@ class Core:
         for group in sharing.values():
             members = sorted({member for pool in group for member in self.members_of_pool(pool)})
             usable += min(self._usable(pool, members) for pool in group)
-            used += sum(self.reported(member)[1] for member in members) // max(pool.replicas for pool in group)
+            used += sum(self.disk_usage(member)[1] for member in members) // max(pool.replicas for pool in group)
         return usable, used
 
     def _usable(self, pool: PoolRecord, members: Iterable[int]) -> int:
@@ -201,54 +201,56 @@ class Core:
             record = self.tables.chunkservers.get(member)
             if record is None or record.admin == RETIRED:
                 continue
-            disks = lost if self.monitor.online(member, now) is Online.OFFLINE else present
-            disks[member] = (record.zone, self.reported(member)[0])
-        return capacity.usable(capacity.by_zone(capacity.counted(present, lost, pool.zones)), pool.replicas, pool.zones)
+            disks = lost if self.monitor.online(member, now) is OnlineState.OFFLINE else present
+            disks[member] = (record.zone, self.disk_usage(member)[0])
+        return capacity.usable_bytes(
+            capacity.sum_by_zone(capacity.counted_disks(present, lost, pool.zones)), pool.replicas, pool.zones
+        )
 
-    def promised(self, poolset: str) -> int:
+    def provisioned_bytes(self, poolset: str) -> int:
         """Return the bytes provisioned in a poolset.
 
         This is the size of all live volumes, plus the space allocated to volumes in the recycle bin, plus pending
         reservations.
         """
         recycled = sum(self.tables.allocated(e.id) for e in self.tables.recycled() if e.poolset == poolset)
-        return self.tables.live_bytes[poolset] + recycled + self.promising.get(poolset, 0)
+        return self.tables.live_bytes[poolset] + recycled + self.reserved_bytes.get(poolset, 0)
 
-    def left(self, poolset: str) -> int:
+    def unprovisioned_bytes(self, poolset: str) -> int:
         """Return the bytes that can still be provisioned. Raise FailedPrecondition if the poolset has no pool."""
-        return capacity.left(
+        return capacity.unprovisioned_bytes(
             capacity=self._capacity(poolset),
-            promised=self.promised(poolset),
+            provisioned=self.provisioned_bytes(poolset),
             over_provisioning=self.config.over_provisioning,
         )
 
     def _capacity(self, poolset: str) -> int:
         return self.space_of(self.require_pools(poolset))[0]
 
-    def check_space(self, poolset: str, wanted: int) -> None:
+    def check_space(self, poolset: str, requested: int) -> None:
         """Raise PoolsetFull if the requested bytes do not fit, or FailedPrecondition if the poolset has no pool."""
-        capacity.check_promise(
+        capacity.check_provisioning(
             poolset=poolset,
             capacity=self._capacity(poolset),
-            promised=self.promised(poolset),
-            wanted=wanted,
+            provisioned=self.provisioned_bytes(poolset),
+            requested=requested,
             over_provisioning=self.config.over_provisioning,
         )
 
-    def promise(self, poolset: str, size: int) -> Promise:
+    def reserve_space(self, poolset: str, size: int) -> SpaceReservation:
         """Check that `size` bytes fit into the poolset, and return a context manager that reserves them."""
         self.check_space(poolset, size)
-        return Promise(self, poolset, size)
+        return SpaceReservation(self, poolset, size)
 
 
-class Promise:
+class SpaceReservation:
     """Reserves space while a volume is being created or extended, so that it cannot be provisioned twice."""
 
-    def __init__(self, core: Core, poolset: str, size: int) -> None:
-        self._core, self._poolset, self._size = core, poolset, size
+    def __init__(self, context: MdsContext, poolset: str, size: int) -> None:
+        self._context, self._poolset, self._size = context, poolset, size
 
     def __enter__(self) -> None:
-        self._core.promising[self._poolset] = self._core.promising.get(self._poolset, 0) + self._size
+        self._context.reserved_bytes[self._poolset] = self._context.reserved_bytes.get(self._poolset, 0) + self._size
 
     def __exit__(self, *_: object) -> None:
-        self._core.promising[self._poolset] -= self._size
+        self._context.reserved_bytes[self._poolset] -= self._size

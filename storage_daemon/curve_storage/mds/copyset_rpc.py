@@ -30,15 +30,15 @@ from curve_storage.errors import (
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.wire.messages import MessageType, group_id
 
-PARALLEL = 64
+MAX_CONCURRENT_CALLS = 64
 ATTEMPT_TIMEOUT = 2.0
-FIRST_PAUSE = 0.02
-LONGEST_PAUSE = 0.5
-CUT_AFTER = 3.0
+INITIAL_BACKOFF = 0.02
+MAX_BACKOFF = 0.5
+PARTITION_TIMEOUT = 3.0
 """Seconds after which an unresponsive leader that its followers still recognize is assumed to be partitioned."""
-SILENCE_COUNTS = 10.0
+OUTAGE_WINDOW = 10.0
 """Unanswered requests that are less than this many seconds apart count as one continuous outage."""
-_OWN_TROUBLE = (NotFound, Unauthenticated, PermissionDenied, DiskFailed, Corruption, Internal)
+_MEMBER_LOCAL_ERRORS = (NotFound, Unauthenticated, PermissionDenied, DiskFailed, Corruption, Internal)
 """Errors that concern only the responding member, so that another member may succeed."""
 
 
@@ -55,7 +55,7 @@ class Transport(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class CopysetLocation:
     """Where to reach a copyset.
 
     Attributes:
@@ -73,15 +73,15 @@ class CopysetCaller:
     `locate` returns the current members of a copyset. It is called again for every attempt.
     """
 
-    def __init__(self, transport: Transport, locate: Callable[[CopysetKey], Target], clock: Clock) -> None:
+    def __init__(self, transport: Transport, locate: Callable[[CopysetKey], CopysetLocation], clock: Clock) -> None:
         self._transport = transport
         self._locate = locate
         self._clock = clock
-        self._slots = asyncio.Semaphore(PARALLEL)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         # Leader transfers have their own limit, so that they never delay fencing.
-        self._handovers = asyncio.Semaphore(PARALLEL)
+        self._handovers = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         # By address: when the outage began, and when a request last went unanswered.
-        self._silent: dict[str, tuple[float, float]] = {}
+        self._outages: dict[str, tuple[float, float]] = {}
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
         deadline = self._clock.monotonic() + timeout
@@ -113,7 +113,7 @@ class CopysetCaller:
         async with self._slots:
             await self.call(copyset, MessageType.DELETE_VOLUME, meta, self._clock.monotonic() + timeout)
 
-    async def ask(self, key: CopysetKey, type: int, meta: bytes, timeout: float) -> bytes:
+    async def request(self, key: CopysetKey, type: int, meta: bytes, timeout: float) -> bytes:
         """Send a request to the copyset's leader, subject to the concurrency limit, and return the reply's payload."""
         async with self._slots:
             return await self.call(key, type, meta, self._clock.monotonic() + timeout)
@@ -124,7 +124,7 @@ class CopysetCaller:
         Raises:
             Unavailable: No leader responded before `deadline`, which is in monotonic seconds.
         """
-        pause = FIRST_PAUSE
+        pause = INITIAL_BACKOFF
         last: CurveError | None = None
         hint = 0
         while True:
@@ -141,15 +141,15 @@ class CopysetCaller:
                 began = self._clock.monotonic()
                 try:
                     reply = await self._transport.call(address, type, meta, min(left, ATTEMPT_TIMEOUT))
-                    self._silent.pop(address, None)
+                    self._outages.pop(address, None)
                     return reply
                 except NotLeader as error:
                     last = error
-                    self._silent.pop(address, None)
+                    self._outages.pop(address, None)
                     named = int(error.leader) if error.leader.isdigit() else 0
-                    since = self._silent_since(target.members.get(named, ""))
-                    if since is not None and self._clock.monotonic() - since >= CUT_AFTER:
-                        await self._ask_to_lead(key, target)
+                    since = self._unresponsive_since(target.members.get(named, ""))
+                    if since is not None and self._clock.monotonic() - since >= PARTITION_TIMEOUT:
+                        await self._request_reachable_leader(key, target)
                         continue
                     if named and named != member and named in target.members and named != hint:
                         hint = named
@@ -157,12 +157,12 @@ class CopysetCaller:
                 except CurveError as error:
                     # A member may reject the token (wrong clock, outdated keyring), have a failed disk or a corrupt
                     # replica, or be crashing. It will soon lose leadership, so keep trying.
-                    if not error.retryable and not isinstance(error, _OWN_TROUBLE):
+                    if not error.retryable and not isinstance(error, _MEMBER_LOCAL_ERRORS):
                         raise
                     last = error
                     if isinstance(error, (Unavailable, DeadlineExceeded)):
-                        since = self._silent_since(address)
-                        self._silent[address] = began if since is None else since, self._clock.monotonic()
+                        since = self._unresponsive_since(address)
+                        self._outages[address] = began if since is None else since, self._clock.monotonic()
                     if member == hint:
                         hint = 0
             left = deadline - self._clock.monotonic()
@@ -173,31 +173,35 @@ class CopysetCaller:
                     todo="",
                 )
             await asyncio.sleep(min(pause, left))
-            pause = min(pause * 2, LONGEST_PAUSE)
+            pause = min(pause * 2, MAX_BACKOFF)
 
-    def _silent_since(self, address: str) -> float | None:
+    def _unresponsive_since(self, address: str) -> float | None:
         """Return when the address stopped responding, or None if it responded or has not been tried recently.
 
         An old observation is ignored, because the chunkserver may have restarted since.
         """
-        known = self._silent.get(address)
-        return known[0] if known is not None and self._clock.monotonic() - known[1] < SILENCE_COUNTS else None
+        known = self._outages.get(address)
+        return known[0] if known is not None and self._clock.monotonic() - known[1] < OUTAGE_WINDOW else None
 
-    async def _ask_to_lead(self, key: CopysetKey, target: Target) -> None:
+    async def _request_reachable_leader(self, key: CopysetKey, target: CopysetLocation) -> None:
         """Request that a member reachable from the MDS become leader.
 
         Clients send the same request when they are partitioned from a leader. Older chunkservers reject it.
         """
-        reached = sorted(member for member, address in target.members.items() if self._silent_since(address) is None)
-        await self._tell_reached(key, target, reached)
+        reached = sorted(
+            member for member, address in target.members.items() if self._unresponsive_since(address) is None
+        )
+        await self._send_reachable_members(key, target, reached)
 
-    async def hand_over(self, key: CopysetKey, heirs: list[int]) -> None:
+    async def request_leader_transfer(self, key: CopysetKey, successors: list[int]) -> None:
         """Send a single request that one of the given members become leader, ignoring any errors."""
         async with self._handovers:
             target = self._locate(key)
-            await self._tell_reached(key, target, [member for member in heirs if target.members.get(member)])
+            await self._send_reachable_members(
+                key, target, [member for member in successors if target.members.get(member)]
+            )
 
-    async def _tell_reached(self, key: CopysetKey, target: Target, reached: list[int]) -> None:
+    async def _send_reachable_members(self, key: CopysetKey, target: CopysetLocation, reached: list[int]) -> None:
         meta = msgspec.msgpack.encode({"group": group_id(*key), "client": "mds", "reached": reached})
         for member in reached:
             with contextlib.suppress(CurveError):

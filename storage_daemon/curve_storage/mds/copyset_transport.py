@@ -18,9 +18,9 @@ class WireTransport:
         self._ttl = ttl
         self._token = b""
         self._renew_at = 0.0
-        self._pool = ChannelPool(token=self._present, client=f"mds {name}", tls=tls)
+        self._pool = ChannelPool(token=self._current_token, client=f"mds {name}", tls=tls)
 
-    def _present(self) -> bytes:
+    def _current_token(self) -> bytes:
         now = self._clock.wall()
         if now >= self._renew_at:
             self._token = self._signer.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=now + self._ttl)

@@ -11,26 +11,26 @@ import asyncio
 
 from curve_storage.clock import Clock
 from curve_storage.coordination import snapshot
-from curve_storage.coordination.election import Candidate, Election
+from curve_storage.coordination.election import Candidate, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
-from curve_storage.coordination.fenced_store import GuardedStore
+from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds.api.authorization import Gate
+from curve_storage.mds.api.authorization import AuthorizationInterceptor
 from curve_storage.mds.api.backup_service import MetadataService
 from curve_storage.mds.api.cluster_service import add_services
 from curve_storage.mds.api.filesystem_service import FilesystemsService
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.copyset_transport import WireTransport
-from curve_storage.mds.leader_term import Term
-from curve_storage.mds.metrics import Figures
+from curve_storage.mds.leader_term import LeaderTerm
+from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.state.etcd_store import EtcdStore
-from curve_storage.mds.view.cluster_time import CommonTime
+from curve_storage.mds.view.cluster_time import ClusterClock
 from curve_storage.proto.filesystems_pb2_grpc import add_FilesystemsServicer_to_server
 from curve_storage.proto.mds_pb2_grpc import add_RelayServicer_to_server
 from curve_storage.proto.metadata_pb2_grpc import add_MetadataServicer_to_server
 from curve_storage.rpc.relay import RelayService
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import split_address
@@ -39,12 +39,12 @@ from curve_storage.wire.token import Keyring
 log = logs.get("mds")
 
 ELECTION_KEY = b"mds/leader"
-LOOK_INTERVAL = 1.0
+ETCD_RETRY_INTERVAL = 1.0
 """Seconds between attempts to read the election candidates while etcd is unreachable."""
-COMPLAIN_INTERVAL = 10.0
+ERROR_LOG_INTERVAL = 10.0
 """Minimum seconds between log messages about an unreachable etcd."""
-FIGURES_INTERVAL = 5.0
-STOP_LIMIT = 1.5
+METRICS_INTERVAL = 5.0
+SHUTDOWN_TIMEOUT = 1.5
 """Seconds to wait for background tasks and for the resignation at shutdown."""
 RETRY_PAUSE = 2.0
 OWN_TOKEN_TTL = 86400.0
@@ -54,21 +54,21 @@ It is much longer than typical clock skew, because a chunkserver may not have re
 """
 
 
-class Daemon:
+class MdsDaemon:
     """One MDS process. It implements `api.base.Leadership` for the gRPC services."""
 
     def __init__(self, config: MdsConfig, clock: Clock) -> None:
         self._config = config
-        clock = self._clock = CommonTime(clock)
+        clock = self._clock = ClusterClock(clock)
         self._keyring = Keyring.load(config.keyring, clock)
         self._etcd = EtcdClient(config.etcd)
-        self._election = Election(
+        self._election = EtcdElection(
             self._etcd, ELECTION_KEY, config.name, config.advertise, config.election_ttl, clock, level=LEVEL
         )
         self._transport = WireTransport(self._keyring, clock, name=config.name, ttl=OWN_TOKEN_TTL, tls=config.tls)
-        self._figures = Figures()
-        self._term: Term | None = None
-        self._known: Candidate | None = None
+        self._metrics = MdsMetrics()
+        self._term: LeaderTerm | None = None
+        self._known_leader: Candidate | None = None
         self._candidates: list[Candidate] = []
         self._etcd_error = "etcd has not responded yet"
         self._load_error = ""
@@ -76,7 +76,7 @@ class Daemon:
 
     # ---- Leadership, as seen by the gRPC services
 
-    def term(self) -> Term:
+    def term(self) -> LeaderTerm:
         if self._term is not None and self._election.is_leader():
             return self._term
         name, address = self.leader()
@@ -97,7 +97,7 @@ class Daemon:
         )
 
     def leader(self) -> tuple[str, str]:
-        known = self._known
+        known = self._known_leader
         return (known.name, known.value) if known is not None else ("", "")
 
     async def members(self) -> list[tuple[str, str]]:
@@ -109,18 +109,18 @@ class Daemon:
             return self._etcd_error
         if self._load_error:
             return self._load_error
-        if self._known is None:
+        if self._known_leader is None:
             return "no leader is elected yet"
-        if self._known.value == self._config.advertise and self._term is None:
+        if self._known_leader.value == self._config.advertise and self._term is None:
             return "taking over as leader"
-        if self._term is not None and self._term.core.state.refusal is not None:
-            return str(self._term.core.state.refusal)
+        if self._term is not None and self._term.context.state.refusal is not None:
+            return str(self._term.context.state.refusal)
         return None
 
-    def follow(self, endpoints: list[str]) -> None:
+    def set_etcd_endpoints(self, endpoints: list[str]) -> None:
         """Switch to new etcd endpoints without a restart. Raise InvalidArgument if they are not valid."""
         if endpoints != self._etcd.endpoints:
-            self._etcd.follow(endpoints)
+            self._etcd.set_endpoints(endpoints)
             log.info("etcd endpoints changed", endpoints=endpoints)
 
     def stop(self) -> None:
@@ -132,7 +132,9 @@ class Daemon:
         """Serve until `stop` is called. Raise Unavailable if a port cannot be bound."""
         config = self._config
         endpoint = HttpEndpoint(*split_address(config.http), metrics.registry(), lambda: None, self.ready)
-        server = make_server(interceptors=[Gate(require_role=config.require_role)] if config.tls else [])
+        server = create_server(
+            interceptors=[AuthorizationInterceptor(require_role=config.require_role)] if config.tls else []
+        )
         add_services(server, self)
         add_FilesystemsServicer_to_server(FilesystemsService(self), server)
         add_MetadataServicer_to_server(MetadataService(self, lambda: snapshot.take(self._etcd)), server)
@@ -142,7 +144,9 @@ class Daemon:
         await endpoint.start()
         await server.start()
         log.info("serving", listen=config.listen, advertise=config.advertise, http=config.http)
-        tasks = [asyncio.create_task(work) for work in (self._lead(), self._look(), self._measure())]
+        tasks = [
+            asyncio.create_task(work) for work in (self._lead(), self._watch_candidates(), self._collect_metrics())
+        ]
         stopping = asyncio.create_task(self._stopping.wait())
         try:
             await asyncio.wait([*tasks, stopping], return_when=asyncio.FIRST_COMPLETED)
@@ -151,19 +155,19 @@ class Daemon:
                     # These tasks exit only because of a bug. Propagate the exception.
                     task.result()
         finally:
-            await self._wind_down(tasks)
+            await self._shut_down(tasks)
             await asyncio.gather(
                 server.stop(0.2), endpoint.stop(), self._transport.close(), self._etcd.close(), relay.close()
             )
             log.info("stopped")
 
-    async def _wind_down(self, tasks: list[asyncio.Task[None]]) -> None:
+    async def _shut_down(self, tasks: list[asyncio.Task[None]]) -> None:
         """Stop serving as leader and resign, so that another MDS can take over immediately."""
         self._end_term("this MDS is shutting down")
         for task in tasks:
             task.cancel()
         try:
-            async with asyncio.timeout(STOP_LIMIT):
+            async with asyncio.timeout(SHUTDOWN_TIMEOUT):
                 await asyncio.gather(*tasks, return_exceptions=True)
                 await self._election.resign()
         except TimeoutError:
@@ -176,15 +180,15 @@ class Daemon:
         """Campaign for leadership, serve for one term, and repeat until the process stops."""
         while not self._stopping.is_set():
             await self._election.campaign()
-            term = Term(
+            term = LeaderTerm(
                 self._config,
                 self._clock,
-                EtcdStore(self._etcd, GuardedStore(self._etcd, self._election)),
+                EtcdStore(self._etcd, FencedStore(self._etcd, self._election)),
                 self._keyring,
                 self._transport,
                 on_event=self._event,
                 members=lambda: {each.name: each.level for each in self._candidates},
-                settled=self._election.settled,
+                wait_for_leadership=self._election.wait_while_in_doubt,
             )
             self._election.on_resumed = term.resume
             started = self._clock.monotonic()
@@ -203,8 +207,8 @@ class Daemon:
                 continue
             self._load_error = ""
             self._term = term
-            self._known = Candidate(self._config.name, self._config.advertise, self._election.term)
-            self._figures.became_leader()
+            self._known_leader = Candidate(self._config.name, self._config.advertise, self._election.term)
+            self._metrics.became_leader()
             took = round(self._clock.monotonic() - started, 3)
             log.info("leading", term=self._election.term, records=records, load_seconds=took)
             lost = asyncio.create_task(self._election.wait_lost())
@@ -223,32 +227,32 @@ class Daemon:
         if term is None:
             return
         term.close()
-        if self._known is not None and self._known.value == self._config.advertise:
-            self._known = None
-        self._figures.stopped_leading()
+        if self._known_leader is not None and self._known_leader.value == self._config.advertise:
+            self._known_leader = None
+        self._metrics.stopped_leading()
         log.warning("no longer the MDS leader", reason=reason)
 
     def _event(self, event: str, fields: dict[str, object]) -> None:
-        self._figures.event(event)
+        self._metrics.event(event)
         log.info(event, **fields)
 
-    async def _look(self) -> None:
+    async def _watch_candidates(self) -> None:
         """Track the election candidates, the current leader and whether etcd is reachable."""
-        complained = -COMPLAIN_INTERVAL
+        logged_at = -ERROR_LOG_INTERVAL
         leader: Candidate | None = None
-        look = self._election.candidates
+        fetch_candidates = self._election.candidates
         while True:
             try:
-                self._candidates = await look()
+                self._candidates = await fetch_candidates()
             except CurveError as error:
                 endpoints = ", ".join(self._etcd.endpoints)
                 # The operator matches the start of this text in the /readyz response, also across releases.
                 self._etcd_error = f"etcd does not answer at {endpoints}: {error.what}"
                 now = self._clock.monotonic()
-                if now - complained >= COMPLAIN_INTERVAL:
-                    complained = now
+                if now - logged_at >= ERROR_LOG_INTERVAL:
+                    logged_at = now
                     log.error(self._etcd_error, hint="Start etcd or correct etcd.endpoints; this MDS keeps retrying")
-                await asyncio.sleep(LOOK_INTERVAL)
+                await asyncio.sleep(ETCD_RETRY_INTERVAL)
                 continue
             if self._etcd_error:
                 log.info("etcd is reachable", endpoints=self._etcd.endpoints)
@@ -257,11 +261,11 @@ class Daemon:
             # Update only on a change, because `_lead` may have set a more recent value.
             if first != leader:
                 log.info("leader changed", leader=first.name if first else "", known=first is not None)
-                leader = self._known = first
-            look = self._election.next_candidates
+                leader = self._known_leader = first
+            fetch_candidates = self._election.next_candidates
 
-    async def _measure(self) -> None:
+    async def _collect_metrics(self) -> None:
         while True:
-            await asyncio.sleep(FIGURES_INTERVAL)
+            await asyncio.sleep(METRICS_INTERVAL)
             if self._term is not None:
-                self._figures.collect(self._term)
+                self._metrics.collect(self._term)

@@ -12,22 +12,22 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
-from curve_storage.feature_level import LEVEL, known
-from curve_storage.mds.context import Core
-from curve_storage.mds.health import enumerate_some
-from curve_storage.mds.state.records import Counter, LevelRecord
+from curve_storage.feature_level import LEVEL, supported_level
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.health import join_truncated
+from curve_storage.mds.state.records import CounterRecord, LevelRecord
 from curve_storage.mds.view.builder import RETIRED
 
 NAME = "level"
 """The name of the scheduler that raises the level."""
 INTERVAL = 5.0
-_STEPS = 24
+_CHECKPOINTS = 24
 """How many times during the delay the elapsed time is stored, so that a new leader can continue from it."""
 _SECONDS, _TERM = "level_{}_seconds", "level_term"
 """The names of the counters that store the elapsed time and the ID of the term that stored it."""
 
 
-class Prospect(NamedTuple):
+class PendingLevel(NamedTuple):
     """A feature level to which the cluster could be raised.
 
     Attributes:
@@ -41,112 +41,113 @@ class Prospect(NamedTuple):
     left: float
 
 
-def check_chunkserver(core: Core, level: int, where: str) -> None:
+def check_chunkserver(context: MdsContext, level: int, where: str) -> None:
     """Raise FailedPrecondition if a chunkserver does not support the cluster's feature level."""
-    cluster = core.tables.level
-    if known(level) < cluster:
+    cluster = context.tables.level
+    if supported_level(level) < cluster:
         raise FailedPrecondition(
-            f"this chunkserver supports only feature level {known(level)}, but the cluster is at level {cluster}",
+            f"this chunkserver supports only feature level {supported_level(level)}, but the cluster is at level {cluster}",
             where=where,
             todo="Upgrade it to at least the version of the other chunkservers. Its data is not modified",
         )
 
 
-class Levels:
+class FeatureLevelManager:
     """Tracks which daemons support the next feature level, and raises the level when it is due.
 
     `members` returns the level that each running MDS advertises, by name. It is empty until the MDSs are known.
     """
 
-    def __init__(self, core: Core, members: Callable[[], Mapping[str, int]]) -> None:
-        self._core = core
+    def __init__(self, context: MdsContext, members: Callable[[], Mapping[str, int]]) -> None:
+        self._context = context
         self._members = members
-        self._counted = 0.0
+        self._elapsed = 0.0
         """Seconds for which all daemons have supported the next level."""
-        self._looked: float | None = None
+        self._checked_at: float | None = None
         """When that was last checked, in monotonic seconds."""
 
-    def check_own(self) -> None:
+    def check_supported(self) -> None:
         """Raise NewerVersion if this MDS does not support the cluster's level and therefore must not lead."""
-        level = self._core.tables.level
+        level = self._context.tables.level
         if level > LEVEL:
             raise NewerVersion(
                 f"the cluster is at feature level {level}, but this MDS supports only up to level {LEVEL}",
-                where=self._core.config.name,
+                where=self._context.config.name,
                 todo="Upgrade this MDS to at least the version of the others",
             )
 
-    def prospect(self) -> Prospect | None:
+    def pending_level(self) -> PendingLevel | None:
         """Return the pending increase of the level, or None if this MDS supports no higher level."""
-        core = self._core
-        if core.tables.level >= LEVEL:
+        context = self._context
+        if context.tables.level >= LEVEL:
             return None
-        behind = [f"MDS {name}" for name, level in sorted(self._members().items()) if known(level) < LEVEL]
+        behind = [f"MDS {name}" for name, level in sorted(self._members().items()) if supported_level(level) < LEVEL]
         behind += [
             f"chunkserver {record.id} ({record.server})"
-            for record in core.tables.chunkservers.values()
-            if record.admin != RETIRED and known(record.level) < LEVEL
+            for record in context.tables.chunkservers.values()
+            if record.admin != RETIRED and supported_level(record.level) < LEVEL
         ]
-        return Prospect(LEVEL, behind, max(0.0, core.config.feature_level_delay - self._counted))
+        return PendingLevel(LEVEL, behind, max(0.0, context.config.feature_level_delay - self._elapsed))
 
     def sessions_behind(self) -> int:
         """Return the number of volumes that are open in a client that does not support the cluster's level.
 
         Such clients keep working, so a feature that also needs client support must check this number.
         """
-        level, sessions = self._core.tables.level, self._core.tables.sessions
-        return sum(any(known(each.level) < level for each in of_one.values()) for of_one in sessions.values())
+        level, sessions = self._context.tables.level, self._context.tables.sessions
+        return sum(any(supported_level(each.level) < level for each in of_one.values()) for of_one in sessions.values())
 
     @property
-    def held(self) -> bool:
-        return not self._core.tables.schedulers.get(NAME, self._core.config.schedulers.level)
+    def is_disabled(self) -> bool:
+        return not self._context.tables.schedulers.get(NAME, self._context.config.schedulers.level)
 
     def note(self) -> str:
         """Describe what the next level is waiting for, or return "" if there is no higher level."""
-        prospect = self.prospect()
-        if prospect is None:
+        pending = self.pending_level()
+        if pending is None:
             return ""
-        if prospect.behind:
-            return f"{enumerate_some(prospect.behind)} must be upgraded first"
+        if pending.behind:
+            return f"{join_truncated(pending.behind)} must be upgraded first"
         now = "To raise it now: curve feature-level raise"
-        if self.held:
+        if self.is_disabled:
             return f"the automatic increase is disabled; to enable it: curve scheduler enable {NAME}. {now}"
-        return (
-            f"rises in {prospect.left / 3600:.1f} h; until then a rollback to the previous release is possible. {now}"
-        )
+        return f"rises in {pending.left / 3600:.1f} h; until then a rollback to the previous release is possible. {now}"
 
-    async def round(self) -> None:
+    async def run_once(self) -> None:
         """Update the time for which all daemons have supported the next level, and raise the level when it is due."""
-        core, now = self._core, self._core.clock.monotonic()
-        prospect = self.prospect()
-        if prospect is None or not self._members():
+        context, now = self._context, self._context.clock.monotonic()
+        pending = self.pending_level()
+        if pending is None or not self._members():
             return
-        if prospect.behind:
-            if self._looked is None or self._counted:
-                await self._store(prospect.next, 0.0)
-            self._looked, self._counted = now, 0.0
+        if pending.behind:
+            if self._checked_at is None or self._elapsed:
+                await self._store(pending.next, 0.0)
+            self._checked_at, self._elapsed = now, 0.0
             return
-        self._counted += now - self._looked if self._looked is not None else self._stored(prospect.next)
-        first, self._looked = self._looked is None, now
-        after = core.config.feature_level_delay
-        if self._counted >= after and not self.held:
-            await self._raise(prospect.next)
-        elif first or after > self._counted >= core.tables.counters[_SECONDS.format(prospect.next)] + after / _STEPS:
-            await self._store(prospect.next, self._counted)
+        self._elapsed += now - self._checked_at if self._checked_at is not None else self._stored(pending.next)
+        first, self._checked_at = self._checked_at is None, now
+        after = context.config.feature_level_delay
+        if self._elapsed >= after and not self.is_disabled:
+            await self._raise(pending.next)
+        elif (
+            first
+            or after > self._elapsed >= context.tables.counters[_SECONDS.format(pending.next)] + after / _CHECKPOINTS
+        ):
+            await self._store(pending.next, self._elapsed)
 
     def _stored(self, level: int) -> int:
         """Return the seconds that the previous leader counted, or 0 if that leader did not track feature levels."""
-        tables = self._core.tables
+        tables = self._context.tables
         terms = tables.cluster.terms if tables.cluster is not None else ()
         if len(terms) < 2 or terms[-2][0] != tables.counters.get(_TERM):
             return 0
         return tables.counters.get(_SECONDS.format(level), 0)
 
     async def _store(self, level: int, seconds: float) -> None:
-        cluster = self._core.tables.cluster
+        cluster = self._context.tables.cluster
         term = cluster.terms[-1][0] if cluster is not None and cluster.terms else 0
-        await self._core.state.commit(
-            Counter(name=_SECONDS.format(level), reserved=int(seconds)), Counter(name=_TERM, reserved=term)
+        await self._context.state.commit(
+            CounterRecord(name=_SECONDS.format(level), reserved=int(seconds)), CounterRecord(name=_TERM, reserved=term)
         )
 
     async def raise_now(self) -> None:
@@ -156,30 +157,30 @@ class Levels:
             FailedPrecondition: Some daemons do not support the next level.
             Unavailable: The running MDSs are not known yet.
         """
-        prospect = self.prospect()
-        if prospect is None:
+        pending = self.pending_level()
+        if pending is None:
             return
         if not self._members():
             raise Unavailable(
                 "cannot raise the feature level: this MDS has not discovered the other MDSs yet",
                 todo="Retry in a few seconds",
             )
-        if prospect.behind:
+        if pending.behind:
             raise FailedPrecondition(
-                f"feature level {prospect.next} is not supported by {enumerate_some(prospect.behind)}",
+                f"feature level {pending.next} is not supported by {join_truncated(pending.behind)}",
                 todo="Upgrade them first. If a chunkserver is permanently gone: curve chunkserver drain ID",
             )
-        await self._raise(prospect.next)
+        await self._raise(pending.next)
 
     async def raise_for_first_pool(self) -> None:
         """Raise the level of a cluster that has just got its first pool, unless a daemon is too old for that.
 
         Such a cluster has no data to roll back, and its volumes should be isolated from each other from the start.
         """
-        upgrade = self.prospect()
-        if upgrade is not None and self._members() and not upgrade.behind and not self.held:
+        upgrade = self.pending_level()
+        if upgrade is not None and self._members() and not upgrade.behind and not self.is_disabled:
             await self._raise(upgrade.next)
 
     async def _raise(self, level: int) -> None:
-        await self._core.state.commit(LevelRecord(level=level))
-        self._core.on_event("feature_level_raised", {"feature_level": level})
+        await self._context.state.commit(LevelRecord(level=level))
+        self._context.on_event("feature_level_raised", {"feature_level": level})

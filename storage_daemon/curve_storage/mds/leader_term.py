@@ -12,30 +12,30 @@ from typing import Any, TypeVar
 import structlog
 
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.clock import Clock, to_next
+from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import CurveError, FailedPrecondition, Internal, NotLeader
 from curve_storage.mds import feature_level
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.context import Core, Signer
-from curve_storage.mds.copyset_rpc import CopysetCaller, Target, Transport
-from curve_storage.mds.feature_level import Levels
-from curve_storage.mds.filesystems.registry import Filesystems
+from curve_storage.mds.context import MdsContext, Signer
+from curve_storage.mds.copyset_rpc import CopysetCaller, CopysetLocation, Transport
+from curve_storage.mds.feature_level import FeatureLevelManager
+from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.restore import load_backup
-from curve_storage.mds.restore.procedure import Recovery
-from curve_storage.mds.scheduler_loop import Scheduling
+from curve_storage.mds.restore.procedure import RestoreProcedure
+from curve_storage.mds.scheduler_loop import SchedulerLoop
 from curve_storage.mds.state.records import ClusterRecord
 from curve_storage.mds.state.store import Store
 from curve_storage.mds.state.tables import ClusterState, CopysetKey
 from curve_storage.mds.topology import isolated_leaders
-from curve_storage.mds.topology.heartbeat import Heartbeats
-from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, Lineage
-from curve_storage.mds.topology.registry import Topology
+from curve_storage.mds.topology.heartbeat import HeartbeatHandler
+from curve_storage.mds.topology.metadata_version import STAMP_INTERVAL, MetadataVersionGuard
+from curve_storage.mds.topology.registry import TopologyRegistry
 from curve_storage.mds.volumes import chunk_allocations
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
-from curve_storage.mds.volumes.gc import Cleaner
+from curve_storage.mds.volumes.gc import VolumeGarbageCollector
 from curve_storage.mds.volumes.namespace import Namespace
-from curve_storage.mds.volumes.node_liveness import Presence
+from curve_storage.mds.volumes.node_liveness import NodeLiveness
 from curve_storage.mds.volumes.segments import Segments
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
@@ -45,11 +45,11 @@ log = structlog.get_logger(source="mds.term")
 
 EXPIRY_INTERVAL = 1.0
 CLEANING_INTERVAL = 2.0
-BACKGROUND_SHARE = 5.0
+BACKGROUND_PAUSE_FACTOR = 5.0
 """A background task pauses for at least this multiple of the duration of its last run."""
 
 
-class Term:
+class LeaderTerm:
     """Creates the services of a leadership term and runs their background tasks.
 
     `wait_for_leadership` blocks while it is uncertain whether this MDS is still the leader. No heartbeats or renewals
@@ -71,34 +71,40 @@ class Term:
         rng: random.Random | None = None,
         on_event: Callable[[str, dict[str, object]], None] | None = None,
         members: Callable[[], Mapping[str, int]] = dict,
-        settled: Callable[[], Awaitable[None]] | None = None,
+        wait_for_leadership: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        self._settled = settled
+        self._wait_for_leadership = wait_for_leadership
         self.ended = asyncio.Event()
         self.reason = ""
         self._closed = False
         self._tasks = TaskSet()
         state = ClusterState(store, self._abandoned)
-        self.core = Core(config, clock, state, signer, rng or random.SystemRandom())
+        self.context = MdsContext(config, clock, state, signer, rng or random.SystemRandom())
         if on_event is not None:
-            self.core.on_event = on_event
-        self.core.fencer = caller = CopysetCaller(transport, self._locate, clock)
-        self.sessions = Sessions(self.core)
+            self.context.on_event = on_event
+        self.context.fencer = caller = CopysetCaller(transport, self._locate, clock)
+        self.sessions = Sessions(self.context)
         # Restart the session timers on confirmation, because no client could renew its session before then.
-        self.lineage = Lineage(self.core, transport, on_confirmed=self._listen)
-        self.namespace = Namespace(self.core, self.sessions)
-        self.attachments = Attachments(self.core, self.namespace, self.sessions)
-        self.presence = Presence(self.core, self.sessions, self.attachments)
-        self.allocations = ChunkAllocations(self.core, caller)
-        self.segments = Segments(self.core, self.namespace, self.sessions, self.attachments, self.allocations)
-        self.topology = Topology(self.core, self.lineage)
-        self.heartbeats = Heartbeats(self.core, self.topology, self.lineage)
-        self.scheduling = Scheduling(self.core)
-        self.cleaner = Cleaner(self.core, self.namespace)
-        self.filesystems = Filesystems(self.core)
-        self.levels = Levels(self.core, members)
-        self.recovery = Recovery(
-            self.core, caller, self.lineage, self.namespace, self.sessions, self.allocations, settled
+        self.version_guard = MetadataVersionGuard(self.context, transport, on_confirmed=self._restart_timers)
+        self.namespace = Namespace(self.context, self.sessions)
+        self.attachments = Attachments(self.context, self.namespace, self.sessions)
+        self.node_liveness = NodeLiveness(self.context, self.sessions, self.attachments)
+        self.allocations = ChunkAllocations(self.context, caller)
+        self.segments = Segments(self.context, self.namespace, self.sessions, self.attachments, self.allocations)
+        self.topology = TopologyRegistry(self.context, self.version_guard)
+        self.heartbeats = HeartbeatHandler(self.context, self.topology, self.version_guard)
+        self.scheduler_loop = SchedulerLoop(self.context)
+        self.garbage_collector = VolumeGarbageCollector(self.context, self.namespace)
+        self.filesystems = FilesystemRegistry(self.context)
+        self.feature_levels = FeatureLevelManager(self.context, members)
+        self.restore = RestoreProcedure(
+            self.context,
+            caller,
+            self.version_guard,
+            self.namespace,
+            self.sessions,
+            self.allocations,
+            wait_for_leadership,
         )
 
     async def start(self, *, background: bool = True) -> int:
@@ -107,72 +113,82 @@ class Term:
         Raises:
             CurveError: The records are corrupt or too new, etcd is unavailable, or leadership was lost.
         """
-        count = await self.core.state.load()
-        self.levels.check_own()
-        await self._identify()
-        await self.lineage.begin()
-        self.core.monitor.started = self.core.clock.monotonic()
-        self._listen()
-        if (restore := self.core.tables.restore) is not None:
-            self.core.restoring = str(load_backup.interrupted()) if restore.loading else "the restore has just started"
+        count = await self.context.state.load()
+        self.feature_levels.check_supported()
+        await self._check_cluster_record()
+        await self.version_guard.begin()
+        self.context.monitor.started = self.context.clock.monotonic()
+        self._restart_timers()
+        if (restore := self.context.tables.restore) is not None:
+            self.context.restore_status = (
+                str(load_backup.interrupted_error()) if restore.loading else "the restore has just started"
+            )
             if restore.loading:
-                self.core.state.refuse(load_backup.interrupted())
+                self.context.state.refuse(load_backup.interrupted_error())
                 return count
             if background:
-                self._spawn(self._recovery_loop())
+                self._spawn(self._restore_loop())
         if background:
-            self._spawn(self.lineage.ask())
-            self._spawn(self._lineage_loop())
-            self._spawn(self._loop("schedulers", self.core.config.schedulers.interval, self._schedule, self.core.wake))
+            self._spawn(self.version_guard.request_reports())
+            self._spawn(self._metadata_version_loop())
+            self._spawn(
+                self._loop("schedulers", self.context.config.schedulers.interval, self._schedule, self.context.wake)
+            )
             self._spawn(self._loop("sessions", EXPIRY_INTERVAL, self.sessions.expire))
-            self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.cleaner.round))
-            self._spawn(self._loop("levels", feature_level.INTERVAL, self.levels.round))
-            self._spawn(self._loop("allocations", chunk_allocations.INTERVAL, self.allocations.complete_tables))
-            self._spawn(self._loop("leaders", isolated_leaders.INTERVAL, lambda: isolated_leaders.depose(self.core)))
+            self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.garbage_collector.run_once))
+            self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
+            self._spawn(self._loop("allocations", chunk_allocations.INTERVAL_SECONDS, self.allocations.complete_tables))
+            self._spawn(
+                self._loop(
+                    "leaders",
+                    isolated_leaders.INTERVAL,
+                    lambda: isolated_leaders.replace_isolated_leaders(self.context),
+                )
+            )
         return count
 
-    def _listen(self) -> None:
+    def _restart_timers(self) -> None:
         self.sessions.start()
-        self.presence.start()
+        self.node_liveness.start()
 
-    async def _identify(self) -> None:
+    async def _check_cluster_record(self) -> None:
         """Create the cluster record, or check that the existing one matches the configuration and this version."""
-        core = self.core
-        cluster = core.tables.cluster
-        wanted = core.config.cluster_id
+        context = self.context
+        cluster = context.tables.cluster
+        configured = context.config.cluster_id
         if cluster is None:
-            made = wanted or f"{core.rng.getrandbits(128):032x}"
-            await core.state.commit(
+            cluster_id = configured or f"{context.rng.getrandbits(128):032x}"
+            await context.state.commit(
                 ClusterRecord(
-                    cluster_id=made, created_ms=core.now_ms(), segment_size=SEGMENT_SIZE, chunk_size=CHUNK_SIZE
+                    cluster_id=cluster_id, created_ms=context.now_ms(), segment_size=SEGMENT_SIZE, chunk_size=CHUNK_SIZE
                 )
             )
             return
-        if wanted and wanted != cluster.cluster_id:
+        if configured and configured != cluster.cluster_id:
             raise FailedPrecondition(
-                f"etcd holds the metadata of cluster {cluster.cluster_id}, but the configured cluster_id is {wanted}",
-                where=",".join(core.config.etcd.endpoints),
+                f"etcd holds the metadata of cluster {cluster.cluster_id}, but the configured cluster_id is {configured}",
+                where=",".join(context.config.etcd.endpoints),
                 todo="Correct cluster_id, or the endpoints or prefix of etcd",
             )
         if (cluster.segment_size, cluster.chunk_size) != (SEGMENT_SIZE, CHUNK_SIZE):
             raise FailedPrecondition(
                 f"the cluster uses segments of {cluster.segment_size} bytes and chunks of {cluster.chunk_size} "
                 "bytes, which this MDS does not support",
-                where=",".join(core.config.etcd.endpoints),
+                where=",".join(context.config.etcd.endpoints),
                 todo="Run the version of the MDS that created the cluster",
             )
 
     def resume(self, seconds: float) -> None:
         """Extend all heartbeat and session deadlines after `seconds` in which this MDS rejected requests."""
-        self.core.monitor.excuse(seconds, self.core.clock.monotonic())
-        self.sessions.excuse(seconds)
-        self.recovery.excuse(seconds)
-        self.presence.excuse(seconds)
+        self.context.monitor.extend_deadlines(seconds, self.context.clock.monotonic())
+        self.sessions.extend_deadlines(seconds)
+        self.restore.extend_deadlines(seconds)
+        self.node_liveness.extend_deadlines(seconds)
 
     def close(self) -> None:
         """End the term: cancel the background tasks and make all further commits fail with NotLeader."""
         self._closed = True
-        self.core.state.abandon(NotLeader("this MDS is no longer the leader", todo="Retry the request"))
+        self.context.state.abandon(NotLeader("this MDS is no longer the leader", todo="Retry the request"))
         for task in self._tasks:
             if task.get_name().startswith("loop:"):
                 task.cancel()
@@ -191,16 +207,16 @@ class Term:
         """Run a request to completion even if its caller disconnects, so that no change is left half done."""
         return await asyncio.shield(self._spawn(work))
 
-    async def _recovery_loop(self) -> None:
+    async def _restore_loop(self) -> None:
         try:
-            await self.recovery.persist()
+            await self.restore.run()
         except Exception as error:
             log.exception("the metadata restore failed unexpectedly; resigning so that the next leader restarts it")
-            self.core.state.abandon(Internal(f"the restore failed: {error!r}"))
+            self.context.state.abandon(Internal(f"the restore failed: {error!r}"))
 
-    async def _lineage_loop(self) -> None:
-        await self._loop("stamps", STAMP_INTERVAL, self.lineage.stamp)
-        await self._loop("refused metadata", STAMP_INTERVAL, self.lineage.look_again, refused=True)
+    async def _metadata_version_loop(self) -> None:
+        await self._loop("stamps", STAMP_INTERVAL, self.version_guard.stamp)
+        await self._loop("refused metadata", STAMP_INTERVAL, self.version_guard.recheck_rejected, refused=True)
 
     async def _loop(
         self,
@@ -216,18 +232,18 @@ class Term:
         With `refused`, run it only for as long as the metadata is rejected.
         """
         with suppress(CurveError):
-            await self.lineage.confirmed(math.inf)
-        pause, rest = to_next(interval, self.core.clock.monotonic()), 0.0
-        while not self._closed and (self.core.state.refusal is not None) == refused:
-            if wake is not None and rest <= interval:
+            await self.version_guard.wait_confirmed(math.inf)
+        pause, cooldown = seconds_to_next_tick(interval, self.context.clock.monotonic()), 0.0
+        while not self._closed and (self.context.state.refusal is not None) == refused:
+            if wake is not None and cooldown <= interval:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(wake.wait(), pause)
                 wake.clear()
             else:
                 await asyncio.sleep(pause)
-            if self._settled is not None:
-                await self._settled()
-            began = self.core.clock.monotonic()
+            if self._wait_for_leadership is not None:
+                await self._wait_for_leadership()
+            began = self.context.clock.monotonic()
             try:
                 await work()
             except NotLeader:
@@ -239,19 +255,19 @@ class Term:
                 log.exception("a background task failed; it will be retried", work=name)
             # A run can take long in a very large cluster, and requests wait meanwhile. Pause in proportion to its
             # duration.
-            now = self.core.clock.monotonic()
-            rest = BACKGROUND_SHARE * (now - began)
-            pause = max(to_next(interval, now), rest)
+            now = self.context.clock.monotonic()
+            cooldown = BACKGROUND_PAUSE_FACTOR * (now - began)
+            pause = max(seconds_to_next_tick(interval, now), cooldown)
 
     async def _schedule(self) -> None:
-        self.scheduling.round()
+        self.scheduler_loop.run_once()
         for chunkserver in await self.topology.retire_drained():
             log.info("retired a chunkserver that has finished draining", chunkserver=chunkserver)
 
-    def _locate(self, key: CopysetKey) -> Target:
-        record = self.core.tables.copysets.get(key)
+    def _locate(self, key: CopysetKey) -> CopysetLocation:
+        record = self.context.tables.copysets.get(key)
         if record is None:
-            return Target({}, 0)
-        report = self.core.monitor.leaders.get(key)
-        members = {member: self.core.tables.address_of(member) for member in record.members}
-        return Target(members, report.leader if report else 0)
+            return CopysetLocation({}, 0)
+        report = self.context.monitor.leaders.get(key)
+        members = {member: self.context.tables.address_of(member) for member in record.members}
+        return CopysetLocation(members, report.leader if report else 0)

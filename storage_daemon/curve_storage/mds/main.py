@@ -14,7 +14,7 @@ from curve_storage.clock import SystemClock
 from curve_storage.config import load
 from curve_storage.errors import CurveError
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.daemon import Daemon
+from curve_storage.mds.daemon import MdsDaemon
 from curve_storage.telemetry import logs
 
 EXIT_FAILED = 1
@@ -41,29 +41,29 @@ def main(argv: list[str] | None = None) -> int:
 
 
 async def _serve(config: MdsConfig, path: Path) -> None:
-    daemon = Daemon(config, SystemClock())
+    daemon = MdsDaemon(config, SystemClock())
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, daemon.stop)
-    following = asyncio.create_task(_follow(daemon, path))
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, daemon.stop)
+    reloader = asyncio.create_task(_reload_etcd_endpoints(daemon, path))
     try:
         await daemon.run()
     finally:
-        following.cancel()
+        reloader.cancel()
 
 
-async def _follow(daemon: Daemon, path: Path) -> None:
+async def _reload_etcd_endpoints(daemon: MdsDaemon, path: Path) -> None:
     """Reload the configuration periodically and apply `etcd.endpoints`, the only key that needs no restart."""
-    told = ""
+    last_error = ""
     while True:
         await asyncio.sleep(REREAD_INTERVAL)
         try:
-            daemon.follow((await asyncio.to_thread(load, MdsConfig, path)).etcd.endpoints)
+            daemon.set_etcd_endpoints((await asyncio.to_thread(load, MdsConfig, path)).etcd.endpoints)
         except CurveError as error:
-            if str(error) != told:
-                told = str(error)
+            if str(error) != last_error:
+                last_error = str(error)
                 logs.get("mds").warning(
-                    "failed to reload the configuration; keeping the current etcd endpoints", error=told
+                    "failed to reload the configuration; keeping the current etcd endpoints", error=last_error
                 )
 
 

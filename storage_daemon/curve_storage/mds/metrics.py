@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from curve_storage.mds import health
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.telemetry import metrics
 
 
-class Figures:
+class MdsMetrics:
     """The metrics of one MDS process.
 
     Only the leader updates the cluster-wide gauges. Followers report 0 for `curve_mds_leader`.
@@ -17,7 +17,7 @@ class Figures:
     def __init__(self) -> None:
         self._leader = metrics.gauge("curve_mds_leader", "1 if this MDS is the leader, otherwise 0")
         self._volumes = metrics.gauge("curve_mds_volumes", "Number of volumes, excluding the recycle bin")
-        self._promised = metrics.gauge("curve_mds_volume_size_bytes", "Sum of the sizes of all volumes")
+        self._provisioned = metrics.gauge("curve_mds_volume_size_bytes", "Sum of the sizes of all volumes")
         self._allocated = metrics.gauge(
             "curve_mds_pool_allocated_bytes", "Bytes of the pool that are allocated to volumes", ("pool",)
         )
@@ -35,7 +35,7 @@ class Figures:
             "curve_mds_removals_waiting", "Deleted volumes whose removal is blocked by unavailable chunkservers"
         )
         self._level = metrics.gauge("curve_mds_feature_level", "Feature level of the cluster")
-        self._operators = metrics.counter(
+        self._operations = metrics.counter(
             "curve_mds_operators", "Replica moves and leader transfers, by outcome", ("outcome",)
         )
         self._terms = metrics.counter("curve_mds_terms", "Times this MDS became leader")
@@ -50,32 +50,32 @@ class Figures:
     def event(self, name: str) -> None:
         """Count a scheduler operation's start or outcome, and ignore all other events."""
         if name.startswith("operator_"):
-            self._operators.labels(name.removeprefix("operator_")).inc()
+            self._operations.labels(name.removeprefix("operator_")).inc()
 
-    def collect(self, term: Term) -> None:
+    def collect(self, term: LeaderTerm) -> None:
         """Update the cluster-wide gauges from the state of the current term."""
-        core = term.core
-        now = core.clock.monotonic()
-        self._volumes.set(sum(1 for e in core.tables.entries.values() if not e.directory and not e.deleted_ms))
-        self._promised.set(sum(core.tables.live_bytes.values()))
+        context = term.context
+        now = context.clock.monotonic()
+        self._volumes.set(sum(1 for e in context.tables.entries.values() if not e.directory and not e.deleted_ms))
+        self._provisioned.set(sum(context.tables.live_bytes.values()))
         # Drop the series of pools that have been deleted.
         self._capacity.clear()
         self._allocated.clear()
-        for pool in core.tables.pools.values():
-            self._capacity.labels(pool.name).set(core.pool_capacity(pool))
-            self._allocated.labels(pool.name).set(core.tables.allocated_in(pool.id))
+        for pool in context.tables.pools.values():
+            self._capacity.labels(pool.name).set(context.pool_capacity(pool))
+            self._allocated.labels(pool.name).set(context.tables.allocated_in(pool.id))
         states = {"online": 0, "unstable": 0, "offline": 0}
-        for record in core.tables.chunkservers.values():
+        for record in context.tables.chunkservers.values():
             if record.admin != RETIRED:
-                states[core.monitor.online(record.id, now).name.lower()] += 1
-        for state, number in states.items():
-            self._chunkservers.labels(state).set(number)
-        counts = health.counts(core)
+                states[context.monitor.online(record.id, now).name.lower()] += 1
+        for state, count in states.items():
+            self._chunkservers.labels(state).set(count)
+        counts = health.count_copysets(context)
         self._copysets.labels("all").set(counts.total)
         self._copysets.labels("available").set(counts.available)
         self._copysets.labels("healthy").set(counts.healthy)
-        self._running.set(len(core.operators.running))
+        self._running.set(len(context.operations.running))
         self._sessions.set(term.sessions.count())
-        self._recycled.set(len(core.tables.recycled()))
-        self._level.set(core.tables.level)
-        self._waiting.set(len(term.cleaner.waiting))
+        self._recycled.set(len(context.tables.recycled()))
+        self._level.set(context.tables.level)
+        self._waiting.set(len(term.garbage_collector.blocked))

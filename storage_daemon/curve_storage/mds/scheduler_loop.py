@@ -4,108 +4,108 @@ from __future__ import annotations
 
 from curve_storage.errors import NotFound
 from curve_storage.mds import feature_level
-from curve_storage.mds.context import Core
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.schedulers import copyset_balance, leader_balance, recover, replica_count
 from curve_storage.mds.state.records import CopysetRecord, SchedulerRecord
-from curve_storage.mds.view.builder import RETIRED, view
-from curve_storage.mds.view.model import Step, StepKind, View
-from curve_storage.mds.view.operations import Finished
-from curve_storage.mds.view.reports import Online
+from curve_storage.mds.view.builder import RETIRED, build_view
+from curve_storage.mds.view.model import ClusterView, Step, StepKind
+from curve_storage.mds.view.operations import FinishedOperation
+from curve_storage.mds.view.reports import OnlineState
 
 NAMES = (recover.NAME, replica_count.NAME, copyset_balance.NAME, leader_balance.NAME, feature_level.NAME)
 
 
-class Scheduling:
+class SchedulerLoop:
     """Runs the enabled schedulers and ends operations that have timed out or lost their target."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, context: MdsContext) -> None:
+        self._context = context
 
     def enabled(self, name: str) -> bool:
-        return self._core.scheduler_enabled(name)
+        return self._context.scheduler_enabled(name)
 
-    async def switch(self, name: str, enabled: bool) -> None:
+    async def set_enabled(self, name: str, enabled: bool) -> None:
         """Enable or disable a scheduler persistently, overriding the configuration."""
         if name not in NAMES:
             raise NotFound(
                 f"there is no scheduler named {name!r}", where=name, todo=f"The schedulers are {', '.join(NAMES)}"
             )
-        await self._core.state.commit(SchedulerRecord(name=name, enabled=enabled))
+        await self._context.state.commit(SchedulerRecord(name=name, enabled=enabled))
 
-    def _view(self) -> View:
-        core = self._core
-        return view(
-            core.tables,
-            core.monitor,
-            core.operators.steps(),
-            now=core.clock.monotonic(),
-            per_node=core.config.schedulers.per_chunkserver,
+    def _view(self) -> ClusterView:
+        context = self._context
+        return build_view(
+            context.tables,
+            context.monitor,
+            context.operations.steps(),
+            now=context.clock.monotonic(),
+            per_node=context.config.schedulers.per_chunkserver,
         )
 
-    def round(self) -> list[Step]:
+    def run_once(self) -> list[Step]:
         """Run all enabled schedulers once and return the steps that were started.
 
         No step is started while a new leader is still collecting chunkserver reports.
         """
-        core = self._core
-        now = core.clock.monotonic()
-        for finished in core.operators.expire(now) + self._hopeless(now):
-            self._tell(finished)
-        known = [r.id for r in core.tables.chunkservers.values() if r.admin != RETIRED]
-        if not core.tables.copysets or core.monitor.in_grace(known, now):
+        context = self._context
+        now = context.clock.monotonic()
+        for finished in context.operations.expire(now) + self._cancel_unreachable(now):
+            self._log_finished(finished)
+        known = [r.id for r in context.tables.chunkservers.values() if r.admin != RETIRED]
+        if not context.tables.copysets or context.monitor.in_grace(known, now):
             return []
-        picture = self._view()
-        picture.tried = core.operators.tried
-        config = core.config.schedulers
-        wanted: list[Step] = []
+        cluster_view = self._view()
+        cluster_view.failed_attempts = context.operations.failed_attempts
+        config = context.config.schedulers
+        planned: list[Step] = []
         if self.enabled(recover.NAME):
-            wanted += recover.recover(picture)
+            planned += recover.recover(cluster_view)
         if self.enabled(replica_count.NAME):
-            wanted += replica_count.replica(picture)
+            planned += replica_count.adjust_replica_counts(cluster_view)
         if self.enabled(copyset_balance.NAME):
-            wanted += copyset_balance.drain(picture)
-            wanted += copyset_balance.spread(picture)
-            wanted += copyset_balance.balance(picture, config.balance_tolerance)
+            planned += copyset_balance.drain(cluster_view)
+            planned += copyset_balance.spread(cluster_view)
+            planned += copyset_balance.balance(cluster_view, config.balance_tolerance)
         if self.enabled(leader_balance.NAME):
-            wanted += leader_balance.leaders(picture, config.leader_transfers)
-        return [step for step in wanted if self._begin(step)]
+            planned += leader_balance.balance_leaders(cluster_view, config.leader_transfers)
+        return [step for step in planned if self._begin(step)]
 
     def rapid_leader(self, pool: int) -> int:
         """Balance the leaders of a pool (0 for all) without a concurrency limit, and return the number of transfers."""
-        picture = self._view()
-        if pool and pool not in self._core.tables.pools:
+        cluster_view = self._view()
+        if pool and pool not in self._context.tables.pools:
             raise NotFound("no such pool", where=f"pool {pool}", todo="List them: curve pool list")
-        steps = leader_balance.leaders(picture, len(picture.groups), pool)
+        steps = leader_balance.balance_leaders(cluster_view, len(cluster_view.groups), pool)
         return sum(1 for step in steps if self._begin(step))
 
     def _begin(self, step: Step) -> bool:
-        core = self._core
-        record: CopysetRecord | None = core.tables.copysets.get(step.copyset)
+        context = self._context
+        record: CopysetRecord | None = context.tables.copysets.get(step.copyset)
         # The pool has been deleted in the meantime.
         if record is None:
             return False
-        now, wall = core.clock.monotonic(), core.clock.wall()
-        if not core.operators.add(step, record.epoch, now=now, wall=wall):
+        now, wall = context.clock.monotonic(), context.clock.wall()
+        if not context.operations.add(step, record.epoch, now=now, wall=wall):
             return False
-        core.on_event(
+        context.on_event(
             "operator_started",
             {"copyset": step.copyset, "step": str(step), "scheduler": step.scheduler, "why": step.why},
         )
         return True
 
-    def _hopeless(self, now: float) -> list[Finished]:
+    def _cancel_unreachable(self, now: float) -> list[FinishedOperation]:
         """Cancel and return the operations whose copyset was deleted or whose target has stopped sending heartbeats."""
-        core = self._core
+        context = self._context
         gone = []
-        for key, step in core.operators.steps().items():
-            online = core.monitor.online(step.target, now)
+        for key, step in context.operations.steps().items():
+            online = context.monitor.online(step.target, now)
             leaves = step.kind is StepKind.REMOVE_PEER
-            patience = Online.UNSTABLE if step.kind is StepKind.TRANSFER_LEADER else Online.OFFLINE
-            if key not in core.tables.copysets or (not leaves and online.value >= patience.value):
+            threshold = OnlineState.UNSTABLE if step.kind is StepKind.TRANSFER_LEADER else OnlineState.OFFLINE
+            if key not in context.tables.copysets or (not leaves and online.value >= threshold.value):
                 gone.append(key)
-        return core.operators.cancel(gone, "the target chunkserver is not responding", now)
+        return context.operations.cancel(gone, "the target chunkserver is not responding", now)
 
-    def _tell(self, finished: Finished) -> None:
-        step = finished.operator.step
+    def _log_finished(self, finished: FinishedOperation) -> None:
+        step = finished.operation.step
         fields: dict[str, object] = {"copyset": step.copyset, "step": str(step), "why": finished.why}
-        self._core.on_event(f"operator_{finished.outcome}", fields)
+        self._context.on_event(f"operator_{finished.outcome}", fields)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-MARK: Final = "filesystem"
+MARKER_NAME: Final = "filesystem"
 """The name of the marker object that identifies the file system. A store without it is not the right store."""
-RELEASED: Final = "/released"
+RELEASED_SUFFIX: Final = "/released"
 """The name suffix of an object that marks a mount as released. An object server refuses that mount's token."""
 VOLUME_LABEL: Final = "object-store"
 """The label of a block volume on which object servers keep their objects."""
@@ -18,7 +18,7 @@ VOLUME_LABEL: Final = "object-store"
 
 def release_marker(session: int) -> str:
     """Return the name of the object that marks this mount as released."""
-    return f"{session:016x}{RELEASED}"
+    return f"{session:016x}{RELEASED_SUFFIX}"
 
 
 class ObjectStore(Protocol):

@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import TypeVar
 
 from curve_storage.errors import Corruption, NoSpace, NotFound, Unavailable
-from curve_storage.objectstore.api import MARK
+from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.system.atomic_file import fsync_directory
 
 T = TypeVar("T")
-PAGE = 10_000
+LISTING_PAGE_SIZE = 10_000
 """The number of names in one page of a listing. It is large because each page rescans whole directories."""
-_DAMAGED = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
+_CORRUPTION_ERRNOS = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 """The errors for a bad sector, and those with which ext4 and XFS report damage to their own structures."""
 
 
@@ -35,25 +35,25 @@ class DirectoryStore:
     def __init__(self, root: Path) -> None:
         self._root = root
         self.where = str(root)
-        self._folders: set[str] = set()
+        self._known_directories: set[str] = set()
 
     async def prepare(self) -> None:
-        def make() -> None:
+        def create() -> None:
             self._root.mkdir(mode=0o700, exist_ok=True)
             fsync_directory(self._root.parent)
 
-        await self._run(make)
+        await self._run(create)
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
         await self._run(lambda: self._put(f"{self._root}/{name}", memoryview(data)))
 
     def _put(self, path: str, data: memoryview) -> None:
         """Write and sync one file, using few system calls because each one makes this thread compete for the GIL."""
-        folder, new = os.path.dirname(path), False
-        if folder != self.where and folder not in self._folders:
-            Path(folder).mkdir(mode=0o700, exist_ok=True)
+        directory, new = os.path.dirname(path), False
+        if directory != self.where and directory not in self._known_directories:
+            Path(directory).mkdir(mode=0o700, exist_ok=True)
             fsync_directory(self._root)
-            self._folders.add(folder)
+            self._known_directories.add(directory)
         try:
             try:
                 file, new = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666), True
@@ -70,12 +70,12 @@ class DirectoryStore:
             finally:
                 os.close(file)
         except OSError:
-            self._folders.discard(folder)
+            self._known_directories.discard(directory)
             if new:
                 with suppress(OSError):
                     os.unlink(path)
             raise
-        fsync_directory(folder)
+        fsync_directory(directory)
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
         def read() -> bytes:
@@ -87,11 +87,11 @@ class DirectoryStore:
                 self._root.stat()
                 raise NotFound("there is no such object", where=str(self._root / name)) from None
             except OSError as error:
-                if error.errno not in _DAMAGED or name == MARK:
+                if error.errno not in _CORRUPTION_ERRNOS or name == MARKER_NAME:
                     raise
                 # If the marker is unreadable too, the whole disk has failed and may recover, so the object is not
                 # reported as corrupt.
-                with open(self._root / MARK, "rb") as mark:
+                with open(self._root / MARKER_NAME, "rb") as mark:
                     os.posix_fadvise(mark.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
                     mark.read(1)
                 raise Corruption(
@@ -117,7 +117,7 @@ class DirectoryStore:
                 # The object may have been deleted since the directory was read.
                 with suppress(FileNotFoundError):
                     found.append((name, (self._root / name).stat().st_size))
-                if len(found) == PAGE:
+                if len(found) == LISTING_PAGE_SIZE:
                     break
             return found
 
@@ -133,9 +133,11 @@ class DirectoryStore:
                 continue
             while top > after or after.startswith(top):
                 with os.scandir(self._root / top) as entries:
-                    names = heapq.nsmallest(PAGE, (name for one in entries if (name := top + one.name) > after))
+                    names = heapq.nsmallest(
+                        LISTING_PAGE_SIZE, (name for one in entries if (name := top + one.name) > after)
+                    )
                 yield from names
-                if len(names) < PAGE:
+                if len(names) < LISTING_PAGE_SIZE:
                     break
                 after = names[-1]
 

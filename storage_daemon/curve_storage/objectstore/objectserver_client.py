@@ -23,13 +23,13 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.protocol import MOST_NAMES, Ask, address_of, encode
+from curve_storage.objectstore.protocol import MAX_DELETE_NAMES, ObjectRequest, address_of, encode
 from curve_storage.wire.channel import Channel, ChannelPool
 
 TIMEOUT = 10.0
 """The initial timeout of a request in seconds. It doubles after each timeout."""
-_LONGEST: Final = 160.0
-_HOPS: Final = 5
+_MAX_TIMEOUT: Final = 160.0
+_MAX_HOPS: Final = 5
 """The maximum number of servers that one attempt contacts."""
 RELAY_SECONDS = 60.0
 """Seconds for which requests are relayed through a standby before the holder is tried directly again."""
@@ -38,7 +38,7 @@ _SERVICE_PING_TIMEOUT: Final = 0.4
 _SERVICE_PINGS: Final = 8
 
 
-class RemoteStore:
+class ObjectServerClient:
     """Implements `ObjectStore` on an object server.
 
     Args:
@@ -58,39 +58,45 @@ class RemoteStore:
         self._renew = renew
         self._timeout = TIMEOUT
         self._holder = ""
-        self._doubt = False
+        self._suspect_holder = False
         self._relay_until = 0.0
         self._connecting = asyncio.Lock()
         self._next_search = 0.0
 
     async def prepare(self) -> None:
-        await self._call(protocol.PREPARE, Ask(self._filesystem))
+        await self._call(protocol.PREPARE, ObjectRequest(self._filesystem))
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
-        await self._call(protocol.PUT, Ask(self._filesystem, name, checksum=crc32c(data)), data)
+        await self._call(protocol.PUT, ObjectRequest(self._filesystem, name, checksum=crc32c(data)), data)
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
-        return bytes(await self._call(protocol.GET, Ask(self._filesystem, name, offset, length)))
+        return bytes(await self._call(protocol.GET, ObjectRequest(self._filesystem, name, offset, length)))
 
     async def delete(self, names: list[str]) -> None:
-        for first in range(0, len(names), MOST_NAMES):
-            await self._call(protocol.DELETE, Ask(self._filesystem), encode(names[first : first + MOST_NAMES]))
+        for first in range(0, len(names), MAX_DELETE_NAMES):
+            await self._call(
+                protocol.DELETE, ObjectRequest(self._filesystem), encode(names[first : first + MAX_DELETE_NAMES])
+            )
 
     async def listing(self, after: str) -> list[tuple[str, int]]:
-        return protocol.decode_listing(await self._call(protocol.LIST, Ask(self._filesystem, after), least=_LONGEST))
+        return protocol.decode_listing(
+            await self._call(protocol.LIST, ObjectRequest(self._filesystem, after), min_timeout=_MAX_TIMEOUT)
+        )
 
     async def clear(self) -> None:
-        await self._call(protocol.CLEAR, Ask(self._filesystem), least=_LONGEST)
+        await self._call(protocol.CLEAR, ObjectRequest(self._filesystem), min_timeout=_MAX_TIMEOUT)
 
-    async def _call(self, kind: int, ask: Ask, payload: bytes | memoryview = b"", *, least: float = 0.0) -> memoryview:
+    async def _call(
+        self, kind: int, object_request: ObjectRequest, payload: bytes | memoryview = b"", *, min_timeout: float = 0.0
+    ) -> memoryview:
         """Send a request, renewing an expired token once. `min_timeout` is a lower bound on its timeout in seconds."""
         try:
             try:
-                return await self._attempt(kind, ask, payload, least)
+                return await self._attempt(kind, object_request, payload, min_timeout)
             except Unauthenticated:
                 with suppress(CurveError):
                     await self._renew()
-                return await self._attempt(kind, ask, payload, least)
+                return await self._attempt(kind, object_request, payload, min_timeout)
         except (NotFound, Corruption, NoSpace, InvalidArgument, PermissionDenied):
             raise
         except CurveError as error:
@@ -100,56 +106,61 @@ class RemoteStore:
                 todo=error.todo or "See the log of the object server",
             ) from error
 
-    async def _attempt(self, kind: int, ask: Ask, payload: bytes | memoryview, least: float) -> memoryview:
+    async def _attempt(
+        self, kind: int, object_request: ObjectRequest, payload: bytes | memoryview, min_timeout: float
+    ) -> memoryview:
         """Send a request, following redirects from standbys to the holder."""
         if self._holder and not self._channels.channel(address_of(self._holder)).connected:
             # The holder has exited. Its address may be unassigned by now, and connecting to it would take seconds to
             # fail.
             gone, self._holder = self._holder, ""
             await self._channels.drop(address_of(gone))
-        holder, hops, named = self._holder, _HOPS, False
+        holder, hops, redirected = self._holder, _MAX_HOPS, False
         while True:
             address, hops = address_of(holder) or self._address, hops - 1
-            if self._doubt and not holder:
+            if self._suspect_holder and not holder:
                 await self._connect_to_service()
             channel, timeout = self._channels.channel(address), self._timeout
             relay = asyncio.get_running_loop().time() < self._relay_until
-            connected, meta = channel.connected, encode(replace(ask, holder=holder, doubt=self._doubt, relay=relay))
-            pinging = named and not connected
+            connected, meta = (
+                channel.connected,
+                encode(replace(object_request, holder=holder, suspect_holder=self._suspect_holder, relay=relay)),
+            )
+            pinging = redirected and not connected
             try:
                 # Ping first, so that an unreachable holder does not cost the full timeout.
                 if pinging:
                     await channel.call(protocol.PING, b"", timeout=_HOLDER_PING_TIMEOUT)
                     pinging = False
-                reply = await channel.call(kind, meta, payload, timeout=max(timeout, least))
+                reply = await channel.call(kind, meta, payload, timeout=max(timeout, min_timeout))
             except NotLeader as error:
                 # Another process has the holder's address now, or the holder cannot open the volume.
-                if named and not error.leader:
-                    self._doubt = True
+                if redirected and not error.leader:
+                    self._suspect_holder = True
                 # Drop the connection, because a new one may lead to another server.
                 if holder or not error.leader:
-                    await self._forget(holder, channel)
+                    await self._drop_connection(holder, channel)
                 if not hops:
                     raise
-                holder, named = error.leader, bool(error.leader)
+                holder, redirected = error.leader, bool(error.leader)
             except (Unavailable, DeadlineExceeded) as error:
                 # The server itself returned this error, so the connection works.
                 if error.where != address:
                     raise
-                self._doubt, late = True, isinstance(error, DeadlineExceeded)
-                if late or named:
+                self._suspect_holder, timed_out = True, isinstance(error, DeadlineExceeded)
+                if timed_out or redirected:
                     self._relay_until = asyncio.get_running_loop().time() + RELAY_SECONDS
-                late = late and not pinging
+                timed_out = timed_out and not pinging
                 # The server's machine may have failed silently, and its host name may now resolve to another one.
-                if late:
-                    self._timeout = min(2 * timeout, _LONGEST)
-                if late or holder:
-                    await self._forget(holder, channel)
-                if late or not hops or not (holder or connected):
+                if timed_out:
+                    self._timeout = min(2 * timeout, _MAX_TIMEOUT)
+                if timed_out or holder:
+                    await self._drop_connection(holder, channel)
+                if timed_out or not hops or not (holder or connected):
                     raise
-                holder, named = "", False
+                holder, redirected = "", False
             else:
-                self._holder, self._doubt, self._timeout = holder, False, TIMEOUT
+                self._holder, self._suspect_holder, self._timeout = holder, False, TIMEOUT
                 return reply.payload
 
     async def _connect_to_service(self) -> None:
@@ -174,7 +185,7 @@ class RemoteStore:
                     return
             self._next_search = loop.time() + TIMEOUT
 
-    async def _forget(self, holder: str, channel: Channel) -> None:
+    async def _drop_connection(self, holder: str, channel: Channel) -> None:
         if self._holder == holder:
             self._holder = ""
         await self._channels.drop(channel.address, channel)

@@ -32,18 +32,18 @@ PING: Final = 88
 SUPERSEDED: Final = 89
 """Notify a former holder that another server has taken the volume. The metadata is the former holder's name."""
 
-LARGEST_OBJECT: Final = 4 * MiB
-MOST_NAMES: Final = 1000
+MAX_OBJECT_SIZE: Final = 4 * MiB
+MAX_DELETE_NAMES: Final = 1000
 """The maximum number of names in one DELETE request."""
-_HOLDER: Final = "objects@"
+_HOLDER_PREFIX: Final = "objects@"
 
 for _kind in (PUT, GET, DELETE, LIST, PROBE):
-    frame.declare(_kind, payload=LARGEST_OBJECT)
+    frame.declare(_kind, payload=MAX_OBJECT_SIZE)
 for _kind in (PREPARE, CLEAR, RELIEVE, PING, SUPERSEDED):
     frame.declare(_kind)
 
 
-class Ask(msgspec.Struct, array_like=True):
+class ObjectRequest(msgspec.Struct, array_like=True):
     """The metadata of a client request. It is encoded by position, so new fields go last and need a default.
 
     Attributes:
@@ -56,26 +56,26 @@ class Ask(msgspec.Struct, array_like=True):
 
     filesystem: Annotated[int, Meta(gt=0)]
     name: str = ""
-    offset: Annotated[int, Meta(ge=0, le=LARGEST_OBJECT)] = 0
-    length: Annotated[int, Meta(ge=0, le=LARGEST_OBJECT)] = 0
+    offset: Annotated[int, Meta(ge=0, le=MAX_OBJECT_SIZE)] = 0
+    length: Annotated[int, Meta(ge=0, le=MAX_OBJECT_SIZE)] = 0
     checksum: int = 0
     holder: str = ""
-    doubt: bool = False
+    suspect_holder: bool = False
     relay: bool = False
 
 
 def holder_name(address: str, nonce: str) -> str:
     """Return the name that identifies a server process at the MDS and in redirects. `nonce` is unique per process."""
-    return f"{_HOLDER}{address}/{nonce}"
+    return f"{_HOLDER_PREFIX}{address}/{nonce}"
 
 
 def address_of(holder: str) -> str:
     """Return the host:port in a holder's name, or an empty string if the name is not that of an object server."""
-    return holder.removeprefix(_HOLDER).partition("/")[0] if holder.startswith(_HOLDER) else ""
+    return holder.removeprefix(_HOLDER_PREFIX).partition("/")[0] if holder.startswith(_HOLDER_PREFIX) else ""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode
-decode_ask: Final = msgspec.msgpack.Decoder(Ask).decode
-decode_names: Final = msgspec.msgpack.Decoder(Annotated[list[str], Meta(max_length=MOST_NAMES)]).decode
+decode_request: Final = msgspec.msgpack.Decoder(ObjectRequest).decode
+decode_names: Final = msgspec.msgpack.Decoder(Annotated[list[str], Meta(max_length=MAX_DELETE_NAMES)]).decode
 decode_offsets: Final = msgspec.msgpack.Decoder(list[int]).decode
 decode_listing: Final = msgspec.msgpack.Decoder(list[tuple[str, int]]).decode

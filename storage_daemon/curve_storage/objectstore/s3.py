@@ -15,11 +15,11 @@ import obstore.store
 from obstore.exceptions import BaseError
 
 from curve_storage.errors import Corruption, InvalidArgument, NoSpace, NotFound, Unavailable
-from curve_storage.objectstore.api import MARK
+from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.objectstore.transfers import TransferWindow
 from curve_storage.units import MiB
 
-_SAID = 400
+_MAX_MESSAGE_LENGTH = 400
 """The maximum number of characters of the library's message that an error quotes."""
 _NO_CREDENTIALS = {
     "/latest/api/token": "no access key was configured, and this machine's IAM role could not be fetched",
@@ -80,13 +80,13 @@ def _error_code(error: BaseException) -> str:
 def _describe(error: BaseException) -> str:
     """Return the library's message, followed by the innermost cause of a transport error."""
     summary, _, details = str(error).partition("Debug source:")
-    message = " ".join(summary.split())[:_SAID]
+    message = " ".join(summary.split())[:_MAX_MESSAGE_LENGTH]
     if "TimedOut" in details:
         return f"{message}: the request timed out"
     if certificate := re.search(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)", details):
         return f"{message}: the server's TLS certificate was rejected ({certificate[1]})"
     causes = re.findall(r'(?:message|error): "([^"]+)"', details)
-    return f"{message}: {causes[-1][:_SAID]}" if causes and causes[-1] not in message else message
+    return f"{message}: {causes[-1][:_MAX_MESSAGE_LENGTH]}" if causes and causes[-1] not in message else message
 
 
 class S3Store:
@@ -168,7 +168,7 @@ class S3Store:
             try:
                 await self._uploads.run(upload, self._timeout * max(1, len(data) / _UPLOAD_UNIT))
             except BaseError as error:
-                if name == MARK or not _may_be_permanent(error) or not await self._stays_refused(name, error):
+                if name == MARKER_NAME or not _may_be_permanent(error) or not await self._stays_refused(name, error):
                     raise
                 raise InvalidArgument(
                     f"the S3 server refuses to store this object: {_describe(error)}",
@@ -190,7 +190,7 @@ class S3Store:
         """Raise the library's error if access is denied to the whole bucket, which a new key can cure."""
         if _error_code(error) == "AccessDenied":
             with suppress(NotFound):
-                await self._get_range(MARK, 0, 1)
+                await self._get_range(MARKER_NAME, 0, 1)
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
         with self._errors():
@@ -266,7 +266,7 @@ class S3Store:
         try:
             yield
         except (BaseError, OSError) as error:
-            said = _describe(error)
+            description = _describe(error)
             code = _error_code(error)
             if writing and (code in _FULL_CODES or _status(error) == 507):
                 raise NoSpace(
@@ -276,19 +276,21 @@ class S3Store:
                 ) from error
             if isinstance(error, TimeoutError):
                 raise Unavailable(
-                    f"the store cannot be used: {said}",
+                    f"the store cannot be used: {description}",
                     where=self.where,
                     todo="Check that this machine reaches the server, and the speed of the link",
                 ) from error
-            if lack := next((why for words, why in _NO_CREDENTIALS.items() if words in said), None):
+            if missing_credentials := next(
+                (why for words, why in _NO_CREDENTIALS.items() if words in description), None
+            ):
                 raise Unavailable(
-                    f"there are no credentials for the store: {lack}",
+                    f"there are no credentials for the store: {missing_credentials}",
                     where=self.where,
                     todo="Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; for a CurveFilesystem, name a Secret with "
                     "them in spec.s3.secretRef",
                 ) from error
             raise Unavailable(
-                f"the store cannot be used: {said}",
+                f"the store cannot be used: {description}",
                 where=self.where,
                 todo="Check endpoint, bucket and credentials, and that this machine reaches the server",
             ) from error

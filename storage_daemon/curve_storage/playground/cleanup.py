@@ -33,7 +33,7 @@ def fuse_mounts(root: Path) -> list[Mount]:
     A shared file system can be mounted anywhere. It is recognized by its mount source, which ends with the name of its
     state directory under `root`.
     """
-    ours = {folder.name for folder in (root / "mounts").glob("*")}
+    ours = {directory.name for directory in (root / "mounts").glob("*")}
     return [
         m
         for m in reversed(mounts())
@@ -56,7 +56,7 @@ def unmount_filesystems(root: Path, *, timeout: float = 30.0) -> list[str]:
     return problems
 
 
-def clean(root: Path, *, patience: float = 5.0) -> list[str]:
+def clean(root: Path, *, timeout: float = 5.0) -> list[str]:
     """Remove the mounts and loop devices under `root`, and return a message for each one that remains.
 
     Call this only after the processes that serve them have exited. Pending I/O then fails, so nothing here can hang.
@@ -64,11 +64,11 @@ def clean(root: Path, *, patience: float = 5.0) -> list[str]:
     for mounted in mounts_of_devices(root):
         with contextlib.suppress(CurveError):
             mount.unmount(mounted.target, lazy=True)
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     while True:
         for device in loops_under(root):
             with contextlib.suppress(CurveError, OSError):
-                loop.detach(device, force=True, patience=0.1)
+                loop.detach(device, force=True, timeout=0.1)
         for mounted in fuse_mounts(root):
             with contextlib.suppress(CurveError):
                 mount.unmount(mounted.target, lazy=True)

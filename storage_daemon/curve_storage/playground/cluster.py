@@ -18,19 +18,27 @@ from grpc.aio import AioRpcError
 
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.playground import cleanup, state
-from curve_storage.playground.detach import let_go
-from curve_storage.playground.layout import DEFAULT_POOL_SIZE, Layout, Program, choose_ports, find_etcd, kind_of, names
+from curve_storage.playground.detach import detach_all
+from curve_storage.playground.layout import (
+    DEFAULT_POOL_SIZE,
+    PlaygroundLayout,
+    Program,
+    choose_ports,
+    find_etcd,
+    kind_of,
+    process_names,
+)
 from curve_storage.playground.processes import (
     MARK,
-    Identity,
-    Usage,
-    alive,
+    ProcessIdentity,
+    ProcessUsage,
     command_line,
-    end,
+    find_marked,
     holds_open,
+    is_alive,
     kill,
-    marked,
     spawn,
+    terminate,
     usage,
 )
 from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
@@ -41,7 +49,7 @@ from curve_storage.units import GiB, MiB, format_size
 
 POOL = "default"
 MIN_POOL_SIZE = 512 * MiB
-POLL = 0.1
+POLL_INTERVAL = 0.1
 WRITE_BACK_TIMEOUT = 60.0
 METASERVERS = 3
 META_POOL = "files"
@@ -77,7 +85,7 @@ class ProcessStatus:
     name: str
     pid: int
     running: bool
-    usage: Usage | None
+    usage: ProcessUsage | None
     ports: dict[str, int]
     log: Path
 
@@ -97,21 +105,21 @@ class Playground:
     def exists(self) -> bool:
         return (self.directory / "state.json").exists()
 
-    def layout(self) -> Layout:
+    def layout(self) -> PlaygroundLayout:
         """Load the playground's layout, or raise NotFound if the directory has no playground."""
         known = state.load(self.directory)
         if known is None:
             raise NotFound(
                 "there is no playground", where=str(self.directory), todo="Start one with `curve playground up`"
             )
-        return Layout(self.directory, known)
+        return PlaygroundLayout(self.directory, known)
 
     def status(self) -> list[ProcessStatus]:
         layout = self.layout()
         found = []
-        for name in names(layout.state):
+        for name in process_names(layout.state):
             known = layout.state.identity(name)
-            running = alive(known)
+            running = is_alive(known)
             ports = {k.partition(".")[2]: v for k, v in layout.state.ports.items() if k.partition(".")[0] == name}
             found.append(
                 ProcessStatus(
@@ -125,20 +133,20 @@ class Playground:
             )
         return found
 
-    def identity(self, name: str) -> Identity | None:
+    def identity(self, name: str) -> ProcessIdentity | None:
         """Return the identity of the named process if it is running, or None."""
         known = self.layout().state.identity(name)
-        return known if alive(known) else None
+        return known if is_alive(known) else None
 
-    def processes(self) -> list[Identity]:
+    def processes(self) -> list[ProcessIdentity]:
         """Return all running processes of this playground, including the data processes of volumes and mounts."""
         layout = self.layout()
-        found = {known for name in layout.state.processes if (known := layout.state.identity(name)) and alive(known)}
-        return sorted(found | set(marked(layout.state.mark)), key=lambda known: known.pid)
+        found = {known for name in layout.state.processes if (known := layout.state.identity(name)) and is_alive(known)}
+        return sorted(found | set(find_marked(layout.state.mark)), key=lambda known: known.pid)
 
     # ---- Startup
 
-    async def up(self, options: PlaygroundOptions, *, timeout: float = 60.0) -> Layout:
+    async def up(self, options: PlaygroundOptions, *, timeout: float = 60.0) -> PlaygroundLayout:
         """Start all processes that are not running, and wait until the cluster is healthy.
 
         Raises:
@@ -163,19 +171,19 @@ class Playground:
             deadline = time.monotonic() + timeout
             client = MdsClient(layout.mds_addresses, deadline=2.0)
             try:
-                await self._until_mds(layout, client, deadline)
-                await self._until_pool(layout, client, deadline)
+                await self._wait_for_mds(layout, client, deadline)
+                await self._wait_for_pool(layout, client, deadline)
                 if layout.state.metaservers:
-                    await self._until_meta_pool(layout, client, deadline)
-                await self._until_healthy(layout, client, deadline, began)
+                    await self._wait_for_meta_pool(layout, client, deadline)
+                await self._wait_for_health(layout, client, deadline, began)
             finally:
                 await client.close()
             if layout.state.volumehost:
-                await self._until_volumehost(layout, deadline)
+                await self._wait_for_volumehost(layout, deadline)
             layout.client_file.write_text((self.directory / "config" / "client.yaml").read_text())
             return layout
 
-    def start_missing(self, layout: Layout, leave: Collection[str] = ()) -> list[str]:
+    def start_missing(self, layout: PlaygroundLayout, leave: Collection[str] = ()) -> list[str]:
         """Start every process that is not running and not in `leave`, and return their names.
 
         Each process is recorded in the state file before the next one is started.
@@ -183,14 +191,16 @@ class Playground:
         started = []
         environment = {k: v for k, v in os.environ.items() if not k.startswith("CURVE_")}
         environment[MARK] = layout.state.mark
-        unnoted = [known for known in marked(layout.state.mark) if known not in self._noted(layout)]
+        unrecorded = [
+            known for known in find_marked(layout.state.mark) if known not in self._recorded_processes(layout)
+        ]
         for program in layout.programs().values():
-            if program.name in leave or alive(layout.state.identity(program.name)):
+            if program.name in leave or is_alive(layout.state.identity(program.name)):
                 continue
-            twin = next((known for known in unnoted if command_line(known.pid) == program.argv), None)
+            running_copy = next((known for known in unrecorded if command_line(known.pid) == program.argv), None)
             # An earlier `up` was interrupted after starting this process but before recording it.
-            if twin is not None:
-                layout.state.processes[program.name] = (twin.pid, twin.started)
+            if running_copy is not None:
+                layout.state.processes[program.name] = (running_copy.pid, running_copy.started)
                 continue
             if program.name == "keeper":
                 self._clean_dead_mounts(layout)
@@ -202,15 +212,15 @@ class Playground:
         state.save(self.directory, layout.state)
         return started
 
-    def _prepare(self, options: PlaygroundOptions) -> Layout:
+    def _prepare(self, options: PlaygroundOptions) -> PlaygroundLayout:
         known = state.load(self.directory)
         if known is None:
             count = 3 if options.chunkservers is None else options.chunkservers
             size = DEFAULT_POOL_SIZE if options.pool_size is None else options.pool_size
-            _check_shape(count, size)
+            _check_size(count, size)
             wanted = options.volumehost if options.volumehost is not None else os.geteuid() == 0
             places = dict(options.places or {})
-            known = state.State(
+            known = state.PlaygroundState(
                 mark=state.new_mark(),
                 chunkservers=count,
                 pool_size=size,
@@ -229,7 +239,7 @@ class Playground:
             known.file_cache = dict(options.file_cache)
         adds_files = options.files and not known.metaservers
         known.metaservers = METASERVERS if adds_files else known.metaservers
-        layout = Layout(self.directory, known)
+        layout = PlaygroundLayout(self.directory, known)
         if known.volumehost:
             if os.geteuid() != 0:
                 raise FailedPrecondition(
@@ -239,18 +249,18 @@ class Playground:
                 raise InvalidArgument(
                     "the path is too long for Unix sockets", where=str(self.directory), todo="Choose a shorter --dir"
                 )
-        running = [name for name in known.processes if alive(known.identity(name))]
+        running = [name for name in known.processes if is_alive(known.identity(name))]
         if not running:
-            self._end_strays(known)
-        choose_ports(known, anew=not running)
+            self._stop_orphans(known)
+        choose_ports(known, replace_taken=not running)
         state.save(self.directory, known)
         layout.write()
         # Stop the MDSs, so that they are restarted with the new `file_store` setting.
         if adds_files:
-            end([found for name in running if kind_of(name) == "mds" and (found := known.identity(name))])
+            terminate([found for name in running if kind_of(name) == "mds" and (found := known.identity(name))])
         return layout
 
-    def _check_same(self, known: state.State, options: PlaygroundOptions) -> None:
+    def _check_same(self, known: state.PlaygroundState, options: PlaygroundOptions) -> None:
         if options.chunkservers is not None and options.chunkservers != known.chunkservers:
             raise FailedPrecondition(
                 f"this playground has {known.chunkservers} chunkservers, not {options.chunkservers}",
@@ -265,55 +275,57 @@ class Playground:
                 todo="Run `curve playground down --delete` first, or choose another --dir",
             )
 
-    def _check_space(self, wanted: state.State) -> None:
+    def _check_space(self, wanted: state.PlaygroundState) -> None:
         """Raise NoSpace if the chunkservers stored in the playground's directory could outgrow its file system."""
-        here = sum(1 for n in range(1, wanted.chunkservers + 1) if not wanted.place(f"chunkserver{n}").data)
-        most = here * (wanted.pool_size + wanted.log_size) + GiB // 2
+        local_count = sum(1 for n in range(1, wanted.chunkservers + 1) if not wanted.place(f"chunkserver{n}").data)
+        max_bytes = local_count * (wanted.pool_size + wanted.log_size) + GiB // 2
         free = shutil.disk_usage(self.directory).free
-        if free < most:
+        if free < max_bytes:
             raise NoSpace(
-                f"not enough disk space: {here} chunkservers of {format_size(wanted.pool_size)} may grow to "
-                f"{format_size(most)} with their logs, but only {format_size(free)} is free",
+                f"not enough disk space: {local_count} chunkservers of {format_size(wanted.pool_size)} may grow to "
+                f"{format_size(max_bytes)} with their logs, but only {format_size(free)} is free",
                 where=str(self.directory),
                 todo="Free up space, or choose a smaller --pool-size or another --dir",
             )
 
-    def _end_strays(self, known: state.State) -> None:
+    def _stop_orphans(self, known: state.PlaygroundState) -> None:
         """Terminate data processes that have outlived all daemons, because nothing would supervise them."""
-        strays = marked(known.mark)
-        if strays:
-            self._progress(f"stopping {len(strays)} processes left over from a crash")
-            end(strays, patience=1.0)
+        orphans = find_marked(known.mark)
+        if orphans:
+            self._progress(f"stopping {len(orphans)} processes left over from a crash")
+            terminate(orphans, timeout=1.0)
 
-    def _clean_dead_mounts(self, layout: Layout) -> None:
+    def _clean_dead_mounts(self, layout: PlaygroundLayout) -> None:
         """Remove FUSE mounts and loop devices that no process can serve any more.
 
         If any process still has /dev/fuse open, they are kept: live data processes continue to serve, and pass their
         file descriptors to the new keeper.
         """
         root = layout.host_root
-        if any(holds_open(known.pid, "/dev/fuse") for known in marked(layout.state.mark)):
+        if any(holds_open(known.pid, "/dev/fuse") for known in find_marked(layout.state.mark)):
             return
         if cleanup.loops_under(root) or cleanup.fuse_mounts(root):
             self._progress("removing mounts left over from a crash")
             host = layout.state.identity("volumehost")
-            others = [known for known in marked(layout.state.mark) if known not in self._noted(layout)]
-            end([*others, *([host] if host is not None else [])], patience=1.0)
+            others = [
+                known for known in find_marked(layout.state.mark) if known not in self._recorded_processes(layout)
+            ]
+            terminate([*others, *([host] if host is not None else [])], timeout=1.0)
             cleanup.clean(root)
 
-    def _noted(self, layout: Layout) -> set[Identity]:
+    def _recorded_processes(self, layout: PlaygroundLayout) -> set[ProcessIdentity]:
         return {known for name in layout.state.processes if (known := layout.state.identity(name)) is not None}
 
     # ---- Waiting for readiness
 
-    async def _until_mds(self, layout: Layout, client: MdsClient, deadline: float) -> None:
+    async def _wait_for_mds(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
         async def ready() -> str | None:
             await client.admin.GetStatus(mds_pb2.Empty(), timeout=2.0)
             return None
 
-        await self._until("the MDS to elect a leader", layout, deadline, ready)
+        await self._wait_until("the MDS to elect a leader", layout, deadline, ready)
 
-    async def _until_pool(self, layout: Layout, client: MdsClient, deadline: float) -> None:
+    async def _wait_for_pool(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
         count = layout.state.chunkservers
 
         async def registered() -> str | None:
@@ -321,7 +333,7 @@ class Playground:
             online = _online(reply, mds_pb2.POOL_KIND_BLOCK)
             return None if online >= count else f"{online} of {count} chunkservers are online"
 
-        await self._until("the chunkservers to register", layout, deadline, registered)
+        await self._wait_until("the chunkservers to register", layout, deadline, registered)
         pools = await client.topology.ListPools(mds_pb2.Empty(), timeout=5.0)
         if any(pool.name == POOL and pool.copysets_healthy for pool in pools.pools):
             return
@@ -333,9 +345,9 @@ class Playground:
             await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
             return None
 
-        await self._until("the pool to be created", layout, deadline, created)
+        await self._wait_until("the pool to be created", layout, deadline, created)
 
-    async def _until_meta_pool(self, layout: Layout, client: MdsClient, deadline: float) -> None:
+    async def _wait_for_meta_pool(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
         async def created() -> str | None:
             # A playground is never rolled back to an older release, so there is no reason to wait.
             await client.admin.RaiseFeatureLevel(mds_pb2.Empty(), timeout=5.0)
@@ -346,9 +358,11 @@ class Playground:
             await client.topology.CreatePool(request, timeout=max(2.0, min(20.0, deadline - time.monotonic())))
             return None
 
-        await self._until("the metaservers", layout, deadline, created)
+        await self._wait_until("the metaservers", layout, deadline, created)
 
-    async def _until_healthy(self, layout: Layout, client: MdsClient, deadline: float, began: float) -> None:
+    async def _wait_for_health(
+        self, layout: PlaygroundLayout, client: MdsClient, deadline: float, began: float
+    ) -> None:
         """Wait until the cluster is healthy and every newly started daemon has reported since the wall time `began`.
 
         Without the second condition, the MDS could report the health from before a crash.
@@ -356,18 +370,18 @@ class Playground:
 
         async def healthy() -> str | None:
             known = await client.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=2.0)
-            heard = {one.address for one in known.chunkservers if one.last_heartbeat_ms >= began * 1000}
+            reported = {one.address for one in known.chunkservers if one.last_heartbeat_ms >= began * 1000}
             for name in sorted(self._started):
-                if f"{name}.data" in layout.state.ports and layout.address(f"{name}.data") not in heard:
+                if f"{name}.data" in layout.state.ports and layout.address(f"{name}.data") not in reported:
                     return f"{name} has not reported yet"
             reply = await client.admin.GetStatus(mds_pb2.Empty(), timeout=2.0)
             if reply.health == "healthy":
                 return None
             return "; ".join(reason.message for reason in reply.reasons) or str(reply.health)
 
-        await self._until("the cluster to be healthy", layout, deadline, healthy)
+        await self._wait_until("the cluster to be healthy", layout, deadline, healthy)
 
-    async def _until_volumehost(self, layout: Layout, deadline: float) -> None:
+    async def _wait_for_volumehost(self, layout: PlaygroundLayout, deadline: float) -> None:
         async def answers() -> str | None:
             async with unix_channel(layout.host_socket) as channel:
                 stub = volumehost_pb2_grpc.VolumeHostStub(channel)
@@ -377,10 +391,10 @@ class Playground:
                     raise from_rpc_error(error, where=str(layout.host_socket)) from None
             return None
 
-        await self._until("the volume host", layout, deadline, answers)
+        await self._wait_until("the volume host", layout, deadline, answers)
 
-    async def _until(
-        self, what: str, layout: Layout, deadline: float, check: Callable[[], Awaitable[str | None]]
+    async def _wait_until(
+        self, what: str, layout: PlaygroundLayout, deadline: float, check: Callable[[], Awaitable[str | None]]
     ) -> None:
         """Poll `check` until it returns None. Its result or its CurveError is shown as the reason for waiting."""
         self._progress(f"waiting for {what}")
@@ -392,13 +406,13 @@ class Playground:
                 reason = str(error)
             if reason is None:
                 return
-            dead = [p for p in layout.programs().values() if not alive(layout.state.identity(p.name))]
+            dead = [p for p in layout.programs().values() if not is_alive(layout.state.identity(p.name))]
             # This process was still exiting from an earlier kill when `up` found it alive.
             if dead and dead[0].name not in self._started:
                 self._started |= set(self.start_missing(layout))
                 continue
             if dead:
-                raise self._ended(dead[0])
+                raise self._exited_error(dead[0])
             if time.monotonic() >= deadline:
                 raise Unavailable(
                     f"timed out waiting for {what}: {reason}",
@@ -408,9 +422,9 @@ class Playground:
             if reason[:40] != shown:
                 shown = reason[:40]
                 self._progress(f"waiting for {what}: {reason[:100]}")
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_INTERVAL)
 
-    def _ended(self, program: Program) -> Unavailable:
+    def _exited_error(self, program: Program) -> Unavailable:
         return Unavailable(
             f"{program.name} has exited; its last log lines are:\n{last_lines(program.log)}\n",
             where=str(self.directory),
@@ -434,13 +448,13 @@ class Playground:
             problems = []
             if cleanup.mounts_of_devices(layout.host_root):
                 self._progress("unmounting file systems on volumes")
-                whole = all(alive(layout.state.identity(name)) for name in names(layout.state))
+                whole = all(is_alive(layout.state.identity(name)) for name in process_names(layout.state))
                 timeout = WRITE_BACK_TIMEOUT if whole else 5.0
                 problems += await asyncio.to_thread(cleanup.unmount_filesystems, layout.host_root, timeout=timeout)
-            if alive(layout.state.identity("volumehost")):
-                problems += await let_go(layout, self._progress)
+            if is_alive(layout.state.identity("volumehost")):
+                problems += await detach_all(layout, self._progress)
             self._progress("stopping processes")
-            problems += self._end_all(layout)
+            problems += self._stop_all(layout)
             problems += cleanup.clean(layout.host_root)
             layout.state.processes.clear()
             state.save(self.directory, layout.state)
@@ -450,25 +464,25 @@ class Playground:
                 self._delete()
             return problems
 
-    def _end_all(self, layout: Layout) -> list[str]:
+    def _stop_all(self, layout: PlaygroundLayout) -> list[str]:
         """Stop all processes in reverse order of startup, so that none loses a dependency while it is running."""
-        noted = self._noted(layout)
-        data = [known for known in marked(layout.state.mark) if known not in noted]
-        left: list[Identity] = []
+        recorded = self._recorded_processes(layout)
+        data = [known for known in find_marked(layout.state.mark) if known not in recorded]
+        left: list[ProcessIdentity] = []
         host = layout.state.identity("volumehost")
         if host is not None:
             # Stop the volume host first, because it would restart the data processes.
-            left += end([host])
-        left += end(data)
-        kinds: dict[str, list[Identity]] = {}
+            left += terminate([host])
+        left += terminate(data)
+        kinds: dict[str, list[ProcessIdentity]] = {}
         for name in layout.state.processes:
             known = layout.state.identity(name)
             if known is not None:
                 kinds.setdefault(kind_of(name), []).append(known)
         for kind in ("keeper", "metaserver", "chunkserver", "mds", "etcd"):
-            left += end(kinds.get(kind, []))
-        left += end(marked(layout.state.mark))
-        return [f"process {known.pid} did not exit after SIGKILL" for known in left if alive(known)]
+            left += terminate(kinds.get(kind, []))
+        left += terminate(find_marked(layout.state.mark))
+        return [f"process {known.pid} did not exit after SIGKILL" for known in left if is_alive(known)]
 
     def kill_all(self) -> int:
         """Send SIGKILL to all processes to simulate a crash, wait for them to exit, and return their number."""
@@ -490,7 +504,7 @@ def _online(reply: mds_pb2.ListChunkServersReply, kind: int) -> int:
     return sum(1 for c in reply.chunkservers if c.kind == kind and c.online == mds_pb2.ONLINE_STATE_ONLINE)
 
 
-def _check_shape(chunkservers: int, pool_size: int) -> None:
+def _check_size(chunkservers: int, pool_size: int) -> None:
     if not 1 <= chunkservers <= 32:
         raise InvalidArgument(
             f"a playground cannot have {chunkservers} chunkservers", todo="Choose 1 to 32; 3 replicas need at least 3"

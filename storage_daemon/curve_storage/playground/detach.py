@@ -7,7 +7,7 @@ from collections.abc import Callable
 from grpc.aio import AioRpcError
 
 from curve_storage.errors import CurveError
-from curve_storage.playground.layout import NODE, Layout
+from curve_storage.playground.layout import NODE, PlaygroundLayout
 from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error
@@ -17,34 +17,34 @@ DETACH_TIMEOUT = 20.0
 _UNMOUNT_TIMEOUT = 45.0
 
 
-async def let_go(layout: Layout, progress: Callable[[str], None]) -> list[str]:
+async def detach_all(layout: PlaygroundLayout, progress: Callable[[str], None]) -> list[str]:
     """Forcibly unmount and detach everything that the volume host serves, and return a message for each failure."""
     problems = []
     client = MdsClient(layout.mds_addresses, deadline=3.0)
     try:
         async with unix_channel(layout.host_socket) as channel:
-            host, everything = volumehost_pb2_grpc.VolumeHostStub(channel), volumehost_pb2.ListRequest()
+            host, list_request = volumehost_pb2_grpc.VolumeHostStub(channel), volumehost_pb2.ListRequest()
             try:
-                attached = (await host.List(everything, timeout=5.0)).attachments
+                attached = (await host.List(list_request, timeout=5.0)).attachments
                 for mount in (
-                    (await host.ListMounts(everything, timeout=5.0)).mounts if layout.state.metaservers else ()
+                    (await host.ListMounts(list_request, timeout=5.0)).mounts if layout.state.metaservers else ()
                 ):
                     progress(f"unmounting {mount.path}")
                     unmount = volumehost_pb2.UnmountRequest(path=mount.path, force=True)
                     await host.UnmountFilesystem(unmount, timeout=_UNMOUNT_TIMEOUT)
             except AioRpcError as error:
                 return [str(from_rpc_error(error, where="volume host"))]
-            for one in attached:
-                progress(f"detaching {one.path}")
+            for attachment in attached:
+                progress(f"detaching {attachment.path}")
                 try:
-                    request = volumehost_pb2.DetachRequest(volume_id=one.volume_id, force=True)
+                    request = volumehost_pb2.DetachRequest(volume_id=attachment.volume_id, force=True)
                     await host.Detach(request, timeout=DETACH_TIMEOUT)
-                    release = mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=one.volume_id), node=NODE)
+                    release = mds_pb2.ReleaseVolumeRequest(volume=mds_pb2.VolumeRef(id=attachment.volume_id), node=NODE)
                     await client.namespace.ReleaseVolume(release, timeout=3.0)
                 except AioRpcError as error:
-                    problems.append(f"{one.path}: {from_rpc_error(error, where='volume host')}")
+                    problems.append(f"{attachment.path}: {from_rpc_error(error, where='volume host')}")
                 except CurveError as error:
-                    problems.append(f"{one.path}: {error}")
+                    problems.append(f"{attachment.path}: {error}")
     finally:
         await client.close()
     return problems

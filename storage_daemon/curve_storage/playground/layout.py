@@ -14,7 +14,7 @@ from typing import Any
 import yaml
 
 from curve_storage.errors import NotFound, ResourceExhausted
-from curve_storage.playground.state import State
+from curve_storage.playground.state import PlaygroundState
 from curve_storage.units import GiB, MiB
 from curve_storage.wire.token import Keyring
 
@@ -26,7 +26,7 @@ PORTS = range(21000, 32000)
 LOG_SEGMENT = 16 * MiB
 READY_CHUNKS = 4
 # The maximum length of a Unix socket path in bytes (`sun_path` without its terminator).
-LONGEST_SOCKET = 107
+MAX_SOCKET_PATH_BYTES = 107
 _NEEDED_SOCKET = "volumehost/volumes/1000000/control.sock.new"
 _MOUNT_SOCKET = "volumehost/mounts/0123456789abcdef/control.10000"
 
@@ -62,7 +62,7 @@ def find_etcd() -> str:
     )
 
 
-def names(state: State) -> list[str]:
+def process_names(state: PlaygroundState) -> list[str]:
     """Return the names of the playground's processes in startup order."""
     found = ["etcd", *(f"mds{n}" for n in range(1, MDS_COUNT + 1))]
     found += [f"chunkserver{n}" for n in range(1, state.chunkservers + 1)]
@@ -72,7 +72,7 @@ def names(state: State) -> list[str]:
     return found
 
 
-def needed_ports(state: State) -> list[str]:
+def needed_ports(state: PlaygroundState) -> list[str]:
     found = ["etcd.client", "etcd.peer"]
     for n in range(1, MDS_COUNT + 1):
         found += [f"mds{n}.grpc", f"mds{n}.http"]
@@ -85,7 +85,7 @@ def needed_ports(state: State) -> list[str]:
     return found
 
 
-def choose_ports(state: State, *, anew: bool, rng: random.Random | None = None) -> None:
+def choose_ports(state: PlaygroundState, *, replace_taken: bool, rng: random.Random | None = None) -> None:
     """Assign a free port to each listener that has none. With `replace_taken`, also replace ports that are in use.
 
     The ports are below the kernel's ephemeral range, because an outgoing connection could otherwise take the port of a
@@ -99,7 +99,7 @@ def choose_ports(state: State, *, anew: bool, rng: random.Random | None = None) 
     try:
         for name in needed_ports(state):
             port = state.ports.get(name, 0)
-            if port and (not anew or _free(port, held)):
+            if port and (not replace_taken or _free(port, held)):
                 continue
             candidates = [n for n in rng.sample(PORTS, 2000) if n not in state.ports.values()]
             found = next((n for n in candidates if _free(n, held)), None)
@@ -144,10 +144,10 @@ DAEMON_MODULES = {
 """The module that `python -m` runs for each kind of daemon."""
 
 
-class Layout:
+class PlaygroundLayout:
     """The paths, addresses and configuration files of the playground in `directory`."""
 
-    def __init__(self, directory: Path, state: State) -> None:
+    def __init__(self, directory: Path, state: PlaygroundState) -> None:
         self.directory = directory
         self.state = state
         self.logs = directory / "logs"
@@ -172,7 +172,7 @@ class Layout:
     @property
     def socket_too_long(self) -> bool:
         needed = _MOUNT_SOCKET if self.state.metaservers else _NEEDED_SOCKET
-        return len(os.fsencode(self.directory / needed)) > LONGEST_SOCKET
+        return len(os.fsencode(self.directory / needed)) > MAX_SOCKET_PATH_BYTES
 
     def write(self) -> None:
         """Create all directories and write all configuration files, leaving existing data untouched."""
@@ -187,8 +187,8 @@ class Layout:
             self.chunkserver_data(n).mkdir(exist_ok=True)
             self._yaml(f"config/chunkserver{n}.yaml", self._chunkserver(n))
         for n in range(1, self.state.metaservers + 1):
-            for folder in (self.objects, self.directory / f"metaserver{n}"):
-                folder.mkdir(exist_ok=True)
+            for path_to_create in (self.objects, self.directory / f"metaserver{n}"):
+                path_to_create.mkdir(exist_ok=True)
             self._yaml(f"config/metaserver{n}.yaml", self._metaserver(n))
         self._yaml("config/client.yaml", {"mds": self.mds_addresses})
         if self.state.volumehost:
@@ -198,7 +198,7 @@ class Layout:
     def programs(self) -> dict[str, Program]:
         """Return the processes to start, by name and in startup order."""
         found: dict[str, Program] = {}
-        for name in names(self.state):
+        for name in process_names(self.state):
             found[name] = Program(
                 name,
                 self._argv(name, kind_of(name)),

@@ -22,7 +22,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True)
-class Identity:
+class ProcessIdentity:
     """A PID and its start time (clock ticks since boot, field 22 of /proc/PID/stat), unique until the next reboot."""
 
     pid: int
@@ -30,7 +30,7 @@ class Identity:
 
 
 @dataclass(frozen=True)
-class Usage:
+class ProcessUsage:
     # The state letter in /proc/PID/stat, such as R, S, D, T or Z.
     """The state and resource usage of a process."""
 
@@ -49,7 +49,7 @@ def _stat(pid: int) -> list[str] | None:
     return text[text.rindex(")") + 2 :].split()
 
 
-def identity(pid: int) -> Identity | None:
+def identity(pid: int) -> ProcessIdentity | None:
     """Return the identity of a process, or None if it has exited.
 
     A zombie counts as exited only once its other threads are gone, because until then it holds its ports and locks.
@@ -57,19 +57,19 @@ def identity(pid: int) -> Identity | None:
     fields = _stat(pid)
     if fields is None or (fields[0] in ("Z", "X") and int(fields[17]) <= 1):
         return None
-    return Identity(pid, int(fields[19]))
+    return ProcessIdentity(pid, int(fields[19]))
 
 
-def alive(known: Identity | None) -> bool:
+def is_alive(known: ProcessIdentity | None) -> bool:
     return known is not None and identity(known.pid) == known
 
 
-def usage(pid: int) -> Usage | None:
+def usage(pid: int) -> ProcessUsage | None:
     fields = _stat(pid)
     if fields is None:
         return None
     page = os.sysconf("SC_PAGE_SIZE")
-    return Usage(fields[0], (int(fields[11]) + int(fields[12])) / _TICKS, int(fields[21]) * page)
+    return ProcessUsage(fields[0], (int(fields[11]) + int(fields[12])) / _TICKS, int(fields[21]) * page)
 
 
 def command_line(pid: int) -> list[str]:
@@ -97,7 +97,7 @@ def holds_open(pid: int, path: str) -> bool:
     return False
 
 
-def spawn(argv: list[str], log: Path, environment: dict[str, str], namespace: str = "") -> Identity:
+def spawn(argv: list[str], log: Path, environment: dict[str, str], namespace: str = "") -> ProcessIdentity:
     """Start a process in a new session, appending its output to `log`, or raise Unavailable.
 
     `namespace` is the path of a network namespace in which to start it.
@@ -124,13 +124,13 @@ def spawn(argv: list[str], log: Path, environment: dict[str, str], namespace: st
     started = identity(child.pid)
     # The process is meant to outlive this one and is monitored through /proc. This stops Popen from tracking it.
     child.returncode = 0
-    return started or Identity(child.pid, -1)
+    return started or ProcessIdentity(child.pid, -1)
 
 
-def marked(mark: str, *, variable: str = MARK) -> list[Identity]:
+def find_marked(mark: str, *, variable: str = MARK) -> list[ProcessIdentity]:
     """Return all other running processes whose environment contains the mark."""
     wanted = f"{variable}={mark}".encode()
-    found: list[Identity] = []
+    found: list[ProcessIdentity] = []
     for entry in os.listdir("/proc"):
         if not entry.isdigit() or int(entry) == os.getpid():
             continue
@@ -145,41 +145,41 @@ def marked(mark: str, *, variable: str = MARK) -> list[Identity]:
     return found
 
 
-def end(processes: Iterable[Identity], *, patience: float = 5.0) -> list[Identity]:
+def terminate(processes: Iterable[ProcessIdentity], *, timeout: float = 5.0) -> list[ProcessIdentity]:
     """Send SIGTERM, and SIGKILL after `timeout` seconds. Return the processes that have still not exited."""
-    remaining = [known for known in processes if alive(known)]
+    remaining = [known for known in processes if is_alive(known)]
     for known in remaining:
         send(known, signal.SIGTERM)
         # A stopped process would not handle SIGTERM.
         send(known, signal.SIGCONT)
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
     return kill(_wait(remaining, deadline))
 
 
-def kill(processes: list[Identity]) -> list[Identity]:
+def kill(processes: list[ProcessIdentity]) -> list[ProcessIdentity]:
     """Send SIGKILL to all processes, and return those that do not exit because of uninterruptible sleep."""
     for known in processes:
         send(known, signal.SIGKILL)
     return _wait(processes, time.monotonic() + 5.0)
 
 
-def send(known: Identity, number: int) -> bool:
+def send(known: ProcessIdentity, signum: int) -> bool:
     """Send a signal, or return False if the process has exited.
 
     The check and the signal are not atomic, but a PID is not reused that quickly.
     """
-    if not alive(known):
+    if not is_alive(known):
         return False
     try:
-        os.kill(known.pid, number)
+        os.kill(known.pid, signum)
     except ProcessLookupError:
         return False
     return True
 
 
-def _wait(processes: list[Identity], deadline: float) -> list[Identity]:
+def _wait(processes: list[ProcessIdentity], deadline: float) -> list[ProcessIdentity]:
     while True:
-        processes = [known for known in processes if alive(known)]
+        processes = [known for known in processes if is_alive(known)]
         if not processes or time.monotonic() >= deadline:
             return processes
         time.sleep(0.02)

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from curve_storage.errors import FailedPrecondition, InUse
-from curve_storage.playground.processes import Identity
+from curve_storage.playground.processes import ProcessIdentity
 from curve_storage.units import MiB
 
 LOG_SIZE = 256 * MiB
@@ -34,7 +34,7 @@ class Place(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     data: str = ""
 
 
-class State(msgspec.Struct, forbid_unknown_fields=True):
+class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     """The contents of `state.json`. Fields are stored by name.
 
     Attributes:
@@ -58,21 +58,21 @@ class State(msgspec.Struct, forbid_unknown_fields=True):
     file_cache: dict[str, bool | float | str] = {}
 
     def place(self, name: str) -> Place:
-        return self.places.get(name, _AT_HOME)
+        return self.places.get(name, _DEFAULT_PLACE)
 
-    def identity(self, name: str) -> Identity | None:
+    def identity(self, name: str) -> ProcessIdentity | None:
         known = self.processes.get(name)
-        return Identity(*known) if known is not None else None
+        return ProcessIdentity(*known) if known is not None else None
 
 
-_AT_HOME = Place()
+_DEFAULT_PLACE = Place()
 
 
-def load(directory: Path) -> State | None:
+def load(directory: Path) -> PlaygroundState | None:
     """Read the state file, or return None if the directory has no playground."""
     path = directory / "state.json"
     try:
-        return msgspec.json.decode(path.read_bytes(), type=State)
+        return msgspec.json.decode(path.read_bytes(), type=PlaygroundState)
     except FileNotFoundError:
         return None
     except (OSError, msgspec.MsgspecError) as error:
@@ -83,7 +83,7 @@ def load(directory: Path) -> State | None:
         ) from error
 
 
-def save(directory: Path, state: State) -> None:
+def save(directory: Path, state: PlaygroundState) -> None:
     """Write the state file atomically."""
     path = directory / "state.json"
     temporary = directory / ".state.json.new"

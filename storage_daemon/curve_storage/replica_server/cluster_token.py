@@ -5,11 +5,11 @@ from __future__ import annotations
 from curve_storage.clock import Clock
 from curve_storage.wire.token import CLUSTER_SCOPE, Keyring
 
-_VALID = 86400.0
+_VALIDITY_SECONDS = 86400.0
 """Seconds for which a token is valid. This is generous, because a peer may not have a new MDS's time yet."""
-_RENEW = 600.0
+_RENEW_AFTER_SECONDS = 600.0
 """Seconds after which a new token is signed."""
-_SKEW = 60.0
+_MAX_SKEW_SECONDS = 60.0
 """Seconds by which the clock may be set back before a new token is signed."""
 
 
@@ -31,9 +31,9 @@ class ClusterToken:
         self._keyring.refresh()
         # Use the wall clock, as the expiry does, so that a token signed with a wrong clock is replaced as soon as the
         # clock is corrected.
-        fresh = self._signed - _SKEW <= now < self._signed + _RENEW
+        fresh = self._signed - _MAX_SKEW_SECONDS <= now < self._signed + _RENEW_AFTER_SECONDS
         if not self._token or not fresh or self._keyring.active != self._key:
             self._key = self._keyring.active
-            self._token = self._keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=now + _VALID)
+            self._token = self._keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=now + _VALIDITY_SECONDS)
             self._signed = now
         return self._token

@@ -8,12 +8,12 @@ from typing import Final
 from pydantic import Field, field_validator
 
 from curve_storage.config import ConfigModel, Size, TlsFiles
-from curve_storage.consensus.config import LARGEST_SEGMENT
+from curve_storage.consensus.config import MAX_SEGMENT_SIZE
 from curve_storage.units import GiB, KiB, MiB
 from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageType
 
-_LONGEST_WRITE: Final = MAX_PAYLOAD[MessageType.CHUNK_WRITE]
-LEAST_SEGMENT: Final = 2 * (_LONGEST_WRITE + DEFAULT_MAX_META)
+_MAX_WRITE_SIZE: Final = MAX_PAYLOAD[MessageType.CHUNK_WRITE]
+MIN_SEGMENT_SIZE: Final = 2 * (_MAX_WRITE_SIZE + DEFAULT_MAX_META)
 """The smallest allowed segment in bytes. The largest write must fit into half a segment, or it never succeeds."""
 
 
@@ -25,14 +25,14 @@ class LogConfig(ConfigModel):
 
     @field_validator("segment_size")
     @classmethod
-    def _is_possible(cls, value: int) -> int:
-        if value < LEAST_SEGMENT:
+    def _validate_segment_size(cls, value: int) -> int:
+        if value < MIN_SEGMENT_SIZE:
             raise ValueError(
-                f"a segment of {value} bytes is too small. Choose at least {LEAST_SEGMENT // KiB}Ki: half a segment "
-                f"has to hold a write of {_LONGEST_WRITE // MiB} MiB"
+                f"a segment of {value} bytes is too small. Choose at least {MIN_SEGMENT_SIZE // KiB}Ki: half a segment "
+                f"has to hold a write of {_MAX_WRITE_SIZE // MiB} MiB"
             )
-        if value > LARGEST_SEGMENT:
-            raise ValueError(f"a segment of {value} bytes is too large. Choose at most {LARGEST_SEGMENT // GiB}Gi")
+        if value > MAX_SEGMENT_SIZE:
+            raise ValueError(f"a segment of {value} bytes is too large. Choose at most {MAX_SEGMENT_SIZE // GiB}Gi")
         return value
 
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
 from curve_storage.consensus.api import ConsensusHost, Membership, StateMachine
-from curve_storage.consensus.multiraft.version_halt import Sealed
+from curve_storage.consensus.multiraft.version_halt import UnreadableStateMachine
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
 from curve_storage.replica_server.snapshot_install import INCOMING, OLD, READY, complete
@@ -33,10 +33,10 @@ from curve_storage.system.atomic_file import TEMPORARY, fsync_directory, write_a
 from curve_storage.telemetry import logs
 
 DAMAGED = "damaged"
-_LONG_AGO = 1_000_000
+_MIN_TRASH_TIMESTAMP = 1_000_000
 """Trash entries with a smaller Unix timestamp were already being deleted, so no retention applies to them."""
 _ATTEMPTS = 8
-_PAUSE = 0.25
+_RETRY_DELAY_SECONDS = 0.25
 """Seconds between attempts, because the space of a deleted file is not freed immediately."""
 
 log = logs.get("copysets")
@@ -45,7 +45,7 @@ log = logs.get("copysets")
 MachineT = TypeVar("MachineT", bound=StateMachine)
 
 
-class Machines(Protocol[MachineT]):
+class StateMachineFactory(Protocol[MachineT]):
     """Creates, loads and deletes one kind of state machine, each of which is stored in a directory."""
 
     def create(self, path: Path, group: int) -> None:
@@ -56,7 +56,7 @@ class Machines(Protocol[MachineT]):
         """Load a state machine as of its last checkpoint. Raises Corruption, NewerVersion or OSError."""
         ...
 
-    async def end(self, machine: MachineT, take_away: Callable[[], None]) -> None:
+    async def end(self, machine: MachineT, move_directory: Callable[[], None]) -> None:
         """Shut down a removed replica, and call `move_directory` while nothing else uses its directory.
 
         Exceptions from `move_directory` are propagated.
@@ -71,7 +71,7 @@ class Machines(Protocol[MachineT]):
 class Copysets(Generic[MachineT]):
     """The replicas on one disk: those in service (`by_group`), damaged ones, and those of a newer version."""
 
-    def __init__(self, data: Path, machines: Machines[MachineT], *, trash_retention: float) -> None:
+    def __init__(self, data: Path, machines: StateMachineFactory[MachineT], *, trash_retention: float) -> None:
         self.root = data / "copysets"
         self.trash = data / "trash"
         self._machines = machines
@@ -81,7 +81,7 @@ class Copysets(Generic[MachineT]):
         self.sealed: set[int] = set()
         """The groups whose files were written by a newer version."""
         self._removing: set[int] = set()
-        self._thrown: dict[str, float] = {}
+        self._trashed_at: dict[str, float] = {}
         """When this process first saw each trash entry, in monotonic seconds."""
         self.root.mkdir(parents=True, exist_ok=True)
         self.trash.mkdir(parents=True, exist_ok=True)
@@ -91,15 +91,15 @@ class Copysets(Generic[MachineT]):
 
     async def load(self, host: ConsensusHost) -> None:
         """Start every replica that the write-ahead log knows, and clean up incomplete ones. Raises OSError."""
-        await self._with_room(self._finish_installs)
+        await self._retry_if_disk_full(self._finish_installs)
         known = set(host.known_groups())
         for group in sorted(known):
             path = self.path(group)
             try:
-                _refuse_marked(path)
+                _raise_if_marked_damaged(path)
                 self.by_group[group] = machine = self._machines.load(path, group)
             except Corruption as error:
-                await self._damage(group, str(error), host)
+                await self._mark_damaged(group, str(error), host)
                 continue
             except NewerVersion as error:
                 log.error(
@@ -108,7 +108,7 @@ class Copysets(Generic[MachineT]):
                     what=str(error),
                 )
                 self.sealed.add(group)
-                host.add_group(group, Sealed(error))
+                host.add_group(group, UnreadableStateMachine(error))
                 continue
             host.add_group(group, machine)
         for directory in sorted(self.root.iterdir()):
@@ -127,10 +127,10 @@ class Copysets(Generic[MachineT]):
                 self._machines.discard(directory)
                 continue
             try:
-                _refuse_marked(directory)
+                _raise_if_marked_damaged(directory)
                 index = self._machines.load(directory, group).durable_index()
             except Corruption as error:
-                await self._damage(group, str(error), None)
+                await self._mark_damaged(group, str(error), None)
                 continue
             except NewerVersion as error:
                 log.error(
@@ -141,16 +141,16 @@ class Copysets(Generic[MachineT]):
                 self.sealed.add(group)
                 continue
             if index:
-                await self._damage(group, "the write-ahead log has no record of this replica", None)
+                await self._mark_damaged(group, "the write-ahead log has no record of this replica", None)
             else:
                 # Creating this replica was interrupted before it was recorded in the write-ahead log.
                 self._machines.discard(directory)
 
-    async def _damage(self, group: int, reason: str, host: ConsensusHost | None) -> None:
+    async def _mark_damaged(self, group: int, reason: str, host: ConsensusHost | None) -> None:
         """Permanently take a replica out of service, and drop its entries from the write-ahead log."""
         self.damaged[group] = reason
         try:
-            await self._with_room(lambda: _mark(self.path(group), reason))
+            await self._retry_if_disk_full(lambda: _write_damage_marker(self.path(group), reason))
         except OSError as error:
             # On a full disk only the reason is lost, because a replica that the log does not know never serves.
             if error.errno not in NO_SPACE:
@@ -159,7 +159,7 @@ class Copysets(Generic[MachineT]):
         if host is not None:
             await host.remove_group(group)
 
-    async def _with_room(self, step: Callable[[], None]) -> None:
+    async def _retry_if_disk_full(self, step: Callable[[], None]) -> None:
         """Run an idempotent startup step, retrying a few times if the disk is full. Raises OSError.
 
         One replica that lacks a few blocks must not prevent all others from starting.
@@ -170,11 +170,11 @@ class Copysets(Generic[MachineT]):
             except OSError as error:
                 if error.errno not in NO_SPACE:
                     raise
-            self._make_room()
-            await asyncio.sleep(_PAUSE)
+            self._free_spare_space()
+            await asyncio.sleep(_RETRY_DELAY_SECONDS)
         return step()
 
-    def _make_room(self) -> None:
+    def _free_spare_space(self) -> None:
         """Free space that the server can do without. Subclasses that hold such space override this."""
 
     def _finish_installs(self) -> None:
@@ -226,15 +226,15 @@ class Copysets(Generic[MachineT]):
         try:
             self._machines.discard(path.with_name(path.name + INCOMING))
             if path.exists():
-                os.rename(path, self._free_name(path.name))
+                os.rename(path, self._unused_trash_path(path.name))
                 fsync_directory(path.parent)
                 fsync_directory(self.trash)
         except OSError as error:
             raise disk_failed(error, path) from error
 
-    def _free_name(self, name: str) -> Path:
+    def _unused_trash_path(self, name: str) -> Path:
         # The timestamp is meant for administrators. It can repeat if the clock has been set back.
-        stamp = max(int(time.time()), _LONG_AGO)
+        stamp = max(int(time.time()), _MIN_TRASH_TIMESTAMP)
         while (self.trash / f"{name}.{stamp}").exists():
             stamp += 1
         return self.trash / f"{name}.{stamp}"
@@ -246,13 +246,13 @@ class Copysets(Generic[MachineT]):
         clock may be wrong and deletion is irreversible. Entries that are not named like a removed replica are kept.
         """
         emptied = 0
-        found = sorted(self.trash.iterdir())
-        self._thrown = {directory.name: self._thrown.get(directory.name, now) for directory in found}
-        for directory in found:
+        entries = sorted(self.trash.iterdir())
+        self._trashed_at = {directory.name: self._trashed_at.get(directory.name, now) for directory in entries}
+        for directory in entries:
             group, _, removed = directory.name.partition(".")
             if len(group) != 16 or not removed.isdigit():
                 continue
-            old = int(removed) < _LONG_AGO or now - self._thrown[directory.name] >= self._retention
+            old = int(removed) < _MIN_TRASH_TIMESTAMP or now - self._trashed_at[directory.name] >= self._retention
             if urgent or old:
                 try:
                     self._machines.discard(directory)
@@ -271,14 +271,14 @@ def _group_of(directory: Path) -> int | None:
     return group if directory.name == f"{group:016x}" and directory.is_dir() else None
 
 
-def _mark(directory: Path, reason: str) -> None:
+def _write_damage_marker(directory: Path, reason: str) -> None:
     directory.mkdir(exist_ok=True)
     if not (directory / DAMAGED).exists():
         write_atomic(directory / DAMAGED, reason.encode())
         fsync_directory(directory.parent)
 
 
-def _refuse_marked(directory: Path) -> None:
+def _raise_if_marked_damaged(directory: Path) -> None:
     mark = directory / DAMAGED
     if mark.exists():
         raise Corruption(mark.read_text(errors="replace"))

@@ -19,8 +19,8 @@ from prometheus_client.registry import Collector
 
 from curve_storage.clock import Clock, ClusterClock, SystemClock
 from curve_storage.consensus.api import Role
-from curve_storage.consensus.config import ConsensusConfig, LogConfig, timing
-from curve_storage.consensus.host.raft_host import Host
+from curve_storage.consensus.config import ConsensusConfig, LogConfig, scaled_raft_config
+from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.feature_level import FeatureLevel
 from curve_storage.proto import mds_pb2
@@ -30,15 +30,15 @@ from curve_storage.replica_server.copysets import Copysets
 from curve_storage.replica_server.disk import identity as identity_file
 from curve_storage.replica_server.disk.address_book import FILE as ADDRESSES
 from curve_storage.replica_server.disk.address_book import AddressBook
-from curve_storage.replica_server.disk.errors import blames_disk
+from curve_storage.replica_server.disk.errors import is_disk_fault
 from curve_storage.replica_server.disk.failure_record import FILE as LAST_FAILURE
-from curve_storage.replica_server.disk.failure_record import LastWord
+from curve_storage.replica_server.disk.failure_record import DiskFailureReporter
 from curve_storage.replica_server.disk.metadata_version import FILE as METADATA_MARK
-from curve_storage.replica_server.disk.metadata_version import MetadataMark
+from curve_storage.replica_server.disk.metadata_version import MetadataVersionFile
 from curve_storage.replica_server.heartbeat.registration import register
-from curve_storage.replica_server.heartbeat.sender import Heartbeat
-from curve_storage.replica_server.leader_handover import Handover
-from curve_storage.replica_server.store import Store
+from curve_storage.replica_server.heartbeat.sender import HeartbeatSender
+from curve_storage.replica_server.leader_handover import LeaderHandover
+from curve_storage.replica_server.store import ReplicaStore
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
@@ -53,7 +53,7 @@ _POLL = 0.02
 log = logs.get("daemon")
 
 
-class Daemon:
+class ReplicaDaemon:
     """The shared components of a running chunkserver or metaserver.
 
     Args:
@@ -84,14 +84,14 @@ class Daemon:
         self.mds = MdsClient(config.mds, tls=config.tls)
         self.address = ""
         self.http_port = 0
-        self._introducing = False
+        self._registering = False
         self.status = "starting"
         """Why the server is not serving, or an empty string while it is."""
-        self.host: Host | None = None
-        self.heartbeat: Heartbeat | None = None
+        self.host: RaftHost | None = None
+        self.heartbeat: HeartbeatSender | None = None
         self.closing = contextlib.AsyncExitStack()
         """Cleanup callbacks, which `stop` runs in reverse order."""
-        self._last_word: LastWord | None = None
+        self._failure_reporter: DiskFailureReporter | None = None
         self._missing = missing
         self._on_failed = on_failed
         self._tasks: list[asyncio.Task[None]] = []
@@ -107,7 +107,7 @@ class Daemon:
         config = self.config
         self.loop = asyncio.get_running_loop()
         self.identity = identity_file.peek(config.data)
-        self._last_word = LastWord(config.data / LAST_FAILURE, self.cluster_clock, config.tls)
+        self._failure_reporter = DiskFailureReporter(config.data / LAST_FAILURE, self.cluster_clock, config.tls)
         lock = identity_file.lock(config.data)
         self.closing.callback(os.close, lock)
         self.identity = identity_file.load(config.data)
@@ -118,11 +118,11 @@ class Daemon:
         self.io = ThreadPoolExecutor(_IO_THREADS, thread_name_prefix="io")
         """For fsync and blocking reads."""
         self.closing.callback(self.io.shutdown, wait=True, cancel_futures=True)
-        self.mark = MetadataMark(config.data / METADATA_MARK, self.io)
+        self.mark = MetadataVersionFile(config.data / METADATA_MARK, self.io)
         if self.mark.now_ms:
             # The MDS may be unavailable for a long time. Resume from its last known time, so that tokens that were
             # valid stay valid.
-            self.cluster_clock.hear(self.mark.now_ms / 1000)
+            self.cluster_clock.update(self.mark.now_ms / 1000)
 
     async def connect(self) -> None:
         """Bind the data port, which rejects all requests as unavailable for now. Raises CurveError."""
@@ -138,7 +138,7 @@ class Daemon:
         host, port = split_address(config.listen)
         bound = await self.server.start(host, port)
         self.closing.push_async_callback(self.server.stop)
-        self.address = config.advertise or f"{_reachable(host)}:{bound}"
+        self.address = config.advertise or f"{_advertised_host(host)}:{bound}"
         self.channels = ChannelPool(
             token=ClusterToken(keyring, self.cluster_clock) if keyring is not None else None,
             client=f"{self.title} {self.address}",
@@ -159,31 +159,31 @@ class Daemon:
         else:
             self.start(self._register_again())
 
-    def make_host(self, on_fatal: Callable[[CurveError], None]) -> Host:
+    def create_host(self, on_fatal: Callable[[CurveError], None]) -> RaftHost:
         """Create the Raft host.
 
         Do not await between this call and `serve`, so that requests find either no handlers or all of them.
         """
         config = self.config
-        self.book = AddressBook(config.data / ADDRESSES)
+        self.address_book = AddressBook(config.data / ADDRESSES)
         former_ms = self.mark.election_timeout_ms
-        self.start(self._keep_timeout(former_ms))
-        self.host = Host(
+        self.start(self._record_election_timeout(former_ms))
+        self.host = RaftHost(
             self.identity.chunkserver_id,
             config.data / "log",
             self.server,
             self.channels,
-            self.book,
+            self.address_book,
             clock=self.clock,
             rng=random.Random(),
             config=ConsensusConfig(
-                raft=timing(config.election_timeout_ms / 1000, former_ms / 1000),
+                raft=scaled_raft_config(config.election_timeout_ms / 1000, former_ms / 1000),
                 log=LogConfig(segment_size=config.log.segment_size, max_size=config.log.max_size),
             ),
             on_fatal=on_fatal,
             level=self.level,
         )
-        self.handover = Handover(self.host, self.channels, self.book, self.clock)
+        self.handover = LeaderHandover(self.host, self.channels, self.address_book, self.clock)
         self.closing.push_async_callback(self.handover.stop)
         return self.host
 
@@ -201,20 +201,20 @@ class Daemon:
         self.server.not_ready = ""
         await copysets.load(self.host)
 
-    def beat(self, copysets: Copysets[Any], store: Store) -> None:
+    def start_heartbeats(self, copysets: Copysets[Any], store: ReplicaStore) -> None:
         """Start the background tasks for heartbeats to the MDS and for disk housekeeping."""
         assert self.host is not None
-        self.heartbeat = Heartbeat(
-            self.mds, self.identity, self.address, self.host, copysets, store, self.book, self.mark, self.cluster_clock,
+        self.heartbeat = HeartbeatSender(
+            self.mds, self.identity, self.address, self.host, copysets, store, self.address_book, self.mark, self.cluster_clock,
             interval=self.config.heartbeat_interval, full_every=self.config.full_report_every, level=self.level,
         )  # fmt: skip
         self.heartbeat.unreached = self.handover.unreached
-        self.heartbeat.on_unknown = self._introduce
-        self.heartbeat.disk_wait = self.host.disk_wait
-        if self._last_word is not None:
-            self.heartbeat.failure = self._last_word.failure
+        self.heartbeat.on_unknown = self._register_after_not_found
+        self.heartbeat.disk_watchdog = self.host.disk_watchdog
+        if self._failure_reporter is not None:
+            self.heartbeat.failure = self._failure_reporter.failure
         self.start(self.heartbeat.run())
-        self.start(self.heartbeat.keep_house())
+        self.start(self.heartbeat.run_housekeeping())
 
     def started(self, copysets: Copysets[Any]) -> None:
         """Mark startup as complete."""
@@ -227,7 +227,7 @@ class Daemon:
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background until it finishes or the server stops."""
         task = self.loop.create_task(work)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         self._tasks.append(task)
 
     def publish(self, gauges: Collector) -> None:
@@ -235,17 +235,17 @@ class Daemon:
         metrics.registry().register(gauges)
         self.closing.callback(metrics.registry().unregister, gauges)
 
-    async def _keep_timeout(self, former_ms: int) -> None:
+    async def _record_election_timeout(self, former_ms: int) -> None:
         """Schedule the election timeout to be stored, waiting first until leases from a longer one have expired."""
         if self.config.election_timeout_ms < former_ms:
             await asyncio.sleep(former_ms / 1000)
         self.mark.election_timeout_ms = self.config.election_timeout_ms
 
-    async def _register(self) -> identity_file.Identity:
+    async def _register(self) -> identity_file.DiskIdentity:
         return await register(
-            self.mds, self.config, self.identity, self.mark.shown,
+            self.mds, self.config, self.identity, self.mark.stored,
             address=self.address, capacity=self._capacity(), kind=self.kind, kept_ms=self.mark.kept_ms,
-            patience=None,
+            timeout=None,
         )  # fmt: skip
 
     def _report(self, request: Request) -> None:
@@ -256,7 +256,7 @@ class Daemon:
             self.start(self._register_again())
         request.reply()
 
-    def _introduce(self) -> None:
+    def _register_after_not_found(self) -> None:
         """Register again because the MDS does not know this disk, unless that is already in progress.
 
         A rejection is logged only at debug level, because the failing heartbeats already show it.
@@ -268,23 +268,23 @@ class Daemon:
             except CurveError as error:
                 log.debug("failed to register again with the MDS", error=str(error))
             finally:
-                self._introducing = False
+                self._registering = False
 
-        if not self._introducing:
-            self._introducing = True
+        if not self._registering:
+            self._registering = True
             self.start(introduce())
 
     async def _register_again(self) -> None:
-        self.mark.unjudged += 1
+        self.mark.pending_registrations += 1
         try:
             await self._register()
-            self.mark.unjudged -= 1
+            self.mark.pending_registrations -= 1
         except FailedPrecondition as error:
             self.failed(error)
         except CurveError as error:
             log.error(f"the MDS rejected the registration of this {self.title}", error=str(error))
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
             log.error("a background task failed", exc_info=task.exception())
 
@@ -297,10 +297,10 @@ class Daemon:
             if self._on_failed is not None:
                 self._on_failed(error)
 
-    def say_last_word(self, error: CurveError) -> None:
+    def report_disk_failure(self, error: CurveError) -> None:
         """Report `error` before the process exits, if the disk caused it. Blocks for at most half a second."""
-        if self._last_word is not None and blames_disk(error):
-            self._last_word.say(error, self.identity, self.address, self.mds)
+        if self._failure_reporter is not None and is_disk_fault(error):
+            self._failure_reporter.report(error, self.identity, self.address, self.mds)
 
     def _health(self) -> str | None:
         return str(self.failure) if self.failure is not None else None
@@ -323,19 +323,19 @@ class Daemon:
         self._stopping = True
         self.status = "stopping"
         if self.failure is None:
-            await self._hand_over()
+            await self._transfer_leaderships()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self.closing.aclose()
         log.info("stopped")
 
-    async def _hand_over(self) -> None:
+    async def _transfer_leaderships(self) -> None:
         host = self.host
         if host is None:
             return
         deadline = self.clock.monotonic() + self.config.stop_timeout
-        asked: set[int] = set()
+        requested: set[int] = set()
         while self.clock.monotonic() < deadline:
             led = [
                 status for status in host.statuses() if status.role is Role.LEADER and len(status.membership.voters) > 1
@@ -343,14 +343,16 @@ class Daemon:
             if not led:
                 return
             for status in led:
-                others = [node for node in status.membership.voters if node != host.node_id]
-                if status.group not in asked:
-                    asked.add(status.group)
+                others = [member_id for member_id in status.membership.voters if member_id != host.member_id]
+                if status.group not in requested:
+                    requested.add(status.group)
                     with contextlib.suppress(CurveError):
-                        host.transfer_leader(status.group, max(others, key=lambda node: status.match.get(node, 0)))
+                        host.transfer_leader(
+                            status.group, max(others, key=lambda member_id: status.match.get(member_id, 0))
+                        )
             await asyncio.sleep(_POLL)
 
 
-def _reachable(host: str) -> str:
+def _advertised_host(host: str) -> str:
     """Return the host name to advertise, which is the machine's name if `host` is a wildcard address."""
     return socket.gethostname() if host in ("", "0.0.0.0", "::") else host

@@ -22,7 +22,7 @@ import uvloop
 from curve_storage.config import load
 from curve_storage.errors import ConfigError, CurveError
 from curve_storage.replica_server.config import DaemonConfig
-from curve_storage.replica_server.daemon import Daemon
+from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.telemetry import logs
 
@@ -31,17 +31,17 @@ EXIT_DISK = 74
 EXIT_CONFIG = 78
 
 
-class Server(Protocol):
+class ReplicaServer(Protocol):
     """A chunkserver or metaserver, as the entry point runs it."""
 
-    daemon: Daemon
+    daemon: ReplicaDaemon
 
     async def start(self) -> None: ...
 
     async def stop(self) -> None: ...
 
 
-def run(name: str, description: str, model: type[DaemonConfig], make: Callable[..., Server]) -> None:
+def run(name: str, description: str, model: type[DaemonConfig], create_server: Callable[..., ReplicaServer]) -> None:
     """Run a server until it is stopped, then exit the process.
 
     `create_server` is called with the configuration and `on_failed` (see `ReplicaDaemon`).
@@ -53,25 +53,25 @@ def run(name: str, description: str, model: type[DaemonConfig], make: Callable[.
         config = load(model, arguments.config)
         logs.configure(config.log_level, name, config.name)
         _raise_file_limit()
-        sys.exit(uvloop.run(_run(name, config, make)))
+        sys.exit(uvloop.run(_run(name, config, create_server)))
     except ConfigError as error:
-        _complain(name, error)
+        _print_error(name, error)
         sys.exit(EXIT_CONFIG)
     except CurveError as error:
-        _complain(name, error)
+        _print_error(name, error)
         sys.exit(EXIT_FAILED)
     except OSError as error:
-        _complain(name, disk_failed(error, Path(error.filename or config.data)))
+        _print_error(name, disk_failed(error, Path(error.filename or config.data)))
         sys.exit(EXIT_DISK)
 
 
-async def _run(name: str, config: DaemonConfig, make: Callable[..., Server]) -> int:
+async def _run(name: str, config: DaemonConfig, create_server: Callable[..., ReplicaServer]) -> int:
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
-    server: Server = make(config, on_failed=lambda error: _die(name, server, error))
+    server: ReplicaServer = create_server(config, on_failed=lambda error: _exit_immediately(name, server, error))
     starting = asyncio.create_task(server.start())
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
     waiting = asyncio.create_task(stop.wait())
     try:
         await asyncio.wait({starting, waiting}, return_when=asyncio.FIRST_COMPLETED)
@@ -90,27 +90,27 @@ async def _run(name: str, config: DaemonConfig, make: Callable[..., Server]) -> 
     return 0
 
 
-def _check_start(server: Server, starting: asyncio.Task[None], data: Path) -> None:
+def _check_start(server: ReplicaServer, starting: asyncio.Task[None], data: Path) -> None:
     """Re-raise the error with which startup failed, if any, after reporting it if the disk caused it."""
     try:
         starting.result()
     except CurveError as error:
-        server.daemon.say_last_word(error)
+        server.daemon.report_disk_failure(error)
         raise
     except OSError as error:
-        server.daemon.say_last_word(disk_failed(error, Path(error.filename or data)))
+        server.daemon.report_disk_failure(disk_failed(error, Path(error.filename or data)))
         raise
 
 
-def _die(name: str, server: Server, error: CurveError) -> None:
+def _exit_immediately(name: str, server: ReplicaServer, error: CurveError) -> None:
     """Exit without cleanup, so that nothing more is acknowledged after a fatal error."""
-    _complain(name, error)
-    server.daemon.say_last_word(error)
+    _print_error(name, error)
+    server.daemon.report_disk_failure(error)
     sys.stderr.flush()
     os._exit(EXIT_DISK if error.code == "disk_failed" else EXIT_FAILED)
 
 
-def _complain(name: str, error: CurveError) -> None:
+def _print_error(name: str, error: CurveError) -> None:
     print(f"curve-{name}: {error}", file=sys.stderr)
 
 

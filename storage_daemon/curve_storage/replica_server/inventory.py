@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from curve_storage.errors import CurveError, Internal, NotLeader, Unavailable
-from curve_storage.replica_server.daemon import Daemon
+from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.telemetry import logs
 from curve_storage.wire.inventory import Inventory, InventoryRequest
 from curve_storage.wire.messages import MessageType
@@ -27,7 +27,7 @@ class InventoryService(Generic[MachineT]):
 
     def __init__(
         self,
-        daemon: Daemon,
+        daemon: ReplicaDaemon,
         groups: Mapping[int, MachineT],
         take: Callable[[MachineT, InventoryRequest], Awaitable[Inventory]],
     ) -> None:
@@ -39,28 +39,28 @@ class InventoryService(Generic[MachineT]):
         self._daemon.server.handle(MessageType.INVENTORY, self._begin, scope="cluster")
 
     def _begin(self, request: Request) -> None:
-        self._daemon.start(self._answer(request, msgspec.msgpack.decode(request.meta, type=InventoryRequest)))
+        self._daemon.start(self._reply(request, msgspec.msgpack.decode(request.meta, type=InventoryRequest)))
 
-    async def _answer(self, request: Request, wish: InventoryRequest) -> None:
+    async def _reply(self, request: Request, query: InventoryRequest) -> None:
         try:
-            request.reply(b"", msgspec.msgpack.encode(await self._inventory(wish)))
+            request.reply(b"", msgspec.msgpack.encode(await self._inventory(query)))
         except CurveError as error:
             request.fail(error)
         except Exception as error:
-            log.exception("failed to collect the inventory of a copyset", group=wish.group)
+            log.exception("failed to collect the inventory of a copyset", group=query.group)
             request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
 
-    async def _inventory(self, wish: InventoryRequest) -> Inventory:
+    async def _inventory(self, query: InventoryRequest) -> Inventory:
         host = self._daemon.host
         assert host is not None
-        self._machine(wish.group)
-        leader = host.status(wish.group).leader
-        if leader != host.node_id:
+        self._machine(query.group)
+        leader = host.status(query.group).leader
+        if leader != host.member_id:
             raise NotLeader("this replica is not the leader of the copyset", leader=str(leader or ""))
-        await host.read_barrier(wish.group)
-        found = await self._take(self._machine(wish.group), wish)
-        found.level = self._daemon.level.number
-        return found
+        await host.read_barrier(query.group)
+        inventory = await self._take(self._machine(query.group), query)
+        inventory.level = self._daemon.level.number
+        return inventory
 
     def _machine(self, group: int) -> MachineT:
         if group not in self._groups:

@@ -14,18 +14,18 @@ import msgspec
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
-from curve_storage.consensus.api import Addresses, ConsensusHost, GroupStatus, Role
+from curve_storage.consensus.api import AddressResolver, ConsensusHost, GroupStatus, Role
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
-LASTS = 150.0
+REPORT_TTL_SECONDS = 150.0
 """Seconds for which a client's report is valid. Clients repeat it every minute."""
 _MAX_CLIENTS = 256
 _RELAY_TIMEOUT = 2.0
-_BETWEEN = 2.0
+_MIN_TRANSFER_INTERVAL_SECONDS = 2.0
 """Minimum seconds between two leadership transfers of one copyset."""
 
 NONE: frozenset[int] = frozenset()
@@ -48,50 +48,50 @@ class ReachMeta(msgspec.Struct):
     relayed: bool = False
 
 
-class Reached:
+class ReachabilityReports:
     """The recent reachability reports of clients for one copyset. Times are in monotonic seconds."""
 
     def __init__(self) -> None:
-        self._said: dict[str, tuple[frozenset[int], float]] = {}
+        self._reports: dict[str, tuple[frozenset[int], float]] = {}
 
-    def hear(self, client: str, reached: Collection[int], now: float) -> None:
-        self._said.pop(client, None)
-        if len(self._said) >= _MAX_CLIENTS:
-            del self._said[next(iter(self._said))]
-        self._said[client] = frozenset(reached), now + LASTS
+    def record(self, client: str, reached: Collection[int], now: float) -> None:
+        self._reports.pop(client, None)
+        if len(self._reports) >= _MAX_CLIENTS:
+            del self._reports[next(iter(self._reports))]
+        self._reports[client] = frozenset(reached), now + REPORT_TTL_SECONDS
 
-    def forget_old(self, now: float) -> bool:
+    def expire(self, now: float) -> bool:
         """Drop expired reports, and return whether any remain."""
-        self._said = {client: said for client, said in self._said.items() if said[1] > now}
-        return bool(self._said)
+        self._reports = {client: reports for client, reports in self._reports.items() if reports[1] > now}
+        return bool(self._reports)
 
     def unreached(self, members: Collection[int]) -> frozenset[int]:
         """Return the members that at least one client cannot reach."""
-        return frozenset(m for m in members if any(m not in reached for reached, _ in self._said.values()))
+        return frozenset(m for m in members if any(m not in reached for reached, _ in self._reports.values()))
 
-    def heir(self, leader: int, voters: Collection[int], match: Mapping[int, int]) -> int:
+    def choose_successor(self, leader: int, voters: Collection[int], match: Mapping[int, int]) -> int:
         """Return the voter that the most clients reach, or 0 if it is no better than the leader.
 
         Ties go to the voter with the highest match index.
         """
 
         def rank(member: int) -> tuple[int, int]:
-            return sum(member in reached for reached, _ in self._said.values()), match.get(member, 0)
+            return sum(member in reached for reached, _ in self._reports.values()), match.get(member, 0)
 
         best = max((voter for voter in voters if voter != leader), key=rank, default=0)
         return best if best and rank(best)[0] > rank(leader)[0] else 0
 
 
-class Handover:
+class LeaderHandover:
     """Handles REACH requests, and transfers leadership when another member is more reachable."""
 
-    def __init__(self, host: ConsensusHost, channels: ChannelPool, addresses: Addresses, clock: Clock) -> None:
+    def __init__(self, host: ConsensusHost, channels: ChannelPool, addresses: AddressResolver, clock: Clock) -> None:
         self._host = host
         self._channels = channels
         self._addresses = addresses
         self._clock = clock
-        self._said: dict[int, Reached] = {}
-        self._tried: dict[int, float] = {}
+        self._reports: dict[int, ReachabilityReports] = {}
+        self._last_transfer_at: dict[int, float] = {}
         self._tasks = TaskSet()
 
     def register(self, server: Server) -> None:
@@ -104,46 +104,49 @@ class Handover:
         """Handle a REACH request. Raises NotFound if this server has no replica of the copyset."""
         meta = msgspec.msgpack.decode(request.meta, type=ReachMeta)
         status = self._host.status(meta.group)
-        self._hear(meta, status)
+        self._record_report(meta, status)
         request.reply()
         if status.role is Role.LEADER:
-            self._hand_over(status)
+            self._transfer_if_better(status)
         elif status.leader and not meta.relayed:
             self._tasks.spawn(self._relay(meta, status.leader))
 
     def unreached(self, status: GroupStatus) -> frozenset[int]:
         """Return the voters that some client cannot reach and that should not lead. Empty unless this member leads."""
-        said = self._said.get(status.group) if self._said else None
-        if said is None or status.role is not Role.LEADER or not said.forget_old(self._clock.monotonic()):
+        reports = self._reports.get(status.group) if self._reports else None
+        if reports is None or status.role is not Role.LEADER or not reports.expire(self._clock.monotonic()):
             return NONE
-        return said.unreached(status.membership.voters)
+        return reports.unreached(status.membership.voters)
 
-    def _hear(self, meta: ReachMeta, status: GroupStatus) -> None:
+    def _record_report(self, meta: ReachMeta, status: GroupStatus) -> None:
         now = self._clock.monotonic()
         # Reinsert the entry, so that the dict stays ordered from the oldest report to the newest.
-        said = self._said[meta.group] = self._said.pop(meta.group, Reached())
-        said.forget_old(now)
-        said.hear(meta.client[:256], meta.reached, now)
-        while not self._said[oldest := next(iter(self._said))].forget_old(now):
-            del self._said[oldest]
-            self._tried.pop(oldest, None)
+        reports = self._reports[meta.group] = self._reports.pop(meta.group, ReachabilityReports())
+        reports.expire(now)
+        reports.record(meta.client[:256], meta.reached, now)
+        while not self._reports[oldest := next(iter(self._reports))].expire(now):
+            del self._reports[oldest]
+            self._last_transfer_at.pop(oldest, None)
 
-    def _hand_over(self, status: GroupStatus) -> None:
+    def _transfer_if_better(self, status: GroupStatus) -> None:
         now, group = self._clock.monotonic(), status.group
-        if status.change == "running" or now - self._tried.get(group, float("-inf")) < _BETWEEN:
+        if (
+            status.change == "running"
+            or now - self._last_transfer_at.get(group, float("-inf")) < _MIN_TRANSFER_INTERVAL_SECONDS
+        ):
             return
-        heir = self._said[group].heir(self._host.node_id, status.membership.voters, status.match)
-        if not heir:
+        successor = self._reports[group].choose_successor(self._host.member_id, status.membership.voters, status.match)
+        if not successor:
             return
-        self._tried[group] = now
+        self._last_transfer_at[group] = now
         pool, copyset = split_group(group)
         log.warning(
             "clients cannot reach this leader; transferring leadership to another member",
             copyset=f"{pool}/{copyset}",
-            to=heir,
+            to=successor,
         )
         try:
-            self._host.transfer_leader(group, heir)
+            self._host.transfer_leader(group, successor)
         except CurveError as error:
             log.warning(
                 "failed to transfer leadership to a member that clients can reach",

@@ -21,18 +21,18 @@ INCOMING = ".incoming"
 READY = ".ready"
 OLD = ".old"
 UNCHANGED = "unchanged"
-_PAUSE = 0.25
+_RETRY_DELAY_SECONDS = 0.25
 _T = TypeVar("_T")
 
 log = logs.get("snapshot_install")
 
 
-class _Open(Protocol):
+class _OpenFile(Protocol):
     @property
     def fd(self) -> int: ...
 
 
-def make_ready(target: Path, received: Sequence[_Open], files: Mapping[str, bytes]) -> None:
+def make_ready(target: Path, received: Sequence[_OpenFile], files: Mapping[str, bytes]) -> None:
     """Make `<group>.incoming` durable and commit it by renaming it to `<group>.ready`. Raises OSError.
 
     Args:
@@ -41,8 +41,8 @@ def make_ready(target: Path, received: Sequence[_Open], files: Mapping[str, byte
         files: Small files to add to the snapshot, by name.
     """
     incoming = target.with_name(target.name + INCOMING)
-    for each in received:
-        os.fsync(each.fd)
+    for file in received:
+        os.fsync(file.fd)
     for name, data in files.items():
         write_atomic(incoming / name, data)
     os.rename(incoming, target.with_name(target.name + READY))
@@ -55,36 +55,36 @@ def complete(target: Path) -> Path | None:
     old = target.with_name(target.name + OLD)
     if ready.exists():
         if target.exists():
-            _take_over(target, ready)
+            _move_unchanged_files(target, ready)
             os.rename(target, old)
         os.rename(ready, target)
         fsync_directory(target.parent)
     return old if old.exists() else None
 
 
-async def with_space(target: Path, step: Callable[[], Awaitable[_T]]) -> _T:
+async def retry_until_space(target: Path, step: Callable[[], Awaitable[_T]]) -> _T:
     """Run an idempotent installation step, retrying indefinitely while the disk is full. Raises OSError.
 
     The installation cannot be undone after `make_ready`, and even a rename may need space.
     """
-    told = False
+    logged = False
     while True:
         try:
             return await step()
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-        if not told:
+        if not logged:
             log.warning(
                 "cannot finish installing a Raft snapshot because the disk is full; retrying",
                 path=str(target),
                 hint="Free space on its file system",
             )
-            told = True
-        await asyncio.sleep(_PAUSE)
+            logged = True
+        await asyncio.sleep(_RETRY_DELAY_SECONDS)
 
 
-def _take_over(target: Path, ready: Path) -> None:
+def _move_unchanged_files(target: Path, ready: Path) -> None:
     """Move the files that the snapshot lists as unchanged from the old replica into the new one.
 
     They are moved instead of hard-linked, so that no version recovering from a crash finds a file in both.
@@ -92,9 +92,9 @@ def _take_over(target: Path, ready: Path) -> None:
     names = ready / UNCHANGED
     if not names.exists():
         return
-    there = set(os.listdir(target))
+    existing = set(os.listdir(target))
     for name in names.read_text(errors="replace").split():
-        if name in there:
+        if name in existing:
             os.rename(target / name, ready / name)
     fsync_directory(ready)
     os.unlink(names)

@@ -10,7 +10,7 @@ from curve_storage.proto import mds_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class DiskUsage:
     """The state of the disk for one heartbeat.
 
     `message` explains an abnormal `state`. `capacity` and `used` are in bytes. Rates are per second since the previous
@@ -28,10 +28,10 @@ class Usage:
     write_bps: int = 0
 
 
-class Store(Protocol):
+class ReplicaStore(Protocol):
     """The storage of one server, as implemented by the chunkserver and the metaserver."""
 
-    def usage(self) -> Usage:
+    def usage(self) -> DiskUsage:
         """Return the current disk usage. This is called for every heartbeat and must be cheap."""
         ...
 

@@ -19,7 +19,7 @@ CALLER_KEY: Final = "curve-caller"
 """The metadata key under which a relaying MDS passes the `Caller.uri` of the original caller."""
 
 
-class Role(Enum):
+class CallerRole(Enum):
     """The kind of caller, which determines what it is authorized to do."""
 
     ADMINISTRATOR = "administrator"
@@ -30,7 +30,7 @@ class Role(Enum):
 class Caller(NamedTuple):
     """An authenticated caller. `node` is the node's name if the role is NODE, otherwise empty."""
 
-    role: Role
+    role: CallerRole
     node: str = ""
 
     @property
@@ -38,8 +38,8 @@ class Caller(NamedTuple):
         return f"{SCHEME}{self.role.value}{self.node and ':' + self.node}"
 
 
-ADMINISTRATOR: Final = Caller(Role.ADMINISTRATOR)
-SERVER: Final = Caller(Role.SERVER)
+ADMINISTRATOR: Final = Caller(CallerRole.ADMINISTRATOR)
+SERVER: Final = Caller(CallerRole.SERVER)
 current: Final[ContextVar[Caller]] = ContextVar("caller", default=ADMINISTRATOR)
 """The caller of the request that is being served."""
 
@@ -54,7 +54,7 @@ def parse(uri: str) -> Caller:
         raise Unauthenticated(
             f"the certificate's role {uri[:100]!r} is not known", todo="Use curve:administrator or curve:node:NAME"
         )
-    return Caller(Role.NODE, node)
+    return Caller(CallerRole.NODE, node)
 
 
 def identify(names: Collection[str], *, require_role: bool) -> Caller:

@@ -14,7 +14,7 @@ from curve_storage.wire.tls import SERVER_NAME
 
 MAX_MESSAGE = 32 * MiB
 
-FLOW: tuple[tuple[str, int], ...] = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", MiB))
+FLOW_CONTROL_OPTIONS: tuple[tuple[str, int], ...] = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", MiB))
 """Options for a fixed flow-control window. Automatic tuning would ping with every message and wake both ends."""
 
 CHANNEL_OPTIONS: tuple[tuple[str, int | str], ...] = (
@@ -30,7 +30,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
     ("grpc.use_local_subchannel_pool", 1),
-    *FLOW,
+    *FLOW_CONTROL_OPTIONS,
 )
 SERVER_OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.max_receive_message_length", MAX_MESSAGE),
@@ -42,7 +42,7 @@ SERVER_OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.keepalive_time_ms", 10000),
     ("grpc.keepalive_timeout_ms", 5000),
     ("grpc.so_reuseport", 0),
-    *FLOW,
+    *FLOW_CONTROL_OPTIONS,
 )
 
 
@@ -57,15 +57,15 @@ def read_pem(path: Path) -> bytes:
 
 def tls_stamp(tls: TlsFiles) -> tuple[tuple[int, int], ...]:
     """Return a value that changes whenever one of the TLS files is replaced."""
-    found: list[tuple[int, int]] = []
+    stamps: list[tuple[int, int]] = []
     for path in (tls.ca, tls.cert, tls.key):
         try:
             stat = path.stat()
         except OSError:
-            found.append((0, 0))
+            stamps.append((0, 0))
         else:
-            found.append((stat.st_mtime_ns, stat.st_ino))
-    return tuple(found)
+            stamps.append((stat.st_mtime_ns, stat.st_ino))
+    return tuple(stamps)
 
 
 _SECURE = (*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME))

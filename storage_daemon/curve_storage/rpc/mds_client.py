@@ -35,11 +35,11 @@ from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.server import REQUEST_ID_KEY
 from curve_storage.telemetry import logs
 
-_FIRST_PAUSE = 0.05
-_LAST_PAUSE = 1.0
-_LEAST_ATTEMPT = 0.05
-_LOOK_EVERY = 5.0
-_LOOK_TIMEOUT = 2.0
+_MIN_BACKOFF_SECONDS = 0.05
+_MAX_BACKOFF_SECONDS = 1.0
+_MIN_ATTEMPT_SECONDS = 0.05
+_PROBE_INTERVAL_SECONDS = 5.0
+_PROBE_TIMEOUT_SECONDS = 2.0
 _RELAY = "/curve.mds.v1.Relay/Call"
 
 log = logs.get("rpc.mds_client")
@@ -58,7 +58,7 @@ class MdsClient:
     def __init__(self, addresses: Sequence[str], *, tls: TlsFiles | None = None, deadline: float = 30.0) -> None:
         if not addresses:
             raise InvalidArgument("no MDS address given", todo="Name at least one MDS in `mds`")
-        self._group = _Group(list(dict.fromkeys(addresses)), tls, deadline)
+        self._group = _FailoverChannel(list(dict.fromkeys(addresses)), tls, deadline)
         channel = cast(aio.Channel, self._group)
         self.namespace = mds_pb2_grpc.NamespaceStub(channel)
         self.topology = mds_pb2_grpc.TopologyStub(channel)
@@ -77,7 +77,9 @@ class MdsClient:
         """The address that the next call tries first, which is the leader as far as is known."""
         return self._group.current
 
-    async def ask(self, address: str, method: str, request: bytes, timeout: float, on_behalf: str = "") -> bytes:
+    async def call_instance(
+        self, address: str, method: str, request: bytes, timeout: float, on_behalf: str = ""
+    ) -> bytes:
         """Send one encoded request to one MDS instance, whether or not it leads, and return the encoded reply.
 
         `on_behalf` is the `Caller.uri` whose permissions apply instead of this client's. Raises the instance's
@@ -90,7 +92,7 @@ class MdsClient:
         await self._group.close()
 
 
-class _Group:
+class _FailoverChannel:
     """Acts as a gRPC channel for the generated stubs, and holds one real channel for each address."""
 
     def __init__(self, addresses: list[str], tls: TlsFiles | None, deadline: float) -> None:
@@ -104,7 +106,7 @@ class _Group:
         self._closed = False
         self.unreached: set[str] = set()
         """The addresses that did not reply to their last attempt."""
-        self._looking: dict[str, asyncio.Task[None]] = {}
+        self._probes: dict[str, asyncio.Task[None]] = {}
 
     def unary_unary(
         self,
@@ -119,12 +121,12 @@ class _Group:
         if self._closed:
             raise Unavailable("the MDS client is closed")
         if self._tls is not None:
-            self._follow(self._tls)
+            self._reload_tls(self._tls)
         if address not in self._channels:
             self._channels[address] = tcp_channel(address, self._credentials)
         return self._channels[address]
 
-    def _follow(self, tls: TlsFiles) -> None:
+    def _reload_tls(self, tls: TlsFiles) -> None:
         """Switch to new certificates if the TLS files have changed.
 
         Raises ConfigError only if no certificates have ever been loaded. The files disappear briefly when their Secret
@@ -145,7 +147,7 @@ class _Group:
         for channel in old.values():
             _background.spawn(channel.close(grace=30))
 
-    def after(self, address: str) -> str:
+    def next_address(self, address: str) -> str:
         """Return the address to try after `address` has failed."""
         try:
             return self.addresses[(self.addresses.index(address) + 1) % len(self.addresses)]
@@ -153,27 +155,27 @@ class _Group:
         except ValueError:
             return random.choice(self.addresses)
 
-    def look_for(self, address: str) -> None:
+    def start_probing(self, address: str) -> None:
         """Probe an unreachable address in the background until it replies, so that calls can use it directly again."""
-        if address not in self._looking:
-            self._looking[address] = asyncio.get_running_loop().create_task(self._look_for(address))
+        if address not in self._probes:
+            self._probes[address] = asyncio.get_running_loop().create_task(self._probe(address))
 
-    async def _look_for(self, address: str) -> None:
+    async def _probe(self, address: str) -> None:
         try:
             while address in self.unreached and not self._closed:
-                await asyncio.sleep(_LOOK_EVERY)
+                await asyncio.sleep(_PROBE_INTERVAL_SECONDS)
                 # Any reply, even an error, shows that the address is reachable.
                 with contextlib.suppress(CurveError):
-                    await _Method(self, _RELAY, bytes, bytes)._attempt(address, b"", _LOOK_TIMEOUT, "")
+                    await _Method(self, _RELAY, bytes, bytes)._attempt(address, b"", _PROBE_TIMEOUT_SECONDS, "")
         finally:
-            del self._looking[address]
+            del self._probes[address]
 
     async def close(self) -> None:
         self._closed = True
-        looking = list(self._looking.values())
-        for task in looking:
+        probes = list(self._probes.values())
+        for task in probes:
             task.cancel()
-        await asyncio.gather(*looking, return_exceptions=True)
+        await asyncio.gather(*probes, return_exceptions=True)
         channels, self._channels = self._channels, {}
         for channel in channels.values():
             await channel.close()
@@ -187,7 +189,7 @@ class _Method:
 
     def __init__(
         self,
-        group: _Group,
+        group: _FailoverChannel,
         method: str,
         serializer: Callable[[Any], bytes] | None,
         deserializer: Callable[[bytes], Any] | None,
@@ -208,15 +210,15 @@ class _Method:
         errors: dict[str, CurveError] = {}
         # A rejection by the leader itself is more informative than any connection error, so it is reported instead.
         refusal: CurveError | None = None
-        pause = _FIRST_PAUSE
+        pause = _MIN_BACKOFF_SECONDS
         hops = 0
         address = group.current
         while True:
             remaining = deadline - loop.time()
-            if remaining < _LEAST_ATTEMPT and errors:
-                raise refusal or self._give_up(errors, limit)
+            if remaining < _MIN_ATTEMPT_SECONDS and errors:
+                raise refusal or self._deadline_error(errors, limit)
             try:
-                reply = await self._attempt(address, request, max(remaining, _LEAST_ATTEMPT), request_id)
+                reply = await self._attempt(address, request, max(remaining, _MIN_ATTEMPT_SECONDS), request_id)
             except NotLeader as error:
                 errors[address] = error
                 hops += 1
@@ -236,23 +238,23 @@ class _Method:
                     refusal = error
             except DeadlineExceeded as error:
                 # This instance may be paused, so start the next call at another one.
-                group.current = group.after(address)
-                if errors and loop.time() >= deadline - _LEAST_ATTEMPT:
+                group.current = group.next_address(address)
+                if errors and loop.time() >= deadline - _MIN_ATTEMPT_SECONDS:
                     errors[address] = error
-                    raise refusal or self._give_up(errors, limit) from error
+                    raise refusal or self._deadline_error(errors, limit) from error
                 raise
             else:
                 group.current = address
                 return reply
-            following = group.after(address)
+            following = group.next_address(address)
             group.current = address = following
             if all(known in errors for known in group.addresses):
                 hops = 0
-                rest = deadline - loop.time()
-                if rest <= _LEAST_ATTEMPT:
-                    raise refusal or self._give_up(errors, limit)
-                await asyncio.sleep(min(rest, pause * random.uniform(0.5, 1.0)))
-                pause = min(_LAST_PAUSE, pause * 2)
+                time_left = deadline - loop.time()
+                if time_left <= _MIN_ATTEMPT_SECONDS:
+                    raise refusal or self._deadline_error(errors, limit)
+                await asyncio.sleep(min(time_left, pause * random.uniform(0.5, 1.0)))
+                pause = min(_MAX_BACKOFF_SECONDS, pause * 2)
 
     async def _relayed(self, address: str, leader: str, request: Any, timeout: float, request_id: str) -> Any:
         """Send the request to the leader through the MDS at `address`. An older MDS raises Unimplemented."""
@@ -261,9 +263,9 @@ class _Method:
         assert self._deserializer is not None
         body = mds_pb2.RelayRequest(method=self._method, request=self._serializer(request)).SerializeToString()
         relay = _Method(group, _RELAY, bytes, mds_pb2.RelayReply.FromString)
-        reply = await relay._attempt(address, body, max(timeout, _LEAST_ATTEMPT), request_id)
+        reply = await relay._attempt(address, body, max(timeout, _MIN_ATTEMPT_SECONDS), request_id)
         group.current = address
-        group.look_for(leader)
+        group.start_probing(leader)
         return self._deserializer(reply.reply)
 
     async def _attempt(self, address: str, request: Any, timeout: float, request_id: str) -> Any:
@@ -271,10 +273,10 @@ class _Method:
         try:
             reply = await self._call(address, request, timeout, request_id)
         except CurveError as error:
-            silent = isinstance(error, DeadlineExceeded) or (
+            unreachable = isinstance(error, DeadlineExceeded) or (
                 isinstance(error, Unavailable) and error.where == f"MDS {address}"
             )
-            (self._group.unreached.add if silent else self._group.unreached.discard)(address)
+            (self._group.unreached.add if unreachable else self._group.unreached.discard)(address)
             raise
         self._group.unreached.discard(address)
         return reply
@@ -291,7 +293,7 @@ class _Method:
         except aio.UsageError as error:
             raise Unavailable(str(error), where=f"MDS {address}") from None
 
-    def _give_up(self, errors: dict[str, CurveError], limit: float) -> CurveError:
+    def _deadline_error(self, errors: dict[str, CurveError], limit: float) -> CurveError:
         reasons = "; ".join(f"{address}: {error.what}" for address, error in errors.items())
         if any(isinstance(error, NotLeader) for error in errors.values()):
             return NotLeader(

@@ -45,7 +45,7 @@ class RelayService(mds_pb2_grpc.RelayServicer):
             )
         remaining = context.time_remaining()
         timeout = 60.0 if remaining is None else max(0.05, remaining - _MARGIN)
-        reply = await self._client.ask(
+        reply = await self._client.call_instance(
             leader, request.method, request.request, timeout, caller_identity.current.get().uri
         )
         return mds_pb2.RelayReply(reply=reply)

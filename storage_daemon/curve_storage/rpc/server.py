@@ -118,7 +118,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
             log.debug("call", method=method, code=code, seconds=round(seconds, 6))
 
 
-def make_server(*, interceptors: Sequence[aio.ServerInterceptor] = ()) -> aio.Server:
+def create_server(*, interceptors: Sequence[aio.ServerInterceptor] = ()) -> aio.Server:
     """Create a server without ports. Add servicers, call `listen`, then `await server.start()`.
 
     The `interceptors` run inside the error conversion, so they may raise CurveErrors too.

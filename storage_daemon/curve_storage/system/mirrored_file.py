@@ -34,7 +34,7 @@ def decode(data: bytes) -> dict[str, Any]:
     return body
 
 
-def copy_of(path: Path) -> Path:
+def mirror_path(path: Path) -> Path:
     """Return the path of the second copy of `path`."""
     return path.with_name(path.name + ".copy")
 
@@ -43,7 +43,7 @@ def save(path: Path, body: dict[str, Any], write: Callable[[Path, bytes], None])
     """Write `body` to both files with `write`, which must replace one file atomically and durably."""
     data = encode(body)
     write(path, data)
-    write(copy_of(path), data)
+    write(mirror_path(path), data)
 
 
 def load(path: Path, write: Callable[[Path, bytes], None]) -> tuple[dict[str, Any], list[str]]:
@@ -57,28 +57,30 @@ def load(path: Path, write: Callable[[Path, bytes], None]) -> tuple[dict[str, An
         ValueError: Neither file is intact.
         OSError: A file cannot be read or rewritten.
     """
-    found: dict[str, Any] | None = None
-    broken: dict[Path, str] = {}
+    document: dict[str, Any] | None = None
+    problems: dict[Path, str] = {}
     absent = 0
-    for each in (path, copy_of(path)):
+    for candidate in (path, mirror_path(path)):
         try:
-            data = each.read_bytes()
+            data = candidate.read_bytes()
             body = decode(data)
         except FileNotFoundError:
             absent += 1
-            broken[each] = "is missing"
+            problems[candidate] = "is missing"
             continue
         except ValueError as error:
-            broken[each] = f"is damaged ({error})"
+            problems[candidate] = f"is damaged ({error})"
             continue
-        if found is None:
-            found = body
-        elif body != found:
-            broken[each] = "is outdated"
+        if document is None:
+            document = body
+        elif body != document:
+            problems[candidate] = "is outdated"
     if absent == 2:
         raise FileNotFoundError(2, "No such file or directory", str(path))
-    if found is None:
-        raise ValueError("; ".join(f"{each.name} {what}" for each, what in broken.items()))
-    for each in broken:
-        write(each, encode(found))
-    return found, [f"{each} {what}; it was restored from its copy" for each, what in broken.items()]
+    if document is None:
+        raise ValueError("; ".join(f"{candidate.name} {problem}" for candidate, problem in problems.items()))
+    for candidate in problems:
+        write(candidate, encode(document))
+    return document, [
+        f"{candidate} {problem}; it was restored from its copy" for candidate, problem in problems.items()
+    ]

@@ -38,7 +38,7 @@ class Mount:
         return "ro" in self.options or "ro" in self.super_options
 
     @property
-    def number(self) -> int:
+    def device_number(self) -> int:
         """The device number as a single integer, comparable with `st_dev`."""
         return os.makedev(*self.device)
 
@@ -48,7 +48,7 @@ def parse(text: str) -> list[Mount]:
 
     The result is in the kernel's order, in which a later mount hides an earlier one on the same target.
     """
-    found = []
+    entries = []
     for line in text.splitlines():
         left, separator, right = line.partition(" - ")
         fields, tail = left.split(" "), right.split(" ")
@@ -57,13 +57,13 @@ def parse(text: str) -> list[Mount]:
         major, _, minor = fields[2].partition(":")
         if not (major.isdecimal() and minor.isdecimal()):
             continue
-        found.append(
+        entries.append(
             Mount(
                 (int(major), int(minor)), _unescape(fields[3]), Path(_unescape(fields[4])), tail[0],
                 _unescape(tail[1]), frozenset(fields[5].split(",")), frozenset(tail[2].split(",")),
             )
         )  # fmt: skip
-    return found
+    return entries
 
 
 def mounts(process: int | str = "self") -> list[Mount]:
@@ -71,14 +71,14 @@ def mounts(process: int | str = "self") -> list[Mount]:
     return parse(Path(f"/proc/{process}/mountinfo").read_text(errors="surrogateescape"))
 
 
-def visible(target: str | Path, table: Iterable[Mount]) -> Mount | None:
+def find_topmost(target: str | Path, table: Iterable[Mount]) -> Mount | None:
     """Return the topmost mount in `table` whose mount point is exactly `target`, or None."""
-    wanted = Path(os.path.normpath(target))
-    found = None
+    mount_point = Path(os.path.normpath(target))
+    topmost = None
     for mount in table:
-        if mount.target == wanted:
-            found = mount
-    return found
+        if mount.target == mount_point:
+            topmost = mount
+    return topmost
 
 
 def _unescape(text: str) -> str:

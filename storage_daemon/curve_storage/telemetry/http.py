@@ -17,15 +17,15 @@ from prometheus_client.exposition import generate_latest
 from curve_storage.errors import Unavailable
 from curve_storage.telemetry import logs
 
-_MAX_REQUEST = 16 * 1024
+_MAX_REQUEST_BYTES = 16 * 1024
 _TIMEOUT = 10.0
-_FRESH = 1.0
+_METRICS_CACHE_SECONDS = 1.0
 """How long a rendered metrics page is reused, so that frequent scrapes cannot keep the event loop busy."""
-_PACE = 0.05
+_MIN_RESPONSE_INTERVAL = 0.05
 """The minimum seconds between responses to one client address, after an initial burst of one second's worth."""
-_ADDRESSES = 1000
+_MAX_TRACKED_ADDRESSES = 1000
 """The maximum number of client addresses that the rate limiter tracks."""
-_CONNECTIONS = 1000
+_MAX_CONNECTIONS = 1000
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _TEXT_TYPE = "text/plain; charset=utf-8"
 
@@ -47,12 +47,12 @@ class HttpEndpoint:
         self._port = port
         self._registry = registry
         self._server: asyncio.Server | None = None
-        self._open = 0
-        self._turns: dict[str, float] = {}
+        self._open_connections = 0
+        self._slots: dict[str, float] = {}
         """The time slot of each client address's latest response, least recently seen first. It may be in the future.
         """
         self._page = b""
-        self._page_made = float("-inf")
+        self._page_rendered_at = float("-inf")
         self._pages: dict[str, Page] = {
             "/metrics": self._metrics,
             "/healthz": lambda: _probe(health),
@@ -62,7 +62,7 @@ class HttpEndpoint:
     async def start(self) -> int:
         """Start listening and return the bound port. Raise Unavailable if the address cannot be used."""
         try:
-            self._server = await asyncio.start_server(self._serve, self._host, self._port, limit=_MAX_REQUEST)
+            self._server = await asyncio.start_server(self._serve, self._host, self._port, limit=_MAX_REQUEST_BYTES)
         except OSError as error:
             raise Unavailable(
                 f"cannot listen for metrics and health requests: {error.strerror or error}",
@@ -78,15 +78,15 @@ class HttpEndpoint:
             self._server = None
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._open >= _CONNECTIONS:
+        if self._open_connections >= _MAX_CONNECTIONS:
             writer.transport.abort()
             return
-        self._open += 1
+        self._open_connections += 1
         try:
             async with asyncio.timeout(_TIMEOUT):
-                if (wait := self._wait(writer)) > 0:
+                if (wait := self._reserve_slot(writer)) > 0:
                     await asyncio.sleep(wait)
-                status, kind, body, head_only = await self._answer(reader)
+                status, kind, body, head_only = await self._handle_request(reader)
                 head = (
                     f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\nContent-Type: {kind}\r\n"
                     f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
@@ -97,19 +97,19 @@ class HttpEndpoint:
             # The client disconnected or was too slow.
             pass
         finally:
-            self._open -= 1
+            self._open_connections -= 1
             writer.close()
 
-    def _wait(self, writer: asyncio.StreamWriter) -> float:
+    def _reserve_slot(self, writer: asyncio.StreamWriter) -> float:
         """Reserve the client's next time slot, and return the seconds until that slot begins."""
         address, now = str((writer.get_extra_info("peername") or ("",))[0]), time.monotonic()
-        turn = max(self._turns.pop(address, 0.0) + _PACE, now - 1)
-        self._turns[address] = min(turn, now + _TIMEOUT)
-        if len(self._turns) > _ADDRESSES:
-            del self._turns[next(iter(self._turns))]
-        return turn - now
+        slot = max(self._slots.pop(address, 0.0) + _MIN_RESPONSE_INTERVAL, now - 1)
+        self._slots[address] = min(slot, now + _TIMEOUT)
+        if len(self._slots) > _MAX_TRACKED_ADDRESSES:
+            del self._slots[next(iter(self._slots))]
+        return slot - now
 
-    async def _answer(self, reader: asyncio.StreamReader) -> tuple[int, str, bytes, bool]:
+    async def _handle_request(self, reader: asyncio.StreamReader) -> tuple[int, str, bytes, bool]:
         """Read one request and return the status, content type, body, and whether to omit the body."""
         try:
             request = await reader.readuntil(b"\r\n\r\n")
@@ -134,9 +134,9 @@ class HttpEndpoint:
 
     def _metrics(self) -> tuple[int, str, bytes]:
         now = time.monotonic()
-        if now - self._page_made >= _FRESH:
+        if now - self._page_rendered_at >= _METRICS_CACHE_SECONDS:
             self._page = generate_latest(self._registry)
-            self._page_made = now
+            self._page_rendered_at = now
         return 200, _METRICS_TYPE, self._page
 
 

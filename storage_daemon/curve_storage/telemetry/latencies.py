@@ -27,7 +27,7 @@ class Latencies:
         self.seconds += seconds * count
 
 
-class _Family(Collector):
+class _HistogramCollector(Collector):
     """Exports one `Latencies` per label value. If `label` is empty, it exports a single unlabelled histogram."""
 
     def __init__(self, name: str, documentation: str, label: str, kinds: dict[str, Latencies]) -> None:
@@ -52,11 +52,11 @@ def latencies(name: str, documentation: str, label: str, *values: str) -> list[L
     Call this only once per metric name in a process.
     """
     kinds = {value: Latencies() for value in values}
-    metrics.registry().register(_Family(name, documentation, label, kinds))
+    metrics.registry().register(_HistogramCollector(name, documentation, label, kinds))
     return list(kinds.values())
 
 
 def latency(name: str, documentation: str) -> Latencies:
     """Register a histogram without labels and return its `Latencies`."""
-    (found,) = latencies(name, documentation, "", "")
-    return found
+    (histogram,) = latencies(name, documentation, "", "")
+    return histogram

@@ -26,7 +26,7 @@ _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARN
 _SECRET_WORDS = ("token", "secret", "password", "passphrase", "private_key", "keyring")
 
 
-class Repeats:
+class RateLimiter:
     """A structlog processor that rate-limits lines with the same event and source.
 
     The first `BURST` lines pass, and then one line every `INTERVAL` seconds. A line that passes reports in `suppressed`
@@ -34,8 +34,8 @@ class Repeats:
     """
 
     BURST = 200
-    PAUSE = 10.0
-    _KINDS = 1000
+    INTERVAL = 10.0
+    _MAX_TRACKED_EVENTS = 1000
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -47,16 +47,16 @@ class Repeats:
         if method == "debug":
             return event
         kind, now = (event.get("source"), event.get("event")), self._now()
-        whole, left_out = self._seen.get(kind, (0.0, 0))
-        whole = max(whole, now) + self.PAUSE
-        if whole > now + self.BURST * self.PAUSE:
-            self._seen[kind] = (whole - self.PAUSE, left_out + 1)
+        refilled_at, suppressed = self._seen.get(kind, (0.0, 0))
+        refilled_at = max(refilled_at, now) + self.INTERVAL
+        if refilled_at > now + self.BURST * self.INTERVAL:
+            self._seen[kind] = (refilled_at - self.INTERVAL, suppressed + 1)
             raise structlog.DropEvent
-        if len(self._seen) >= self._KINDS:
+        if len(self._seen) >= self._MAX_TRACKED_EVENTS:
             self._seen.clear()
-        self._seen[kind] = (whole, 0)
-        if left_out:
-            event["suppressed"] = left_out
+        self._seen[kind] = (refilled_at, 0)
+        if suppressed:
+            event["suppressed"] = suppressed
         return event
 
 
@@ -89,7 +89,7 @@ def configure(level: str = "info", component: str = "", node: str = "", stream: 
         structlog.processors.format_exc_info,
     ]
     structlog.configure(
-        processors=[Repeats(), *shared, structlog.processors.JSONRenderer()],
+        processors=[RateLimiter(), *shared, structlog.processors.JSONRenderer()],
         wrapper_class=structlog.make_filtering_bound_logger(number),
         logger_factory=structlog.WriteLoggerFactory(file=output),
         cache_logger_on_first_use=True,

@@ -33,28 +33,28 @@ def registry() -> CollectorRegistry:
 
 
 def counter(name: str, documentation: str, labels: Sequence[str] = ()) -> Counter:
-    return _existing(name, Counter, lambda: Counter(name, documentation, labels, registry=_registry))
+    return _get_or_create(name, Counter, lambda: Counter(name, documentation, labels, registry=_registry))
 
 
 def gauge(name: str, documentation: str, labels: Sequence[str] = ()) -> Gauge:
-    return _existing(name, Gauge, lambda: Gauge(name, documentation, labels, registry=_registry))
+    return _get_or_create(name, Gauge, lambda: Gauge(name, documentation, labels, registry=_registry))
 
 
 def histogram(
     name: str, documentation: str, labels: Sequence[str] = (), buckets: Sequence[float] = LATENCY_BUCKETS
 ) -> Histogram:
-    return _existing(
+    return _get_or_create(
         name, Histogram, lambda: Histogram(name, documentation, labels, registry=_registry, buckets=buckets)
     )
 
 
-def _existing(name: str, kind: type[MetricT], make: Callable[[], MetricT]) -> MetricT:
+def _get_or_create(name: str, kind: type[MetricT], create: Callable[[], MetricT]) -> MetricT:
     """Return the metric called `name`, creating it if necessary. Raise InvalidArgument for a bad name or type."""
     if not _NAME.match(name):
         raise InvalidArgument(f"{name!r} is not a metric name", todo="Use curve_<part>_<what>_<unit>")
-    found = _metrics.get(name)
-    if found is None:
-        found = _metrics[name] = make()
-    if not isinstance(found, kind):
+    metric = _metrics.get(name)
+    if metric is None:
+        metric = _metrics[name] = create()
+    if not isinstance(metric, kind):
         raise InvalidArgument(f"metric {name} is already registered with a different type", todo="Choose another name")
-    return found
+    return metric

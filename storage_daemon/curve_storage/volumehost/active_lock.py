@@ -15,31 +15,31 @@ import os
 from pathlib import Path
 
 
-class _Sign:
+class _FlagLock:
     """A file lock that serves as a flag: other processes can test it without acquiring it."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
-    def _do(self, command: int) -> bool:
+    def _lockf(self, command: int) -> bool:
         try:
             os.lockf(self._descriptor, command, 0)
         except (BlockingIOError, PermissionError):
             return False
         return True
 
-    def show(self) -> bool:
+    def try_set(self) -> bool:
         """Set the flag. Return False if another process has set it."""
-        return self._do(os.F_TLOCK)
+        return self._lockf(os.F_TLOCK)
 
-    def hide(self) -> None:
-        self._do(os.F_ULOCK)
+    def clear(self) -> None:
+        self._lockf(os.F_ULOCK)
 
-    def of_another(self) -> bool:
-        return not self._do(os.F_TEST)
+    def is_set_by_other(self) -> bool:
+        return not self._lockf(os.F_TEST)
 
 
-class Office:
+class ActiveHostLock:
     """The lock that makes a volume host the active one. Create one instance per process; methods raise OSError.
 
     With `allows_handover`, this host steps down when another host requests the lock.
@@ -49,45 +49,47 @@ class Office:
             one of an earlier version.
     """
 
-    def __init__(self, root: Path, *, makes_way: bool) -> None:
+    def __init__(self, root: Path, *, allows_handover: bool) -> None:
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._lock = os.open(root / "host.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        self._willing, self._asking, self._leaving = (
-            _Sign(root / f"{name}.lock") for name in ("willing", "asking", "leaving")
+        self._handover_allowed, self._handover_requested, self._leaving = (
+            _FlagLock(root / f"{name}.lock") for name in ("willing", "asking", "leaving")
         )
-        self._makes_way = makes_way
-        self.stubborn = False
+        self._allows_handover = allows_handover
+        self.holder_refuses_handover = False
 
-    def take(self, *, ask: bool) -> bool:
+    def try_acquire(self, *, request_handover: bool) -> bool:
         """Try to become the active host, and return whether that succeeded.
 
         With `request_handover`, the active host is asked to step down. Without it, that happens only if the active host
         has announced that it is stopping.
         """
-        if ask or self._leaving.of_another():
-            self._asking.show()
-        if self._asking.of_another() or (self._makes_way and not self._willing.show()):
-            self.stubborn = False
+        if request_handover or self._leaving.is_set_by_other():
+            self._handover_requested.try_set()
+        if self._handover_requested.is_set_by_other() or (
+            self._allows_handover and not self._handover_allowed.try_set()
+        ):
+            self.holder_refuses_handover = False
             return False
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            self._willing.hide()
-            self.stubborn = True
+            self._handover_allowed.clear()
+            self.holder_refuses_handover = True
             return False
-        self._asking.hide()
+        self._handover_requested.clear()
         return True
 
-    def wanted(self) -> bool:
+    def is_handover_requested(self) -> bool:
         """Return whether this active host should step down now."""
-        return self._makes_way and self._asking.of_another()
+        return self._allows_handover and self._handover_requested.is_set_by_other()
 
     def announce_leaving(self) -> None:
         """Announce that this active host is stopping, so that a standby requests the lock."""
-        self._leaving.show()
+        self._leaving.try_set()
 
-    def give_up(self) -> None:
+    def release(self) -> None:
         """Release the lock, so that another host can become active."""
-        self._leaving.hide()
+        self._leaving.clear()
         fcntl.flock(self._lock, fcntl.LOCK_UN)
-        self._willing.hide()
+        self._handover_allowed.clear()

@@ -8,7 +8,7 @@ from typing import Literal
 from pydantic import Field
 
 from curve_storage.config import ConfigModel, Size
-from curve_storage.fs.protocol.requests import LATE_LIMIT
+from curve_storage.fs.protocol.requests import DEFAULT_LATE_WRITE_LIMIT
 from curve_storage.units import GiB
 
 
@@ -42,7 +42,7 @@ class LateWritesConfig(ConfigModel):
     """Limits for unsynced writes of a mount that was lost or disconnected from the cluster."""
 
     limit: float = Field(
-        default=LATE_LIMIT,
+        default=DEFAULT_LATE_WRITE_LIMIT,
         ge=10,
         description="Seconds without contact to the cluster after which a mount's unsynced writes are kept aside "
         "instead of applied",

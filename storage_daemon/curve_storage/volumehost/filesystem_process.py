@@ -15,48 +15,48 @@ from typing import Any, get_args
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NotFound
-from curve_storage.fs.client.cache.disk_cache import Limits
-from curve_storage.fs.client.kept_writes import Aside
-from curve_storage.fs.mount.fuse_ops import FileRequests
-from curve_storage.fs.mount.kernel_cache import Timeouts
-from curve_storage.fs.mount.mount import LostMount, Mount
-from curve_storage.fs.mount.passthrough import Policy
-from curve_storage.fuse.handshake import SessionFacts
+from curve_storage.fs.client.cache.disk_cache import CacheLimits
+from curve_storage.fs.client.kept_writes import KeptWriteStore
+from curve_storage.fs.mount.fuse_ops import FilesystemOperations
+from curve_storage.fs.mount.kernel_cache import CacheTimeouts
+from curve_storage.fs.mount.mount import FilesystemMount, LostMountOperations
+from curve_storage.fs.mount.passthrough import PassthroughPolicy
+from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.proto import filesystems_pb2
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.fs.mount_state import FINISHED
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.worker import lifecycle
-from curve_storage.volumehost.worker.lifecycle import Serving
+from curve_storage.volumehost.worker.lifecycle import Worker
 
 _SLABS = 8
 _log = logs.get("filesystem")
 
 
-class FilesystemProcess(Serving):
+class FilesystemProcess(Worker):
     """Serves the FUSE requests of one mount, or fails them all if the mount has lost access to its file system."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         super().__init__(arguments, "the file system", f"{arguments.filesystem} at {arguments.path}")
         self._cluster: Cluster | None = None
-        self._mount: Mount | None = None
-        self._requests: FileRequests | None = None
+        self._mount: FilesystemMount | None = None
+        self._requests: FilesystemOperations | None = None
         self._lost: CurveError | None = None
         self._finishing: asyncio.Task[None] | None = None
 
     async def _open(self) -> None:
         arguments = self._arguments
-        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         # Each file that is being written needs a descriptor.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        wish = filesystems_pb2.Mount(
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+        requested = filesystems_pb2.Mount(
             id=arguments.mount, node=arguments.node, path=arguments.path, read_only=arguments.read_only
         )
         while self._mount is None and self._lost is None:
             try:
                 self._cluster = self._cluster or Cluster(load_client_config(arguments.config))
-                self._mount = await Mount.open(
-                    self._cluster, arguments.filesystem, wish, arguments.generation, again=arguments.takeover
+                self._mount = await FilesystemMount.open(
+                    self._cluster, arguments.filesystem, requested, arguments.generation, again=arguments.takeover
                 )
             except CurveError as error:
                 if not arguments.takeover:
@@ -65,50 +65,52 @@ class FilesystemProcess(Serving):
                 if isinstance(error, NotFound | FailedPrecondition):
                     self._lost = error
                 else:
-                    await self._wait_after(error)
+                    await self._pause_or_raise(error)
 
     async def _serve(self) -> None:
         if self._mount is not None:
-            given = self._arguments
-            self._mount.limit_late_writes(given.late_limit, Aside(given.kept, given.filesystem, given.path))
-            limits = Limits(given.cache_size, given.cache_free)
+            arguments = self._arguments
+            self._mount.limit_late_writes(
+                arguments.late_limit, KeptWriteStore(arguments.kept, arguments.filesystem, arguments.path)
+            )
+            limits = CacheLimits(arguments.cache_size, arguments.cache_free)
             try:
                 self._requests = await self._mount.take_over(
-                    given.folder,
-                    given.caches,
-                    given.descriptor,
+                    arguments.folder,
+                    arguments.caches,
+                    arguments.descriptor,
                     limits,
-                    given.passthrough,
-                    write_behind=given.write_behind,
-                    timeouts=Timeouts(given.entry_timeout, given.attribute_timeout),
+                    arguments.passthrough,
+                    write_behind=arguments.write_behind,
+                    timeouts=CacheTimeouts(arguments.entry_timeout, arguments.attribute_timeout),
                 )
             except (FailedPrecondition, InvalidArgument) as error:
                 if not self._arguments.takeover:
                     raise
                 self._lost = error
-        session = self._start_session(self._requests or LostMount(), self._ended, _SLABS)
+        session = self._start_session(self._requests or LostMountOperations(), self._on_connection_closed, _SLABS)
         if self._mount is not None and self._requests is not None:
-            self._mount.served_by(session, self._fenced)
+            self._mount.attach_session(session, self._on_fenced)
         else:
             _log.error(
                 "mount has lost access to its file system; all I/O fails until it is unmounted", reason=str(self._lost)
             )
 
-    def _negotiated(self, facts: SessionFacts) -> None:
+    def _on_negotiated(self, facts: SessionParameters) -> None:
         if self._requests is not None:
             self._requests.granted = facts.flags
-        super()._negotiated(facts)
+        super()._on_negotiated(facts)
 
-    def _fenced(self, error: CurveError) -> None:
+    def _on_fenced(self, error: CurveError) -> None:
         """Exit because another process serves the mount or the mount was released. The successor finds out which."""
         if self._finishing is None:
             _log.warning(
                 "data process was fenced off from its mount; exiting so that a successor can take over",
                 reason=str(error),
             )
-            self._give_way()
+            self._exit_for_successor()
 
-    def _ended(self) -> None:
+    def _on_connection_closed(self) -> None:
         self._finishing = asyncio.get_running_loop().create_task(self._finish())
 
     async def _finish(self) -> None:
@@ -119,11 +121,11 @@ class FilesystemProcess(Serving):
         finally:
             self._finished.set()
 
-    async def _drained(self) -> None:
+    async def _on_drained(self) -> None:
         if self._mount is not None:
-            await self._mount.give_back()
+            await self._mount.release_leases()
 
-    async def _stopped(self) -> None:
+    async def _on_stopped(self) -> None:
         if self._finishing is not None:
             self._finishing.cancel()
         if self._mount is not None:
@@ -146,7 +148,7 @@ class FilesystemProcess(Serving):
         lost = self._lost or (mount.lost if mount is not None else None)
         return {
             **super()._report(),
-            "stalled": mount.stall.reason() if mount is not None else self._waiting,
+            "stalled": mount.stall.reason() if mount is not None else self._stall_reason,
             # An application may wait for a file lock indefinitely, so an old request does not indicate a stall.
             "oldest": 0.0,
             "lost": str(lost or ""),
@@ -154,7 +156,7 @@ class FilesystemProcess(Serving):
 
 
 def main() -> None:
-    parser = lifecycle.parser("curve-fs", "Serves one mount of a file system.")
+    parser = lifecycle.create_parser("curve-fs", "Serves one mount of a file system.")
     parser.add_argument("--filesystem", required=True, help="name of the file system")
     parser.add_argument("--mount", type=int, required=True, help="id of the mount")
     parser.add_argument("--path", required=True, help="mount point")
@@ -183,7 +185,10 @@ def main() -> None:
     parser.add_argument("--entry-timeout", type=float, default=1.0, help="seconds for which names are cached")
     parser.add_argument("--attribute-timeout", type=float, default=1.0, help="seconds for which attributes are cached")
     parser.add_argument(
-        "--passthrough", choices=get_args(Policy), default="never", help="which cached files the kernel reads directly"
+        "--passthrough",
+        choices=get_args(PassthroughPolicy),
+        default="never",
+        help="which cached files the kernel reads directly",
     )
     arguments = parser.parse_args(lifecycle.command_line(lambda: None))
     lifecycle.serve(arguments, "filesystem", "curve-fs", lambda: FilesystemProcess(arguments))

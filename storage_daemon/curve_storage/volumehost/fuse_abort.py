@@ -29,7 +29,7 @@ _CLOEXEC, _CREATE = 1, 6
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def abandoned(phase: Phase | None, *, kept: bool, served: bool) -> bool:
+def is_abandoned(phase: Phase | None, *, kept: bool, served: bool) -> bool:
     """Return whether a connection has no future server and may therefore be aborted.
 
     An attached volume whose descriptor is held by the keeper always gets a successor, whatever happened to its data
@@ -43,7 +43,7 @@ def abandoned(phase: Phase | None, *, kept: bool, served: bool) -> bool:
     return not served and not (phase is Phase.ATTACHED and kept)
 
 
-def connection_of(state: VolumeState | None, mounted: Mount | None, device: loop.LoopDevice | None) -> int | None:
+def find_connection(state: VolumeState | None, mounted: Mount | None, device: loop.LoopDevice | None) -> int | None:
     """Return the kernel's number for a volume's FUSE connection, or None if it is not known for certain.
 
     The kernel reuses a number once its file system is gone. The number of a current mount is always valid. The saved
@@ -61,10 +61,12 @@ def connection_of(state: VolumeState | None, mounted: Mount | None, device: loop
     return None
 
 
-def end(state: VolumeState, mounted: Mount | None, device: loop.LoopDevice | None, *, kept: bool) -> None:
+def abort_if_abandoned(
+    state: VolumeState, mounted: Mount | None, device: loop.LoopDevice | None, *, kept: bool
+) -> None:
     """Abort the connection of a volume whose data process is exiting or has exited, unless a successor will follow."""
-    connection = connection_of(state, mounted, device)
-    if connection is None or not abandoned(state.phase, kept=kept, served=False):
+    connection = find_connection(state, mounted, device)
+    if connection is None or not is_abandoned(state.phase, kept=kept, served=False):
         return
     try:
         abort(connection)
@@ -86,7 +88,7 @@ def abort(connection: int) -> bool:
         CurveError: The kernel refused the abort.
     """
     try:
-        control = _control()
+        control = _open_fusectl()
         try:
             file = os.open(f"{connection}/abort", os.O_WRONLY | os.O_CLOEXEC, dir_fd=control)
         finally:
@@ -107,15 +109,15 @@ def abort(connection: int) -> bool:
     return True
 
 
-def _control() -> int:
+def _open_fusectl() -> int:
     """Return a descriptor of the root directory of a new, detached fusectl mount.
 
     Containers rarely have fusectl mounted, and a detached mount is invisible to other processes.
     """
-    context = _call(_FSOPEN, b"fusectl", _CLOEXEC)
+    context = _syscall(_FSOPEN, b"fusectl", _CLOEXEC)
     try:
-        _call(_FSCONFIG, context, _CREATE, None, None, 0)
-        tree = _call(_FSMOUNT, context, _CLOEXEC, 0)
+        _syscall(_FSCONFIG, context, _CREATE, None, None, 0)
+        tree = _syscall(_FSMOUNT, context, _CLOEXEC, 0)
     finally:
         os.close(context)
     try:
@@ -124,7 +126,7 @@ def _control() -> int:
         os.close(tree)
 
 
-def _call(number: int, *arguments: int | bytes | None) -> int:
+def _syscall(number: int, *arguments: int | bytes | None) -> int:
     result = int(_libc.syscall(number, *arguments))
     if result < 0:
         code = ctypes.get_errno()

@@ -28,27 +28,27 @@ from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import machine_id
 from curve_storage.volumehost.block import orphans
-from curve_storage.volumehost.block.attachment import Attachment, Node
+from curve_storage.volumehost.block.attachment import Attachment, AttachmentContext
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs.mount import FileMount
-from curve_storage.volumehost.fs.registry import FileMounts
+from curve_storage.volumehost.fs.registry import MountRegistry
 from curve_storage.volumehost.ipc.client import KeeperClient
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
-from curve_storage.volumehost.supervisor.supervised import Served, Upgraded
-from curve_storage.volumehost.supervisor.warm_spare import Spare
+from curve_storage.volumehost.supervisor.supervised import SupervisedProcess, UpgradeResult
+from curve_storage.volumehost.supervisor.warm_spare import WarmSpare
 
 VOLUME_PROGRAM = "curve_storage.volumehost.volume_process"
 """The module that is started as the data process of a block volume."""
 
 _log = logs.get("host")
-_KEEPER_EVERY = 2.0
+_KEEPER_CHECK_INTERVAL = 2.0
 """Seconds between checks that the keeper holds every descriptor."""
 _MDS_TIMEOUT = 10.0
-_UPGRADE_AGAIN = 10.0
+_UPGRADE_RETRY_INTERVAL = 10.0
 """Seconds between attempts to replace the data processes of a previous volume host."""
 T = TypeVar("T")
-ServedT = TypeVar("ServedT", bound=Served)
+SupervisedT = TypeVar("ServedT", bound=SupervisedProcess)
 
 
 class VolumeHost:
@@ -64,14 +64,18 @@ class VolumeHost:
         self.config = config
         self.attachments: dict[int, Attachment] = {}
         self.problems: list[str] = []
-        self._newer: dict[int, NewerVersion] = {}
+        self._newer_version_errors: dict[int, NewerVersion] = {}
         """The errors for volumes whose state was written by a newer version. This version must not touch them."""
         self.keeper_problem: str | None = "the keeper has not been contacted yet"
         keeper = KeeperClient(config.keeper)
-        spare = Spare(config.root, VOLUME_PROGRAM)
-        self._node = Node(config, StateStore(config.volumes), keeper, clock, spare, machine_id.identity(config.root))
-        self.mounts = FileMounts(config, keeper, clock, self._client)
-        self._node.spare.others_load = self.mounts.spare.others_load = self._loading
+        spare = WarmSpare(config.root, VOLUME_PROGRAM)
+        self._context = AttachmentContext(
+            config, StateStore(config.volumes), keeper, clock, spare, machine_id.load_or_create(config.root)
+        )
+        self.mounts = MountRegistry(config, keeper, clock, self._mds_client)
+        self._context.spare.is_other_process_starting = self.mounts.spare.is_other_process_starting = (
+            self._is_any_process_starting
+        )
         self._mds: MdsClient | None = None
         self._keeper_check: asyncio.Task[None] | None = None
         self._running = TaskSet(ignore_exception)
@@ -82,7 +86,7 @@ class VolumeHost:
         """Wait for the keeper, resume all volumes and mounts of the previous volume host, and clean up orphans."""
         self.config.volumes.mkdir(parents=True, exist_ok=True, mode=0o700)
         await self._wait_for_keeper()
-        store = self._node.store
+        store = self._context.store
         resumed: list[Attachment] = []
         unreadable: set[int] = set()
         for volume_id in store.volume_ids():
@@ -91,12 +95,12 @@ class VolumeHost:
             except (Corruption, NewerVersion) as error:
                 unreadable.add(volume_id)
                 if isinstance(error, NewerVersion):
-                    self._newer[volume_id] = error
+                    self._newer_version_errors[volume_id] = error
                 self.problems.append(str(error))
                 _log.error("failed to read the state file of a volume; the volume is not resumed", reason=str(error))
                 continue
             if state is not None:
-                resumed.append(Attachment(self._node, state))
+                resumed.append(Attachment(self._context, state))
         results = await asyncio.gather(*(self._resume(attachment) for attachment in resumed), return_exceptions=True)
         for attachment, result in zip(resumed, results, strict=True):
             if isinstance(result, BaseException):
@@ -106,16 +110,16 @@ class VolumeHost:
                     volume=attachment.volume_id,
                     reason=repr(result),
                 )
-        self.problems += await orphans.clean(self._node, set(self.attachments) | unreadable)
+        self.problems += await orphans.remove_orphans(self._context, set(self.attachments) | unreadable)
         self.problems += await self.mounts.start()
-        self._node.spare.start()
+        self._context.spare.start()
         self._keeper_check = asyncio.get_running_loop().create_task(self._watch_keeper())
 
-    def _served(self) -> list[Served]:
-        return [*self.attachments.values(), *self.mounts.all.values()]
+    def _supervised(self) -> list[SupervisedProcess]:
+        return [*self.attachments.values(), *self.mounts.by_id.values()]
 
-    def _loading(self) -> bool:
-        return any(each.loading for each in self._served())
+    def _is_any_process_starting(self) -> bool:
+        return any(each.is_starting for each in self._supervised())
 
     @property
     def busy(self) -> bool:
@@ -124,11 +128,13 @@ class VolumeHost:
 
     def children(self) -> list[DataProcess]:
         """Return the current data processes that this volume host started."""
-        return [each.process for each in self._served() if each.process is not None and each.process.own]
+        return [each.process for each in self._supervised() if each.process is not None and each.process.is_child]
 
-    def inherited(self) -> list[Served]:
+    def inherited(self) -> list[SupervisedProcess]:
         """Return the volumes and mounts whose running data process was started by another volume host."""
-        return [each for each in self._served() if each.process and each.process.alive and not each.process.own]
+        return [
+            each for each in self._supervised() if each.process and each.process.alive and not each.process.is_child
+        ]
 
     async def replace_inherited(self) -> None:
         """Replace all inherited data processes by live upgrades, one at a time.
@@ -136,29 +142,29 @@ class VolumeHost:
         If an upgrade fails, the old process continues to serve and the upgrade is retried later.
         """
         while True:
-            for served in self.inherited():
-                if served in self.inherited():
-                    await self._run(self._upgrade([served]))
+            for supervised in self.inherited():
+                if supervised in self.inherited():
+                    await self._run_to_completion(self._upgrade([supervised]))
             if not self.inherited():
                 return
-            await asyncio.sleep(_UPGRADE_AGAIN)
+            await asyncio.sleep(_UPGRADE_RETRY_INTERVAL)
 
     async def _resume(self, attachment: Attachment) -> None:
         self.attachments[attachment.volume_id] = attachment
         async with attachment.lock:
             await attachment.resume()
-            if self._node.store.load(attachment.volume_id) is None:
+            if self._context.store.load(attachment.volume_id) is None:
                 del self.attachments[attachment.volume_id]
 
     async def stop(self) -> None:
         """Stop supervising. The data processes continue to serve I/O, and the next volume host adopts them."""
         if self._keeper_check is not None:
             self._keeper_check.cancel()
-        self._node.spare.close()
+        self._context.spare.close()
         if self._running:
             await asyncio.wait(list(self._running), timeout=5.0)
         for attachment in self.attachments.values():
-            await attachment.release()
+            await attachment.stop_supervising()
         await self.mounts.stop()
         if self._mds is not None:
             await self._mds.close()
@@ -166,7 +172,7 @@ class VolumeHost:
     async def _wait_for_keeper(self) -> None:
         while True:
             try:
-                await self._node.keeper.ping()
+                await self._context.keeper.ping()
                 self.keeper_problem = None
                 return
             except CurveError as error:
@@ -179,17 +185,17 @@ class VolumeHost:
         """Check the keeper periodically, and give it the descriptors again if it was restarted."""
         while True:
             try:
-                names = await self._node.keeper.names()
+                names = await self._context.keeper.names()
                 self.keeper_problem = None
-                for served in self._served():
-                    if not served.lock.locked():
-                        await served.ensure_kept(names)
+                for supervised in self._supervised():
+                    if not supervised.lock.locked():
+                        await supervised.sync_keeper(names)
             except (CurveError, OSError) as error:
                 self.keeper_problem = str(error)
                 _log.warning(
                     "failed to check the keeper; mounts may not survive the crash of a data process", reason=str(error)
                 )
-            await asyncio.sleep(_KEEPER_EVERY)
+            await asyncio.sleep(_KEEPER_CHECK_INTERVAL)
 
     # -- Operations
 
@@ -203,14 +209,14 @@ class VolumeHost:
         if not volume_id:
             volume_id = await self._resolve(path)
         self._refuse_newer(volume_id)
-        return await self._run(self._attach(volume_id, path, epoch, backend, read_only))
+        return await self._run_to_completion(self._attach(volume_id, path, epoch, backend, read_only))
 
     async def _attach(self, volume_id: int, path: str, epoch: int, backend: Backend, read_only: bool) -> Attachment:
         while True:
             attachment = self.attachments.get(volume_id)
             if attachment is None:
                 state = VolumeState(volume_id, path, epoch, backend, read_only, Phase.ATTACHING)
-                attachment = self.attachments[volume_id] = Attachment(self._node, state)
+                attachment = self.attachments[volume_id] = Attachment(self._context, state)
                 async with attachment.lock:
                     try:
                         await attachment.attach()
@@ -245,7 +251,7 @@ class VolumeHost:
     async def detach(self, volume_id: int, *, force: bool) -> None:
         """Detach a volume if it is attached. Raises InUse if the device is mounted or open, unless `force` is set."""
         self._refuse_newer(volume_id)
-        await self._run(self._detach(volume_id, force))
+        await self._run_to_completion(self._detach(volume_id, force))
 
     async def _detach(self, volume_id: int, force: bool) -> None:
         attachment = self.attachments.get(volume_id)
@@ -262,46 +268,48 @@ class VolumeHost:
 
     async def resize(self, volume_id: int, size: int) -> Attachment:
         """Apply a volume's new size to its device. Raises OutOfRange if the volume is smaller than `size` bytes."""
-        return await self._run(self._resize(self.get(volume_id), size))
+        return await self._run_to_completion(self._resize(self.get(volume_id), size))
 
     async def _resize(self, attachment: Attachment, size: int) -> Attachment:
         async with attachment.lock:
             await attachment.resize(size)
         return attachment
 
-    async def upgrade(self, volume_id: int) -> list[tuple[int, Upgraded | CurveError]]:
+    async def upgrade(self, volume_id: int) -> list[tuple[int, UpgradeResult | CurveError]]:
         """Upgrade the data process of one volume, or of all if `volume_id` is 0, and return each volume's outcome."""
-        self._node.spare.renew()
+        self._context.spare.renew()
         chosen = [self.get(volume_id)] if volume_id else list(self.attachments.values())
-        return [(each.volume_id, outcome) for each, outcome in await self._run(self._upgrade(chosen))]
+        return [(each.volume_id, outcome) for each, outcome in await self._run_to_completion(self._upgrade(chosen))]
 
-    async def _upgrade(self, chosen: list[ServedT]) -> list[tuple[ServedT, Upgraded | CurveError]]:
-        outcomes: list[tuple[ServedT, Upgraded | CurveError]] = []
-        for served in chosen:
-            async with served.lock:
+    async def _upgrade(self, chosen: list[SupervisedT]) -> list[tuple[SupervisedT, UpgradeResult | CurveError]]:
+        outcomes: list[tuple[SupervisedT, UpgradeResult | CurveError]] = []
+        for supervised in chosen:
+            async with supervised.lock:
                 try:
-                    outcomes.append((served, await served.upgrade()))
+                    outcomes.append((supervised, await supervised.upgrade()))
                 except (CurveError, OSError) as error:
-                    _log.error("live upgrade of a data process failed", path=served.where, reason=str(error))
-                    told = error if isinstance(error, CurveError) else Unavailable(str(error), where=served.where)
-                    outcomes.append((served, told))
+                    _log.error("live upgrade of a data process failed", path=supervised.where, reason=str(error))
+                    failure = (
+                        error if isinstance(error, CurveError) else Unavailable(str(error), where=supervised.where)
+                    )
+                    outcomes.append((supervised, failure))
         return outcomes
 
     async def mount(self, filesystem: str, path: str, *, read_only: bool) -> FileMount:
         """Mount a file system at `path` (see `MountRegistry.mount`)."""
-        return await self._run(self.mounts.mount(filesystem, path, read_only=read_only))
+        return await self._run_to_completion(self.mounts.mount(filesystem, path, read_only=read_only))
 
     async def unmount(self, path: str, *, force: bool) -> None:
-        await self._run(self.mounts.unmount(path, force=force))
+        await self._run_to_completion(self.mounts.unmount(path, force=force))
 
-    async def upgrade_mounts(self) -> list[tuple[FileMount, Upgraded | CurveError]]:
+    async def upgrade_mounts(self) -> list[tuple[FileMount, UpgradeResult | CurveError]]:
         """Upgrade the data processes of all mounts, one at a time, and return each mount's outcome."""
-        if self.mounts.all:
+        if self.mounts.by_id:
             self.mounts.spare.renew()
-        return await self._run(self._upgrade(list(self.mounts.all.values())))
+        return await self._run_to_completion(self._upgrade(list(self.mounts.by_id.values())))
 
     def _refuse_newer(self, volume_id: int) -> None:
-        error = self._newer.get(volume_id)
+        error = self._newer_version_errors.get(volume_id)
         if error is not None:
             raise NewerVersion(error.what, where=error.where, todo=error.todo)
 
@@ -313,14 +321,14 @@ class VolumeHost:
             )
         return attachment
 
-    async def _run(self, operation: Coroutine[Any, Any, T]) -> T:
+    async def _run_to_completion(self, operation: Coroutine[Any, Any, T]) -> T:
         """Run an operation to completion, even if the caller is cancelled.
 
         This avoids half-finished attachments. A retry of the call waits for the first attempt on the volume's lock.
         """
         return await _shielded(self._running.spawn(operation))
 
-    def _client(self) -> MdsClient:
+    def _mds_client(self) -> MdsClient:
         if self._mds is None:
             client = load_client_config(self.config.client)
             self._mds = MdsClient(list(client.mds), tls=client.tls, deadline=_MDS_TIMEOUT)
@@ -331,7 +339,7 @@ class VolumeHost:
         if not path:
             raise InvalidArgument("the request has neither a volume id nor a path", todo="Specify one of them")
         request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path=path))
-        reply = await self._client().namespace.GetVolume(request, timeout=_MDS_TIMEOUT)
+        reply = await self._mds_client().namespace.GetVolume(request, timeout=_MDS_TIMEOUT)
         if reply.volume.directory:
             raise InvalidArgument(
                 "the path is a directory, not a volume", where=path, todo="Specify the path of a volume"
@@ -343,7 +351,7 @@ async def _shielded(task: Awaitable[T]) -> T:
     return await asyncio.shield(task)
 
 
-def kernel_resends(release: str = os.uname().release) -> bool:
+def kernel_supports_resend(release: str = os.uname().release) -> bool:
     """Return whether the kernel can resend unanswered FUSE requests (Linux 6.9 and newer)."""
     try:
         major, minor = (int(part) for part in release.split(".")[:2])

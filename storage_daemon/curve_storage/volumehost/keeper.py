@@ -38,7 +38,7 @@ _MAX_CLIENTS = 256
 
 
 @dataclass
-class _Kept:
+class _Entry:
     """A descriptor that the keeper holds, with its blob."""
 
     descriptor: int
@@ -49,7 +49,7 @@ class Keeper:
     """The table of descriptors and the protocol logic, without any socket I/O."""
 
     def __init__(self) -> None:
-        self._kept: dict[str, _Kept] = {}
+        self._entries: dict[str, _Entry] = {}
 
     def handle(self, message: dict[str, Any], descriptors: list[int]) -> tuple[dict[str, Any], list[int]]:
         """Execute one request, and return the reply and the descriptors to send with it.
@@ -65,22 +65,22 @@ class Keeper:
                 )
             operation, name = message.get("op"), message.get("name")
             if operation == "ping":
-                return {"ok": True, "pid": os.getpid(), "count": len(self._kept)}, []
+                return {"ok": True, "pid": os.getpid(), "count": len(self._entries)}, []
             if operation == "list":
                 after = message.get("after")
                 if isinstance(after, str):
-                    return self._part(after), []
-                return {"ok": True, "names": {key: kept.blob for key, kept in self._kept.items()}}, []
+                    return self._list_page(after), []
+                return {"ok": True, "names": {key: kept.blob for key, kept in self._entries.items()}}, []
             if operation not in ("store", "get", "delete"):
                 return _refuse(f"unknown operation {operation!r}")
             if not isinstance(name, str) or not name:
                 return _refuse("the request needs a name")
-            kept = self._kept.get(name)
+            kept = self._entries.get(name)
             if operation == "store":
                 return self._store(name, message.get("blob"), kept, unused)
             if operation == "delete":
                 if kept is not None:
-                    del self._kept[name]
+                    del self._entries[name]
                     os.close(kept.descriptor)
                 return {"ok": True, "found": kept is not None}, []
             if kept is None:
@@ -90,39 +90,39 @@ class Keeper:
             for descriptor in unused:
                 os.close(descriptor)
 
-    def _part(self, after: str) -> dict[str, Any]:
+    def _list_page(self, after: str) -> dict[str, Any]:
         names: dict[str, Any] = {}
         size = 0
-        for name in sorted(name for name in self._kept if name > after):
-            size += len(json.dumps({name: self._kept[name].blob}))
+        for name in sorted(name for name in self._entries if name > after):
+            size += len(json.dumps({name: self._entries[name].blob}))
             if names and size > packet.MAX_PACKET // 2:
                 return {"ok": True, "names": names, "more": True}
-            names[name] = self._kept[name].blob
+            names[name] = self._entries[name].blob
         return {"ok": True, "names": names}
 
-    def _store(self, name: str, blob: Any, kept: _Kept | None, unused: list[int]) -> tuple[dict[str, Any], list[int]]:
+    def _store(self, name: str, blob: Any, kept: _Entry | None, unused: list[int]) -> tuple[dict[str, Any], list[int]]:
         if not unused:
             if kept is None:
                 return _refuse(f"the keeper has no descriptor named {name!r}, and the request contains none")
             kept.blob = blob
             return {"ok": True}, []
         descriptor = unused.pop(0)
-        self._kept[name] = _Kept(descriptor, blob)
+        self._entries[name] = _Entry(descriptor, blob)
         if kept is not None:
             os.close(kept.descriptor)
         return {"ok": True}, []
 
     @property
     def count(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
 
 def _refuse(reason: str) -> tuple[dict[str, Any], list[int]]:
     return {"ok": False, "error": reason}, []
 
 
-def _log(event: str, **facts: Any) -> None:
-    line = {"ts": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "component": "keeper", "event": event, **facts}
+def _log(event: str, **fields: Any) -> None:
+    line = {"ts": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "component": "keeper", "event": event, **fields}
     try:
         print(json.dumps(line), file=sys.stderr, flush=True)
     # The reader of the log has exited. That must not stop the keeper.
@@ -153,7 +153,7 @@ def serve(path: str, keeper: Keeper) -> None:
                 connection = key.fileobj
                 assert isinstance(connection, socket.socket)
                 try:
-                    alive = _answer(connection, keeper)
+                    alive = _handle_request(connection, keeper)
                 except (OSError, ValueError, TypeError) as error:
                     _log("closed a client connection after an error", reason=repr(error))
                     alive = False
@@ -180,7 +180,7 @@ def _accept(listener: socket.socket, selector: selectors.BaseSelector) -> None:
     selector.register(connection, selectors.EVENT_READ)
 
 
-def _answer(connection: socket.socket, keeper: Keeper) -> bool:
+def _handle_request(connection: socket.socket, keeper: Keeper) -> bool:
     """Handle one request. Return False if the client has closed the connection."""
     received = packet.receive(connection)
     if received is None:

@@ -19,7 +19,7 @@ HARDWARE = Path("/sys/class/dmi/id/product_uuid")
 _log = logs.get("machine")
 
 
-def identity(root: Path, hardware: Path = HARDWARE) -> str:
+def load_or_create(root: Path, hardware: Path = HARDWARE) -> str:
     """Return the ID of this machine, generating a new one if the file is missing, damaged or from other hardware.
 
     The MDS treats a new ID as another machine and fences the previous one. If the ID cannot be saved, the result is an
@@ -39,11 +39,11 @@ def identity(root: Path, hardware: Path = HARDWARE) -> str:
         pass
     except (OSError, ValueError, KeyError) as error:
         _log.warning("failed to read the machine ID file; generating a new ID", file=str(path), reason=str(error))
-    made = secrets.token_hex(16)
+    new_id = secrets.token_hex(16)
     try:
         root.mkdir(parents=True, exist_ok=True)
-        write_atomic(path, mirrored_file.encode({"id": made, "hardware": serial}))
+        write_atomic(path, mirrored_file.encode({"id": new_id, "hardware": serial}))
     except OSError as error:
         _log.warning("failed to save the machine ID; continuing without one", file=str(path), reason=str(error))
         return ""
-    return made
+    return new_id

@@ -19,12 +19,12 @@ from curve_storage.errors import ConfigError, CurveError
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import owner
 from curve_storage.volumehost.config import VolumeHostConfig
-from curve_storage.volumehost.daemon import Daemon
+from curve_storage.volumehost.daemon import VolumeHostDaemon
 
 
 async def run(config: VolumeHostConfig) -> None:
     """Run the volume host until SIGTERM or SIGINT. Its data processes continue to run afterwards."""
-    daemon = Daemon(config, SystemClock())
+    daemon = VolumeHostDaemon(config, SystemClock())
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, daemon.stop)
     await daemon.run()

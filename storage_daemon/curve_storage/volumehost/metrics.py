@@ -13,7 +13,7 @@ from prometheus_client.registry import Collector
 from curve_storage.telemetry import metrics
 from curve_storage.volumehost.fs import kept_writes
 from curve_storage.volumehost.host import VolumeHost
-from curve_storage.volumehost.supervisor.supervised import Condition
+from curve_storage.volumehost.supervisor.supervised import Health
 
 _LABELS = ("volume", "path")
 
@@ -69,7 +69,7 @@ class VolumeCollector(Collector):
             oldest.add_metric(labels, report.get("oldest", 0.0))
             takeovers.add_metric(labels, attachment.state.takeovers)
             present, _ = attachment.condition()
-            for one in Condition:
+            for one in Health:
                 condition.add_metric([*labels, one.value], float(one is present))
         kept = GaugeMetricFamily(
             "curve_fs_kept_bytes",

@@ -36,30 +36,30 @@ def claim(config: VolumeHostConfig, mds: Sequence[str]) -> int:
         # Every running host holds a shared lock, so the exclusive lock proves that no other host is running.
         with suppress(BlockingIOError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            _record(config, mds)
+            _write_record(config, mds)
         # Converting a lock is not atomic, so the record is read again under the shared lock.
         fcntl.flock(descriptor, fcntl.LOCK_SH)
-        recorded = _recorded(config)
+        recorded = _read_record(config)
         if recorded and set(recorded).isdisjoint(mds):
             raise _refusal(config, recorded, "whose volume host is running")
         # During a handover, the record must follow MDS members that are replaced one at a time.
         if recorded:
-            _record(config, mds)
+            _write_record(config, mds)
     except BaseException:
         os.close(descriptor)
         raise
     return descriptor
 
 
-def _recorded(config: VolumeHostConfig) -> list[str]:
+def _read_record(config: VolumeHostConfig) -> list[str]:
     try:
         return (config.root / FILE_NAME).read_text(errors="replace").split()
     except FileNotFoundError:
         return []
 
 
-def _record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
-    recorded = _recorded(config)
+def _write_record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
+    recorded = _read_record(config)
     if recorded == list(mds):
         return
     data = "".join(f"{address}\n" for address in mds).encode()
@@ -70,9 +70,9 @@ def _record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
         except OSError as error:
             _log.warning("cannot record the cluster in the root directory", root=str(config.root), reason=str(error))
         return
-    for folder in (config.volumes, config.mounts, config.salvage):
-        if folder.is_dir() and os.listdir(folder):
-            raise _refusal(config, recorded, f"which still has state in {folder}")
+    for directory in (config.volumes, config.mounts, config.salvage):
+        if directory.is_dir() and os.listdir(directory):
+            raise _refusal(config, recorded, f"which still has state in {directory}")
     # The other cluster's cached files could be mistaken for files of this one.
     with suppress(FileNotFoundError):
         shutil.rmtree(config.caches)

@@ -18,22 +18,24 @@ from structlog.contextvars import bind_contextvars
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import CurveError, FailedPrecondition, NewerVersion, NotFound
-from curve_storage.fs.client.kept_writes import Aside
-from curve_storage.fs.mount.mount import Mount
+from curve_storage.fs.client.kept_writes import KeptWriteStore
+from curve_storage.fs.mount.mount import FilesystemMount
 from curve_storage.proto import filesystems_pb2
 from curve_storage.telemetry import logs
-from curve_storage.volumehost.worker.memory_protection import name_process
+from curve_storage.volumehost.worker.memory_protection import set_process_name
 
-_RETRY = 0.5
+_RETRY_INTERVAL = 0.5
 _log = logs.get("crash_recovery")
 
 
-async def _open(cluster: Cluster, given: argparse.Namespace) -> Mount | None:
+async def _open(cluster: Cluster, arguments: argparse.Namespace) -> FilesystemMount | None:
     """Reopen the mount, retrying on errors. Return None if it was released or its file system was deleted."""
-    wish, said = filesystems_pb2.Mount(id=given.mount, node=given.node, path=given.path), ""
+    requested, last_reason = filesystems_pb2.Mount(id=arguments.mount, node=arguments.node, path=arguments.path), ""
     while True:
         try:
-            return await Mount.open(cluster, given.filesystem, wish, given.generation, again=True)
+            return await FilesystemMount.open(
+                cluster, arguments.filesystem, requested, arguments.generation, again=True
+            )
         except CurveError as error:
             if isinstance(error, NotFound | FailedPrecondition) and not isinstance(error, NewerVersion):
                 _log.error(
@@ -42,23 +44,23 @@ async def _open(cluster: Cluster, given: argparse.Namespace) -> Mount | None:
                     reason=str(error),
                 )
                 return None
-            if said != (said := str(error)):
-                _log.warning("failed to open the file system to recover a lost mount; retrying", reason=said)
-        await asyncio.sleep(_RETRY)
+            if last_reason != (last_reason := str(error)):
+                _log.warning("failed to open the file system to recover a lost mount; retrying", reason=last_reason)
+        await asyncio.sleep(_RETRY_INTERVAL)
 
 
-async def _run(given: argparse.Namespace) -> int:
+async def _run(arguments: argparse.Namespace) -> int:
     asyncio.get_running_loop().add_reader(0, os._exit, 1)
     try:
-        cluster = Cluster(load_client_config(given.config))
+        cluster = Cluster(load_client_config(arguments.config))
         try:
-            aside = Aside(given.kept, given.filesystem, given.path)
-            if (mount := await _open(cluster, given)) is None:
-                aside.keep_all(given.folder)
+            aside = KeptWriteStore(arguments.kept, arguments.filesystem, arguments.path)
+            if (mount := await _open(cluster, arguments)) is None:
+                aside.keep_all(arguments.folder)
             else:
                 try:
-                    mount.limit_late_writes(given.late_limit, aside)
-                    await mount.salvage(given.folder)
+                    mount.limit_late_writes(arguments.late_limit, aside)
+                    await mount.recover_after_crash(arguments.folder)
                 finally:
                     await mount.close()
         finally:
@@ -90,11 +92,11 @@ def main() -> None:
     parser.add_argument("--config", type=Path, help="client configuration")
     parser.add_argument("--node", default="")
     parser.add_argument("--log-level", default="info")
-    given = parser.parse_args()
-    name_process("curve-fs-save")
-    logs.configure(given.log_level, "salvage", given.node)
-    bind_contextvars(filesystem=given.filesystem, mounted_at=given.path)
-    sys.exit(uvloop.run(_run(given)))
+    arguments = parser.parse_args()
+    set_process_name("curve-fs-save")
+    logs.configure(arguments.log_level, "salvage", arguments.node)
+    bind_contextvars(filesystem=arguments.filesystem, mounted_at=arguments.path)
+    sys.exit(uvloop.run(_run(arguments)))
 
 
 if __name__ == "__main__":

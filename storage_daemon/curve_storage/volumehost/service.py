@@ -11,30 +11,30 @@ from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.proto import volumehost_pb2_grpc
 from curve_storage.volumehost.block.attachment import Attachment
 from curve_storage.volumehost.fs.mount import FileMount
-from curve_storage.volumehost.host import VolumeHost, kernel_resends
+from curve_storage.volumehost.host import VolumeHost, kernel_supports_resend
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.state import Backend
-from curve_storage.volumehost.supervisor.supervised import Condition, Upgraded
+from curve_storage.volumehost.supervisor.supervised import Health, UpgradeResult
 
-_STATFS = 5.0
+_STATS_TIMEOUT = 5.0
 """Timeout in seconds for fetching statistics from a mount or a data process."""
 _BACKENDS = {pb.BACKEND_LOOP: Backend.LOOP, pb.BACKEND_NBD: Backend.NBD}
 _HEALTH = {
-    Condition.HEALTHY: pb.HEALTH_HEALTHY,
-    Condition.STALLED: pb.HEALTH_STALLED,
-    Condition.FENCED: pb.HEALTH_FENCED,
-    Condition.FAILED: pb.HEALTH_FAILED,
+    Health.HEALTHY: pb.HEALTH_HEALTHY,
+    Health.STALLED: pb.HEALTH_STALLED,
+    Health.FENCED: pb.HEALTH_FENCED,
+    Health.FAILED: pb.HEALTH_FAILED,
 }
 
 
-def _tell(one: pb.UpgradeReply.One, outcome: Upgraded | CurveError) -> None:
-    if isinstance(outcome, Upgraded):
+def _fill_upgrade_result(one: pb.UpgradeReply.One, outcome: UpgradeResult | CurveError) -> None:
+    if isinstance(outcome, UpgradeResult):
         one.old_pid, one.new_pid, one.stall_ms = outcome.old_pid, outcome.new_pid, round(outcome.stall * 1000)
     else:
         one.error = str(outcome)
 
 
-def _mount(mount: FileMount) -> pb.Mount:
+def _describe_mount(mount: FileMount) -> pb.Mount:
     state, process, (condition, message) = mount.state, mount.process, mount.condition()
     return pb.Mount(
         id=state.id,
@@ -75,23 +75,25 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
     async def Upgrade(self, request: pb.UpgradeRequest, context: Any) -> pb.UpgradeReply:
         reply = pb.UpgradeReply()
         for volume_id, outcome in await self._host.upgrade(request.volume_id):
-            _tell(reply.upgraded.add(volume_id=volume_id), outcome)
+            _fill_upgrade_result(reply.upgraded.add(volume_id=volume_id), outcome)
         return reply
 
     async def MountFilesystem(self, request: pb.MountRequest, context: Any) -> pb.Mount:
-        return _mount(await self._host.mount(request.filesystem, request.path, read_only=request.read_only))
+        return _describe_mount(await self._host.mount(request.filesystem, request.path, read_only=request.read_only))
 
     async def UnmountFilesystem(self, request: pb.UnmountRequest, context: Any) -> pb.Empty:
         await self._host.unmount(request.path, force=request.force)
         return pb.Empty()
 
     async def ListMounts(self, request: pb.ListRequest, context: Any) -> pb.ListMountsReply:
-        return pb.ListMountsReply(mounts=sorted(map(_mount, self._host.mounts.all.values()), key=lambda one: one.path))
+        return pb.ListMountsReply(
+            mounts=sorted(map(_describe_mount, self._host.mounts.by_id.values()), key=lambda one: one.path)
+        )
 
     async def UpgradeMounts(self, request: pb.Empty, context: Any) -> pb.UpgradeReply:
         reply = pb.UpgradeReply()
         for mount, outcome in await self._host.upgrade_mounts():
-            _tell(reply.upgraded.add(path=mount.state.path), outcome)
+            _fill_upgrade_result(reply.upgraded.add(path=mount.state.path), outcome)
         return reply
 
     async def List(self, request: pb.ListRequest, context: Any) -> pb.ListReply:
@@ -105,7 +107,7 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         report = attachment.report
         if attachment.process is not None and attachment.process.alive:
             try:
-                report = await attachment.process.ask("ping", timeout=_STATFS)
+                report = await attachment.process.call("ping", timeout=_STATS_TIMEOUT)
             except Unavailable:
                 # The process is being replaced, so use its last report.
                 pass
@@ -124,10 +126,10 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
     async def FilesystemStats(self, request: pb.FilesystemStatsRequest, context: Any) -> pb.FilesystemStatsReply:
         if not request.path.startswith("/"):
             raise InvalidArgument("cannot read file system statistics: the path must be absolute", where=request.path)
-        return pb.FilesystemStatsReply(**await probe("statfs", Path(request.path), deadline=_STATFS))
+        return pb.FilesystemStatsReply(**await probe("statfs", Path(request.path), deadline=_STATS_TIMEOUT))
 
     async def Info(self, request: pb.InfoRequest, context: Any) -> pb.InfoReply:
-        resend = kernel_resends()
+        resend = kernel_supports_resend()
         messages = list(self._host.problems)
         if self._host.keeper_problem is not None:
             messages.append(self._host.keeper_problem)

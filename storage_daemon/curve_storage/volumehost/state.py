@@ -101,22 +101,22 @@ class StateStore:
     def __init__(self, root: Path) -> None:
         self.root = root
 
-    def folder(self, volume_id: int) -> Path:
+    def directory(self, volume_id: int) -> Path:
         return self.root / str(volume_id)
 
     def mount_point(self, volume_id: int) -> Path:
-        return self.folder(volume_id) / "mount"
+        return self.directory(volume_id) / "mount"
 
     def nbd_socket(self, volume_id: int) -> Path:
-        return self.folder(volume_id) / "nbd.sock"
+        return self.directory(volume_id) / "nbd.sock"
 
-    def controls(self, volume_id: int) -> list[Path]:
-        return controls_in(self.folder(volume_id))
+    def control_sockets(self, volume_id: int) -> list[Path]:
+        return list_control_sockets(self.directory(volume_id))
 
     def save(self, state: VolumeState) -> None:
-        folder = self.folder(state.volume_id)
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        mirrored_file.save(folder / "state.json", state.body(), write_atomic)
+        directory = self.directory(state.volume_id)
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        mirrored_file.save(directory / "state.json", state.body(), write_atomic)
 
     def load(self, volume_id: int) -> VolumeState | None:
         """Load a volume's state, or return None if there is none. A damaged file is repaired from its mirror copy.
@@ -125,11 +125,11 @@ class StateStore:
             Corruption: Both copies are damaged.
             NewerVersion: The file has a newer format.
         """
-        path = self.folder(volume_id) / "state.json"
+        path = self.directory(volume_id) / "state.json"
         try:
             body, repaired = mirrored_file.load(path, write_atomic)
-            for sentence in repaired:
-                _log.warning("volume state repaired", volume=volume_id, what=sentence)
+            for message in repaired:
+                _log.warning("volume state repaired", volume=volume_id, what=message)
             state = VolumeState.from_body(body)
             if state.volume_id != volume_id:
                 raise ValueError(f"the file belongs to volume {state.volume_id}")
@@ -149,26 +149,26 @@ class StateStore:
     def volume_ids(self) -> Iterator[int]:
         """Yield the ID of every volume directory, whether or not it contains a state file."""
         if self.root.is_dir():
-            for folder in sorted(self.root.iterdir()):
-                if folder.name.isdecimal():
-                    yield int(folder.name)
+            for directory in sorted(self.root.iterdir()):
+                if directory.name.isdecimal():
+                    yield int(directory.name)
 
     def remove(self, volume_id: int) -> None:
         """Delete a volume's directory. Its mount point must already be unmounted."""
-        folder = self.folder(volume_id)
-        if not folder.is_dir():
+        directory = self.directory(volume_id)
+        if not directory.is_dir():
             return
-        mirrored_file.copy_of(folder / "state.json").unlink(missing_ok=True)
-        (folder / "state.json").unlink(missing_ok=True)
-        for entry in folder.iterdir():
+        mirrored_file.mirror_path(directory / "state.json").unlink(missing_ok=True)
+        (directory / "state.json").unlink(missing_ok=True)
+        for entry in directory.iterdir():
             if entry.is_dir():
                 entry.rmdir()
             else:
                 entry.unlink(missing_ok=True)
-        folder.rmdir()
+        directory.rmdir()
         fsync_directory(self.root)
 
 
-def controls_in(folder: Path) -> list[Path]:
+def list_control_sockets(directory: Path) -> list[Path]:
     """Return the control sockets in a directory, newest first, including those of dead processes."""
-    return sorted(folder.glob("control.*"), key=lambda path: int(path.suffix[1:] or 0), reverse=True)
+    return sorted(directory.glob("control.*"), key=lambda path: int(path.suffix[1:] or 0), reverse=True)

@@ -13,13 +13,13 @@ from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFoun
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.server import Reply
 from curve_storage.volumehost.worker import lifecycle
-from curve_storage.volumehost.worker.lifecycle import DRAIN, Serving, Stage
-from curve_storage.volumehost.worker.memory_protection import protect
+from curve_storage.volumehost.worker.lifecycle import DRAIN_TIMEOUT, Worker, WorkerStage
+from curve_storage.volumehost.worker.memory_protection import protect_from_memory_pressure
 
 _log = logs.get("volume")
 
 
-class VolumeProcess(Serving):
+class VolumeProcess(Worker):
     """Serves the I/O of one block volume, or fails it all if the volume is fenced."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
@@ -28,14 +28,14 @@ class VolumeProcess(Serving):
         self._cluster: Any = None
         self._file: VolumeFile | None = None
         self._nbd: NbdServer | None = None
-        self._unprotected: list[str] = []
+        self._protection_warnings: list[str] = []
 
     async def _open(self) -> None:
         self._device = await self._open_device()
-        self._device.on_fenced(self._fenced)
-        self._unprotected = protect()
-        for sentence in self._unprotected:
-            _log.warning("data process is not fully protected against memory pressure", reason=sentence)
+        self._device.on_fenced(self._on_fenced)
+        self._protection_warnings = protect_from_memory_pressure()
+        for warning in self._protection_warnings:
+            _log.warning("data process is not fully protected against memory pressure", reason=warning)
 
     async def _open_device(self) -> BlockDevice:
         from curve_storage.block.client.volume import BlockVolume
@@ -62,7 +62,7 @@ class VolumeProcess(Serving):
                     )
                     reason = error if isinstance(error, Fenced) else Fenced(error.what, where=error.where)
                     return FencedDevice(arguments.size, reason)
-                await self._wait_after(error)
+                await self._pause_or_raise(error)
 
     async def _serve(self) -> None:
         arguments, device = self._arguments, self._device
@@ -76,7 +76,7 @@ class VolumeProcess(Serving):
                 clock=self._clock,
             )
             await self._nbd.start()
-            self._serving()
+            self._mark_serving()
             return
         self._file = VolumeFile(device)
         self._start_session(self._file, self._finished.set)
@@ -91,7 +91,7 @@ class VolumeProcess(Serving):
         except OSError as error:
             _log.warning("failed to invalidate the volume size that the kernel has cached", reason=str(error))
 
-    def _fenced(self) -> None:
+    def _on_fenced(self) -> None:
         """Exit without failing any request, because a newer writer has fenced this process.
 
         That writer may be on another node, or just another process with the same epoch. The successor finds out which
@@ -106,15 +106,15 @@ class VolumeProcess(Serving):
         )
         if self._nbd is not None:
             self._nbd.hang_up()
-        self._give_way()
+        self._exit_for_successor()
 
-    async def _stopped(self) -> None:
+    async def _on_stopped(self) -> None:
         if self._nbd is not None:
-            await self._nbd.stop(DRAIN)
+            await self._nbd.stop(DRAIN_TIMEOUT)
 
     async def _close(self) -> None:
-        if self._stage is not Stage.STOPPING:
-            await self._stopped()
+        if self._stage is not WorkerStage.STOPPING:
+            await self._on_stopped()
         if self._device is not None:
             await self._device.close()
         if self._cluster is not None:
@@ -130,7 +130,7 @@ class VolumeProcess(Serving):
             raise FailedPrecondition("the volume is not open yet", where=self._where, todo="Try again")
         size = await self._device.refresh()
         if self._file is not None:
-            self._file.resized()
+            self._file.update_size()
             self._invalidate()
         return size
 
@@ -138,17 +138,17 @@ class VolumeProcess(Serving):
         device, nbd = self._device, self._nbd
         return {
             **super()._report(),
-            **lifecycle.load_of(self._session or nbd),
+            **lifecycle.io_statistics(self._session or nbd),
             "size": device.size if device is not None else self._arguments.size,
-            "stalled": device.stalled() if device is not None else self._waiting,
+            "stalled": device.stall_reason() if device is not None else self._stall_reason,
             "fenced": isinstance(device, FencedDevice),
             "connections": nbd.connections if nbd is not None else 0,
-            "unprotected": self._unprotected,
+            "unprotected": self._protection_warnings,
         }
 
 
 def parse_arguments(argv: list[str]) -> argparse.Namespace:
-    parser = lifecycle.parser("curve-volume", "Serves one volume of this node.")
+    parser = lifecycle.create_parser("curve-volume", "Serves one volume of this node.")
     parser.add_argument("--volume-id", type=int, default=0)
     parser.add_argument("--path", default="", help="path of the volume; used if --volume-id is not given")
     parser.add_argument("--epoch", type=int, default=0, help="attach epoch; 0 means the current epoch")
@@ -166,14 +166,14 @@ def parse_arguments(argv: list[str]) -> argparse.Namespace:
     return arguments
 
 
-def _load() -> None:
+def _preload() -> None:
     """Import the client library in advance, for a warm spare."""
     import curve_storage.block.client.volume
     import curve_storage.client.config  # noqa: F401
 
 
 def main(process_type: type[VolumeProcess] = VolumeProcess) -> None:
-    arguments = parse_arguments(lifecycle.command_line(_load))
+    arguments = parse_arguments(lifecycle.command_line(_preload))
     lifecycle.serve(arguments, "volume", f"curve-vol-{arguments.volume_id}", lambda: process_type(arguments))
 
 

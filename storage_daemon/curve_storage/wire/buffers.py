@@ -12,10 +12,10 @@ from sys import getrefcount
 
 from curve_storage.units import KiB, MiB
 
-_SMALLEST = 64 * KiB
-_LARGEST = 4 * MiB
+_MIN_BUFFER_SIZE = 64 * KiB
+_MAX_BUFFER_SIZE = 4 * MiB
 # An unused buffer has two references: the pool's list and the argument of getrefcount.
-_FREE = 2
+_UNUSED_REFCOUNT = 2
 
 
 def _allocate(size: int) -> mmap.mmap:
@@ -36,12 +36,12 @@ class BufferPool:
 
     def take(self, size: int) -> memoryview:
         """Return a writable, page-aligned view of exactly `size` bytes, with unspecified content."""
-        if size > _LARGEST:
+        if size > _MAX_BUFFER_SIZE:
             return memoryview(_allocate(size))[:size]
-        capacity = _SMALLEST if size <= _SMALLEST else 1 << (size - 1).bit_length()
+        capacity = _MIN_BUFFER_SIZE if size <= _MIN_BUFFER_SIZE else 1 << (size - 1).bit_length()
         pool = self._classes.setdefault(capacity, [])
         for position in range(len(pool)):
-            if getrefcount(pool[position]) == _FREE:
+            if getrefcount(pool[position]) == _UNUSED_REFCOUNT:
                 # Move the buffer to the end, so that later scans check the least recently used buffers first.
                 buffer = pool.pop(position)
                 pool.append(buffer)

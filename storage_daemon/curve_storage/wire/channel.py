@@ -25,8 +25,8 @@ from curve_storage.wire.tls import SERVER_NAME, TlsContexts
 
 _HELLO: Final = int(MessageType.HELLO)
 _CONNECT_TIMEOUT: Final = 3.0
-_FIRST_BACKOFF: Final = 0.02
-_LAST_BACKOFF: Final = 0.5
+_MIN_BACKOFF_SECONDS: Final = 0.02
+_MAX_BACKOFF_SECONDS: Final = 0.5
 _MAX_QUEUED: Final = 64 * MiB
 
 log: Final = logs.get("wire.channel")
@@ -43,43 +43,43 @@ class Reply:
         self.payload = payload
 
 
-class Answer:
+class ReplyCallback:
     """A replacement for a future that calls `on_complete(reply, error)` without a further event loop iteration.
 
     The callback runs exactly once, when the reply arrives or the call fails, which may be before the call returns.
     """
 
-    __slots__ = ("_done", "_ended")
+    __slots__ = ("_done", "_on_complete")
 
-    def __init__(self, ended: Callable[[Reply | None, BaseException | None], None]) -> None:
-        self._ended = ended
+    def __init__(self, on_complete: Callable[[Reply | None, BaseException | None], None]) -> None:
+        self._on_complete = on_complete
         self._done = False
 
     def done(self) -> bool:
         return self._done
 
     def set_result(self, reply: Reply) -> None:
-        self._end(reply, None)
+        self._complete(reply, None)
 
     def set_exception(self, error: BaseException) -> None:
-        self._end(None, error)
+        self._complete(None, error)
 
-    def _end(self, reply: Reply | None, error: BaseException | None) -> None:
+    def _complete(self, reply: Reply | None, error: BaseException | None) -> None:
         self._done = True
         # Drop the callback to break the reference cycle, since it usually refers back to this object.
-        ended, self._ended = self._ended, _told
+        on_complete, self._on_complete = self._on_complete, _noop_callback
         try:
-            ended(reply, error)
+            on_complete(reply, error)
         # A failing callback must not close the connection, which other calls share.
         except Exception:
             log.exception("the completion callback of a data-plane call raised an exception")
 
 
-def _told(reply: Reply | None, error: BaseException | None) -> None:
+def _noop_callback(reply: Reply | None, error: BaseException | None) -> None:
     """Do nothing. This replaces a callback that has already run."""
 
 
-Outcome = asyncio.Future[Reply] | Answer
+Outcome = asyncio.Future[Reply] | ReplyCallback
 _Pending = tuple[Outcome, float]
 
 
@@ -95,13 +95,13 @@ class _Link(FrameConnection):
         return True
 
     def deliver(self, kind: int, flags: int, status: int, request_id: int, meta: Buffer, payload: memoryview) -> None:
-        found = self._channel.pending.pop(request_id, None)
-        if found is None:
+        call = self._channel.pending.pop(request_id, None)
+        if call is None:
             if request_id == 0 and status:
                 self.error = decode_error(status, meta)
             # The call has timed out or been cancelled, or this is the reply to a HELLO.
             return
-        future = found[0]
+        future = call[0]
         if future.done():
             return
         if status:
@@ -109,14 +109,14 @@ class _Link(FrameConnection):
         else:
             future.set_result(Reply(meta, payload))
 
-    def violated(self, error: CurveError, request_id: int, kind: int) -> None:
+    def on_violation(self, error: CurveError, request_id: int, kind: int) -> None:
         log.warning("protocol violation by the server", address=self._channel.address, error=str(error))
         self.error = error if error.retryable else Unavailable(f"the server broke the protocol: {error.what}")
         if self.transport is not None:
             self.transport.abort()
 
     def closed(self, error: Exception | None) -> None:
-        self._channel.lost(self, error)
+        self._channel.on_connection_lost(self, error)
 
 
 class _Connector:
@@ -174,12 +174,12 @@ class _Connector:
                 future.set_exception(error)
                 return
         else:
-            refusal = self._begin_connecting()
+            rejection = self._begin_connecting()
             size = len(meta) + _size(payload)
-            if refusal is None and self._waiting_bytes + size > _MAX_QUEUED:
-                refusal = self._overloaded()
-            if refusal is not None:
-                future.set_exception(refusal)
+            if rejection is None and self._waiting_bytes + size > _MAX_QUEUED:
+                rejection = self._overloaded()
+            if rejection is not None:
+                future.set_exception(rejection)
                 return
             self._waiting[request_id] = (kind, meta, payload)
             self._waiting_bytes += size
@@ -299,12 +299,12 @@ class _Connector:
         self._fail_all(error)
 
     def _back_off(self, error: CurveError) -> None:
-        delay = min(_LAST_BACKOFF, _FIRST_BACKOFF * 2 ** min(self._failures, 10))
+        delay = min(_MAX_BACKOFF_SECONDS, _MIN_BACKOFF_SECONDS * 2 ** min(self._failures, 10))
         self._failures += 1
         self._not_before = self._loop.time() + delay * random.uniform(0.5, 1.0)
         self._last_error = error
 
-    def lost(self, link: _Link, error: Exception | None) -> None:
+    def on_connection_lost(self, link: _Link, error: Exception | None) -> None:
         if link is not self._link:
             return
         self._link = None
@@ -407,17 +407,17 @@ class Channel:
         timeout or a cancellation, so requests must be idempotent.
         """
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        self.begin(type, meta, payload, timeout=timeout, answer=future)
+        self.begin(type, meta, payload, timeout=timeout, outcome=future)
         return future
 
     def begin(
-        self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer], *, timeout: float, answer: Outcome
+        self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer], *, timeout: float, outcome: Outcome
     ) -> None:
         """Send a request like `call`, but deliver the result to the given future or callback."""
         connector = self._only
         if connector is None:
             connector = self._choose()
-        connector.call(type, meta, payload, timeout, answer)
+        connector.call(type, meta, payload, timeout, outcome)
 
     def post(self, type: int, meta: Buffer, payload: Buffer | Sequence[Buffer] = b"") -> bool:
         """Send a one-way message. Returns False if it was dropped because the peer is disconnected or too slow.
@@ -469,14 +469,14 @@ class ChannelPool:
 
     def channel(self, address: str) -> Channel:
         """Return the channel to host:port. Must be called on the running event loop."""
-        found = self._channels.get(address)
-        if found is None:
+        existing = self._channels.get(address)
+        if existing is None:
             loop = asyncio.get_running_loop()
-            found = Channel(
+            existing = Channel(
                 [_Connector(address, self._token, self._client, self._tls, loop) for _ in range(self._connections)]
             )
-            self._channels[address] = found
-        return found
+            self._channels[address] = existing
+        return existing
 
     async def drop(self, address: str, only: Channel | None = None) -> None:
         """Close the channel to an address. If `only` is given, do so only if that is still the current channel."""

@@ -35,9 +35,9 @@ from curve_storage.wire.frame import (
 from curve_storage.wire.messages import DEFAULT_MAX_META
 
 RECEIVE_BUFFER: Final = 128 * KiB
-LARGE: Final = 32 * KiB
+LARGE_PAYLOAD: Final = 32 * KiB
 """Payloads of at least this many bytes are received into, and sent from, their own buffer."""
-_LEAST_ROOM: Final = RECEIVE_BUFFER - HEADER_SIZE - DEFAULT_MAX_META - LARGE
+_MIN_FREE_BYTES: Final = RECEIVE_BUFFER - HEADER_SIZE - DEFAULT_MAX_META - LARGE_PAYLOAD
 """The receive buffer is compacted when fewer bytes than this remain at its end."""
 WRITE_HIGH: Final = 8 * MiB
 
@@ -86,7 +86,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         """Handle a complete frame that `admit` has accepted."""
         raise NotImplementedError
 
-    def violated(self, error: CurveError, request_id: int, kind: int) -> None:
+    def on_violation(self, error: CurveError, request_id: int, kind: int) -> None:
         """Close the connection after a protocol violation. `request_id` is 0 if the frame was too damaged to tell."""
         raise NotImplementedError
 
@@ -125,7 +125,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             return rest
         if self._start == self._end:
             self._start = self._end = 0
-        elif RECEIVE_BUFFER - self._end < _LEAST_ROOM:
+        elif RECEIVE_BUFFER - self._end < _MIN_FREE_BYTES:
             held = self._end - self._start
             self._view[:held] = self._view[self._start : self._end]
             self._start, self._end = 0, held
@@ -137,11 +137,11 @@ class FrameConnection(asyncio.BufferedProtocol):
         # Replies to this input are flushed at the end of this call, so no separate flush needs to be scheduled.
         self._flush_due = True
         try:
-            self._take(nbytes)
+            self._parse(nbytes)
         finally:
             self.flush()
 
-    def _take(self, nbytes: int) -> None:
+    def _parse(self, nbytes: int) -> None:
         self.received += nbytes
         if self._rest is not None:
             self._fill(nbytes)
@@ -193,7 +193,7 @@ class FrameConnection(asyncio.BufferedProtocol):
                 if self.broken:
                     return
                 start = stop
-            elif payload_length >= LARGE:
+            elif payload_length >= LARGE_PAYLOAD:
                 admitted = self.admit(kind, flags, request_id, meta_length, payload_length)
                 if self.broken:
                     return
@@ -214,7 +214,7 @@ class FrameConnection(asyncio.BufferedProtocol):
 
     def _receive_large_meta(self, header: Header) -> None:
         if not self.may_allocate(header[3]):
-            self.bad(
+            self.fail_protocol(
                 Unauthenticated(
                     "a large request was sent before authenticating with HELLO", todo="Present a token first"
                 )
@@ -264,7 +264,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._large = self._large_meta = self._body = None
         self.deliver(header[3], header[2], header[4], header[5], meta, payload)
 
-    def mid_frame(self) -> bool:
+    def is_mid_frame(self) -> bool:
         """Return whether a frame that is too large for the buffer has been only partly received."""
         return self._rest is not None or self._discard > 0
 
@@ -274,12 +274,12 @@ class FrameConnection(asyncio.BufferedProtocol):
         magic, version, _flags, kind, _status, request_id, meta_length, payload_length, crc = header
         upgrade = "Upgrade the older of the two programs"
         if magic != MAGIC:
-            self.bad(
+            self.fail_protocol(
                 Unavailable(f"not a Curve frame (magic {magic:#06x})", todo="Check that this is a Curve data port")
             )
             return
         if version != VERSION:
-            self.bad(
+            self.fail_protocol(
                 Unavailable(
                     f"the peer uses protocol version {version}, but this side uses version {VERSION}", todo=upgrade
                 )
@@ -296,7 +296,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             # continue.
             self.limits[kind] = UNKNOWN_LIMITS
             self._start, self._end = start, end
-            self._take(0)
+            self._parse(0)
             return
         error: CurveError
         if kind not in self.limits:
@@ -315,18 +315,20 @@ class FrameConnection(asyncio.BufferedProtocol):
                 crc32c(self._view[body : body + meta_length], crc32c(self._view[start : start + PREFIX_SIZE])) == crc
             )
             if intact:
-                self.bad(error, request_id, kind)
+                self.fail_protocol(error, request_id, kind)
                 return
-        self.bad(Unavailable(error.what, todo=error.todo))
+        self.fail_protocol(Unavailable(error.what, todo=error.todo))
 
     def _bad_checksum(self) -> None:
         todo = "Check the network between the two hosts"
-        self.bad(Unavailable("received a corrupt frame: the checksum of its header and meta does not match", todo=todo))
+        self.fail_protocol(
+            Unavailable("received a corrupt frame: the checksum of its header and meta does not match", todo=todo)
+        )
 
-    def bad(self, error: CurveError, request_id: int = 0, kind: int = 0) -> None:
+    def fail_protocol(self, error: CurveError, request_id: int = 0, kind: int = 0) -> None:
         self.broken = True
         error.where = _printable(self.transport.get_extra_info("peername")) if self.transport is not None else ""
-        self.violated(error, request_id, kind)
+        self.on_violation(error, request_id, kind)
 
     # ---- sending
 
@@ -365,7 +367,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             out += (prefix, CRC.pack(crc32c(prefix)))
         if length:
             out += pieces
-            if length >= LARGE:
+            if length >= LARGE_PAYLOAD:
                 self._out_large = True
         if not self._flush_due and self.transport is not None:
             self._flush_due = True
@@ -391,7 +393,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         pieces: list[Buffer] = []
         run: list[Buffer] = []
         for piece in out:
-            if len(piece) < LARGE:
+            if len(piece) < LARGE_PAYLOAD:
                 run.append(piece)
                 continue
             if run:

@@ -29,7 +29,7 @@ class VolumeWriter(msgspec.Struct, array_like=True):
     generation: int
 
 
-class HeldPartition(msgspec.Struct, array_like=True):
+class PartitionInventory(msgspec.Struct, array_like=True):
     """A file system partition that the copyset stores.
 
     Attributes:
@@ -66,6 +66,6 @@ class Inventory(msgspec.Struct):
     chunks: bytes = b""
     owners: list[int] = []
     writers: list[VolumeWriter] = []
-    partitions: list[HeldPartition] = []
+    partitions: list[PartitionInventory] = []
     level: int = 0
     allocations: Allocations | None = None

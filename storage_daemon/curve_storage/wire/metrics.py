@@ -15,7 +15,7 @@ from curve_storage.telemetry import metrics
 from curve_storage.wire.messages import MessageType
 
 
-class Counted(Protocol):
+class ServerCounters(Protocol):
     """The counters that a data-plane server exposes to the collector."""
 
     inflight: int
@@ -33,13 +33,13 @@ class WireCollector(Collector):
     """Exports the summed counters of all running data-plane servers in this process."""
 
     def __init__(self) -> None:
-        self._servers: list[Counted] = []
+        self._servers: list[ServerCounters] = []
 
-    def add(self, server: Counted) -> None:
+    def add(self, server: ServerCounters) -> None:
         """Include a server in the metrics. It stays referenced until `remove` is called."""
         self._servers.append(server)
 
-    def remove(self, server: Counted) -> None:
+    def remove(self, server: ServerCounters) -> None:
         if server in self._servers:
             self._servers.remove(server)
 
@@ -56,8 +56,16 @@ class WireCollector(Collector):
         ):
             yield GaugeMetricFamily(f"curve_wire_server_{name}", help_text, value=value)
         for name, help_text, value in (
-            ("overloaded", "Requests refused because too many were in flight", sum(one.refused for one in servers)),
-            ("violations", "Connections closed for breaking the protocol", sum(one.violations for one in servers)),
+            (
+                "overloaded",
+                "Requests refused because too many were in flight",
+                sum(counters.refused for counters in servers),
+            ),
+            (
+                "violations",
+                "Connections closed for breaking the protocol",
+                sum(counters.violations for counters in servers),
+            ),
         ):
             yield CounterMetricFamily(f"curve_wire_server_{name}", help_text, value=value)
         totals: dict[int, int] = {}

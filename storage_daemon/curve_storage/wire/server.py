@@ -39,14 +39,14 @@ from curve_storage.wire.handshake import Hello
 from curve_storage.wire.messages import ONE_WAY, MessageType
 from curve_storage.wire.status import encode_error, status_of
 from curve_storage.wire.tls import TlsContexts
-from curve_storage.wire.token import CLUSTER_SCOPE, Identity, TokenVerifier
+from curve_storage.wire.token import CLUSTER_SCOPE, TokenClaims, TokenVerifier
 
 ANY: Final = "any"
 _HELLO: Final = int(MessageType.HELLO)
 _PING: Final = int(MessageType.PING)
 _OPEN_TO_ALL: Final = (_HELLO, _PING)
 _SWEEP_INTERVAL: Final = 2.5
-_JUDGE_AGAIN: Final = 1.0
+_REVERIFY_INTERVAL_SECONDS: Final = 1.0
 """Minimum seconds between attempts to verify a rejected token again."""
 
 log: Final = logs.get("wire.server")
@@ -73,7 +73,7 @@ class Request:
         self.type = kind
         self.meta = meta
         self.payload = payload
-        self.identity: Identity | None = connection.identity
+        self.identity: TokenClaims | None = connection.identity
 
     @property
     def peer(self) -> str:
@@ -133,7 +133,7 @@ class ServerConnection(FrameConnection):
         super().__init__(loop)
         self.server = server
         self.limits = server.limits
-        self.identity: Identity | None = None
+        self.identity: TokenClaims | None = None
         self.expires = 0.0
         self.client = ""
         self.peer = ""
@@ -144,8 +144,8 @@ class ServerConnection(FrameConnection):
         self._refusal: CurveError | None = None
         self.refused_at = 0.0
         self._token: bytes = b""
-        self._judge_at = 0.0
-        self._open = server.verifier is None
+        self._reverify_at = 0.0
+        self._authorized = server.verifier is None
         self._reserved = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -180,18 +180,20 @@ class ServerConnection(FrameConnection):
             self.transport.resume_reading()
 
     def may_allocate(self, kind: int) -> bool:
-        return self._open
+        return self._authorized
 
     def admit(self, kind: int, flags: int, request_id: int, meta_length: int, payload_length: int) -> bool:
         server = self.server
         if flags & ~ONEWAY:
-            self.bad(InvalidArgument(f"a request with flags {flags:#x}", todo="Upgrade the client"), request_id, kind)
+            self.fail_protocol(
+                InvalidArgument(f"a request with flags {flags:#x}", todo="Upgrade the client"), request_id, kind
+            )
             return False
         if kind in _OPEN_TO_ALL:
             return True
         oneway = flags & ONEWAY
         error: CurveError
-        if not self._open and not self._reopened():
+        if not self._authorized and not self._try_reverify():
             error = self._refusal or Unauthenticated(
                 "no capability token presented on this connection", todo="Send HELLO with a token first"
             )
@@ -265,7 +267,7 @@ class ServerConnection(FrameConnection):
 
     def buffer_updated(self, nbytes: int) -> None:
         if self.expires and self.server.clock.wall() >= self.expires:
-            self._close_door(Unauthenticated("the token has expired", todo="Refresh the session for a new one"))
+            self._revoke_access(Unauthenticated("the token has expired", todo="Refresh the session for a new one"))
         server = self.server
         server.receiving = True
         try:
@@ -279,8 +281,8 @@ class ServerConnection(FrameConnection):
         if self.transport is not None:
             self.send(kind, REPLY, status_of(error), request_id, encode_error(error), b"")
 
-    def violated(self, error: CurveError, request_id: int, kind: int) -> None:
-        self.server.complain("protocol violation", self, error)
+    def on_violation(self, error: CurveError, request_id: int, kind: int) -> None:
+        self.server.log_peer_error("protocol violation", self, error)
         self.server.violations += 1
         self.refuse(kind, request_id, error)
         self.close()
@@ -307,40 +309,40 @@ class ServerConnection(FrameConnection):
             try:
                 self.identity = verifier.verify(self._token)
             except CurveError as error:
-                self.server.complain("token refused", self, error)
-                self._close_door(error)
+                self.server.log_peer_error("token refused", self, error)
+                self._revoke_access(error)
                 self.refuse(_HELLO, request_id, error)
                 return
-            self._open = True
+            self._authorized = True
             self.refused_at = 0.0
             self.expires = self.identity.expires
         self.send(_HELLO, REPLY, 0, request_id, b"", b"")
 
-    def _reopened(self) -> bool:
+    def _try_reverify(self) -> bool:
         """Verify a rejected token again, and return whether it is valid now.
 
         It may have been rejected because this server's clock was wrong or its keyring lacked the key. The peer cannot
         know that, and would send a new token only at its next renewal.
         """
         verifier, now = self.server.verifier, self.server.clock.monotonic()
-        if verifier is None or not self._token or now < self._judge_at:
+        if verifier is None or not self._token or now < self._reverify_at:
             return False
-        self._judge_at = now + _JUDGE_AGAIN
+        self._reverify_at = now + _REVERIFY_INTERVAL_SECONDS
         try:
             self.identity = verifier.verify(self._token)
         except CurveError:
             return False
-        self._open = True
+        self._authorized = True
         self.refused_at = 0.0
         self.expires = self.identity.expires
         return True
 
-    def _close_door(self, why: CurveError) -> None:
+    def _revoke_access(self, error: CurveError) -> None:
         self.refused_at = self.refused_at or self.server.clock.monotonic()
-        self._open = False
+        self._authorized = False
         self.identity = None
         self.expires = 0.0
-        self._refusal = why
+        self._refusal = error
 
     def _release_reserved(self) -> None:
         if self._reserved:
@@ -462,14 +464,14 @@ class Server:
         self._connections[connection] = None
         if len(self._connections) > self._max_connections:
             for other in self._connections:
-                if not other._open and other is not connection and other.transport is not None:
+                if not other._authorized and other is not connection and other.transport is not None:
                     # Evict an unauthenticated connection, so that it cannot keep out a legitimate client.
                     other.transport.abort()
                     return
             connection.refuse(_HELLO, 0, Overloaded("too many connections", todo="Close unused clients"))
             connection.close()
 
-    def complain(self, event: str, connection: ServerConnection, error: CurveError) -> None:
+    def log_peer_error(self, event: str, connection: ServerConnection, error: CurveError) -> None:
         """Log a peer's error, at most once per second so that peers cannot flood the log."""
         now = self.clock.monotonic()
         self._unlogged += 1
@@ -490,7 +492,7 @@ class Server:
             if connection.closing_since:
                 if now - connection.closing_since > 5:
                     transport.abort()
-            elif not connection._open and now - connection.opened > self._hello_timeout and not connection.client:
+            elif not connection._authorized and now - connection.opened > self._hello_timeout and not connection.client:
                 connection.refuse(
                     _HELLO, 0, Unauthenticated("the client did not send HELLO in time", todo="Present a token")
                 )
@@ -498,7 +500,7 @@ class Server:
             elif connection.refused_at and now - connection.refused_at > self._refused_timeout:
                 # A client that has a valid token will reconnect.
                 connection.close()
-            elif connection.mid_frame() and connection.received == connection.received_before:
+            elif connection.is_mid_frame() and connection.received == connection.received_before:
                 connection.stalled_since = connection.stalled_since or now
                 if now - connection.stalled_since > self.stall_timeout:
                     connection.close()

@@ -48,15 +48,15 @@ class TlsContexts:
         return context
 
     def _stat(self) -> tuple[tuple[int, int], ...]:
-        found: list[tuple[int, int]] = []
+        stamps: list[tuple[int, int]] = []
         for path in (self._files.ca, self._files.cert, self._files.key):
             try:
                 stat = path.stat()
             except OSError:
-                found.append((0, 0))
+                stamps.append((0, 0))
             else:
-                found.append((stat.st_mtime_ns, stat.st_ino))
-        return tuple(found)
+                stamps.append((stat.st_mtime_ns, stat.st_ino))
+        return tuple(stamps)
 
     def _build(self) -> ssl.SSLContext:
         stamps = self._stat()

@@ -56,7 +56,7 @@ _decode = msgspec.msgpack.Decoder(_Body).decode
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class TokenClaims:
     """What a verified token grants: access to the object with ID `number` of its `kind`.
 
     The kind "cluster", with number 0, grants access to everything.
@@ -100,7 +100,7 @@ class Keyring:
         self._clock = clock or SystemClock()
         self._path: Path | None = None
         self._stamp: tuple[int, int, int] = (0, 0, 0)
-        self._next_look = 0.0
+        self._next_check_at = 0.0
 
     @classmethod
     def generate(cls) -> Keyring:
@@ -151,27 +151,27 @@ class Keyring:
         body = _encode(_Body(scope, epoch, rights, float(expires), self.active))
         return body + hmac.digest(self.keys[self.active], body, sha256)
 
-    def issued(self, token: bytes) -> Identity:
+    def read_claims(self, token: bytes) -> TokenClaims:
         """Return what a token granted, even if it has expired. Otherwise raises like `TokenVerifier.verify`."""
-        return TokenVerifier(self, self._clock).verify(token, however_old=True)
+        return TokenVerifier(self, self._clock).verify(token, ignore_expiry=True)
 
     def key(self, kid: str) -> bytes | None:
         self.refresh()
-        found = self.keys.get(kid)
-        if found is None:
+        secret = self.keys.get(kid)
+        if secret is None:
             # The key may have been added since the last check.
-            self.refresh(now=True)
-            found = self.keys.get(kid)
-        return found
+            self.refresh(force=True)
+            secret = self.keys.get(kid)
+        return secret
 
-    def refresh(self, *, now: bool = False) -> None:
+    def refresh(self, *, force: bool = False) -> None:
         """Reload the file if it has changed, checking at most once per second unless `force` is set."""
         if self._path is None:
             return
         time = self._clock.monotonic()
-        if time < self._next_look and not now:
+        if time < self._next_check_at and not force:
             return
-        self._next_look = time + _REREAD_INTERVAL
+        self._next_check_at = time + _REREAD_INTERVAL
         try:
             stamp = _stamp(self._path)
             if stamp == self._stamp:
@@ -201,7 +201,7 @@ class TokenVerifier:
         self._keyring = keyring
         self.clock = clock or SystemClock()
 
-    def verify(self, token: bytes | bytearray | memoryview, *, however_old: bool = False) -> Identity:
+    def verify(self, token: bytes | bytearray | memoryview, *, ignore_expiry: bool = False) -> TokenClaims:
         """Verify a token and return what it grants.
 
         Raises:
@@ -228,12 +228,12 @@ class TokenVerifier:
             )
         if not hmac.compare_digest(hmac.digest(key, body, sha256), mac):
             raise Unauthenticated("the token's signature is wrong", todo="Ask the MDS of this cluster for a token")
-        if not (however_old or self.clock.wall() < fields.expires):
+        if not (ignore_expiry or self.clock.wall() < fields.expires):
             raise Unauthenticated("the token has expired", todo="Refresh the session at the MDS to get a new one")
         return _identity(fields)
 
 
-def _identity(fields: _Body) -> Identity:
+def _identity(fields: _Body) -> TokenClaims:
     kind, number = CLUSTER_SCOPE, 0
     if fields.scope != CLUSTER_SCOPE:
         parsed = _SCOPE.fullmatch(fields.scope)
@@ -246,7 +246,7 @@ def _identity(fields: _Body) -> Identity:
         raise PermissionDenied(
             f"the token's rights {fields.rights!r} are not known to this version", todo="Upgrade this daemon"
         )
-    return Identity(kind, number, fields.epoch, fields.rights, fields.expires)
+    return TokenClaims(kind, number, fields.epoch, fields.rights, fields.expires)
 
 
 def _stamp(path: Path) -> tuple[int, int, int]:

@@ -46,8 +46,8 @@ def chaos(directory: Path, *arguments: str) -> subprocess.Popen[str]:
 
 
 def assert_nothing_left(directory: Path) -> None:
-    assert not cleanup.marked(directory)
-    assert not cleanup.devices(directory)
+    assert not cleanup.find_processes(directory)
+    assert not cleanup.find_loop_devices(directory)
 
 
 def only_timed_out(output: str) -> bool:
@@ -90,11 +90,11 @@ def test_clean_option_removes_leftovers_of_killed_chaos_run(directory: Path) -> 
     for line in process.stdout:
         if "faults begin" in line:
             break
-    devices = cleanup.devices(directory)
+    devices = cleanup.find_loop_devices(directory)
     assert len(devices) == 5, "three disks, two volumes"
     process.kill()
     process.wait(30)
-    assert cleanup.marked(directory)
+    assert cleanup.find_processes(directory)
     cleaned = chaos(directory, "--clean")
     output, _ = cleaned.communicate(timeout=200)
     assert cleaned.returncode == 0, output

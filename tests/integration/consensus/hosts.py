@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.clock import SystemClock
-from curve_storage.consensus.api import CheckpointPace, GroupStatus, Membership, Piece, Role
+from curve_storage.consensus.api import CheckpointPolicy, GroupStatus, Membership, Role, SnapshotPiece
 from curve_storage.consensus.config import ConsensusConfig, LogConfig
-from curve_storage.consensus.host.raft_host import Host
+from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError, Overloaded, Unavailable
 from curve_storage.feature_level import LEVEL, FeatureLevel
 from curve_storage.wire.channel import ChannelPool
@@ -36,7 +36,7 @@ class Commands:
         self.leads = False
         self.blocked = False
         self.restores = 0
-        self.wanted: CheckpointPace | None = None
+        self.wanted: CheckpointPolicy | None = None
         if self.path.exists():
             state = json.loads(self.path.read_text())
             self.commands = [(index, text) for index, text in state["commands"]]
@@ -56,7 +56,7 @@ class Commands:
         self.commands.append((index, header.decode()))
         return index
 
-    def settle(self) -> None:
+    def flush_applied(self) -> None:
         pass
 
     def on_role(self, leader: bool, term: int) -> None:
@@ -73,7 +73,7 @@ class Commands:
             os.fsync(file.fileno())
         fresh.rename(self.path)
 
-    def pace(self) -> CheckpointPace | None:
+    def checkpoint_policy(self) -> CheckpointPolicy | None:
         return self.wanted
 
     async def checkpoint(self) -> int:
@@ -95,12 +95,12 @@ class _Source:
         self.index = index
         self._data = data
 
-    def leave_out(self, held: bytes) -> None:
+    def exclude_existing(self, held: bytes) -> None:
         raise AssertionError("nothing is held")
 
-    async def pieces(self) -> AsyncIterator[Piece]:
+    async def pieces(self) -> AsyncIterator[SnapshotPiece]:
         for start in range(0, len(self._data), 1000):
-            yield Piece("commands", start, self._data[start : start + 1000])
+            yield SnapshotPiece("commands", start, self._data[start : start + 1000])
 
     def close(self) -> None:
         pass
@@ -113,7 +113,7 @@ class _Sink:
         self._machine = machine
         self._data = b""
 
-    async def piece(self, piece: Piece) -> None:
+    async def piece(self, piece: SnapshotPiece) -> None:
         assert piece.offset == len(self._data)
         self._data += bytes(piece.data)
 
@@ -135,7 +135,7 @@ class Node:
         self.cluster = cluster
         self.number = number
         self.port = 0
-        self.host: Host | None = None
+        self.host: RaftHost | None = None
         self.machine: Commands | None = None
         self.fatal: list[CurveError] = []
 
@@ -143,7 +143,7 @@ class Node:
         directory = self.cluster.directory / f"node{self.number}"
         self.server = Server(verifier=None)
         self.pool = ChannelPool(token=None, client=f"node{self.number}")
-        self.host = Host(
+        self.host = RaftHost(
             self.number, directory / "log", self.server, self.pool, self.cluster, clock=SystemClock(),
             rng=random.Random(self.number), config=self.cluster.config, on_fatal=self.fatal.append,
             level=self.cluster.level,
@@ -175,7 +175,7 @@ class Node:
         host.engine.log.close()
 
     @property
-    def live(self) -> Host:
+    def live(self) -> RaftHost:
         assert self.host is not None
         return self.host
 

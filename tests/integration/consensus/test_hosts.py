@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage.consensus.api import CheckpointPace, Membership, Role
+from curve_storage.consensus.api import CheckpointPolicy, Membership, Role
 from curve_storage.consensus.config import ConsensusConfig, LogConfig, RaftConfig
 from curve_storage.consensus.entry import pack_membership
-from curve_storage.consensus.host.snapshot_sender import Begin
+from curve_storage.consensus.host.snapshot_sender import SnapshotBegin
 from curve_storage.errors import Aborted, DiskFailed, NotLeader, Overloaded, Unavailable
 from tests.integration.consensus import hosts
 from tests.integration.consensus.hosts import GROUP, SMALL, Cluster, until
@@ -45,8 +45,8 @@ async def test_periodic_tick_runs_under_constant_load(cluster: Cluster, monkeypa
     await cluster.start(1, 2, 3)
     leader = (await cluster.wait_leader()).live
     looks: list[float] = []
-    look = leader._slow_tick
-    monkeypatch.setattr(leader, "_slow_tick", lambda now: (looks.append(now), look(now)))
+    look = leader._run_maintenance
+    monkeypatch.setattr(leader, "_run_maintenance", lambda now: (looks.append(now), look(now)))
     end = time.monotonic() + 2
     while time.monotonic() < end:
         await cluster.propose(b"again")
@@ -238,19 +238,19 @@ async def test_host_heartbeat_is_answered_immediately(cluster: Cluster) -> None:
     assert second._ticker._timer is not None
     second._ticker._timer.cancel()
     # With its timer stopped, only an incoming heartbeat can make the host tick.
-    second._ticker.at = 0.0
+    second._ticker.next_tick_at = 0.0
     peer = second._peers.known[1]
     peer.sent = before = peer.sent - 10
     # Simulate a reconnect in progress, during which another tick would declare the peer dead.
     peer.lost_ticks = 1
-    heard = peer.heard
+    heard = peer.last_seen
     first._post(2, [], time.monotonic())
-    await until(lambda: peer.heard > heard, "pulse")
+    await until(lambda: peer.last_seen > heard, "pulse")
     assert peer.sent == before
     peer.lost_ticks = 0
     first._post(2, [], time.monotonic())
     await until(lambda: peer.sent > before + 10, "answer")
-    assert second._ticker.at > time.monotonic(), "its own time goes on"
+    assert second._ticker.next_tick_at > time.monotonic(), "its own time goes on"
 
 
 @pytest.mark.parametrize("slow", [False, True])
@@ -262,7 +262,7 @@ async def test_full_log_error_names_blocking_group_and_clears_after_checkpoint(s
         await cluster.propose(b"one")
         node = cluster.nodes[1]
         assert node.machine is not None
-        node.machine.wanted = CheckpointPace(after_bytes=1 << 17, after_seconds=3600.0, slow=slow)
+        node.machine.wanted = CheckpointPolicy(after_bytes=1 << 17, after_seconds=3600.0, slow=slow)
         node.machine.blocked = True
         refused = False
         for number in range(400):
@@ -291,10 +291,10 @@ async def test_slow_checkpoint_does_not_delay_checkpoints_of_other_groups(cluste
     assert slow is not None
     assert SMALL.checkpoint_interval > 30, "none comes by itself in the time of this test"
     slow.blocked = True
-    slow.wanted = CheckpointPace(after_bytes=1, after_seconds=3600.0, slow=True)
+    slow.wanted = CheckpointPolicy(after_bytes=1, after_seconds=3600.0, slow=True)
     others = [hosts.Commands(tmp_path / str(number)) for number in (1, 2)]
     for number, machine in enumerate(others, GROUP + 1):
-        machine.wanted = CheckpointPace(after_bytes=1 << 30, after_seconds=0.05)
+        machine.wanted = CheckpointPolicy(after_bytes=1 << 30, after_seconds=0.05)
         node.live.add_group(number, machine, Membership(voters=(1,)))
     await cluster.propose(b"two")
 
@@ -427,10 +427,10 @@ async def test_full_log_admits_one_command_so_that_a_hung_disk_is_noticed(cluste
     await cluster.start(1, 2, 3)
     await cluster.propose(b"one")
     host = (await cluster.wait_leader()).live
-    host.engine.log.hold()
+    host.engine.log.suspend_appends()
     assert host.engine.log.stalled
     first, second = host.propose(GROUP, b"first", b""), host.propose(GROUP, b"second", b"")
-    host.engine.log.let_go()
+    host.engine.log.allow_appends()
     assert not first.done()
     assert isinstance(second.exception(), Overloaded)
     await asyncio.gather(first, return_exceptions=True)
@@ -442,7 +442,9 @@ async def test_leader_refuses_a_snapshot_of_a_later_term_until_it_has_stepped_do
     leader = await cluster.wait_leader()
     status, host = leader.status(), leader.live
     index, term = status.last_index + 100, status.term + 1
-    begin = Begin(GROUP, leader.number % 3 + 1, leader.number, 1, index, term, pack_membership(status.membership))
+    begin = SnapshotBegin(
+        GROUP, leader.number % 3 + 1, leader.number, 1, index, term, pack_membership(status.membership)
+    )
     with pytest.raises(Aborted, match="still the leader of an earlier term"):
         await host._receiver._begin(begin)
     assert not host.engine.begin_install(host.engine.group(GROUP), index, term, status.membership, lambda: None)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from curve_storage.consensus.api import Membership
-from curve_storage.consensus.entry import COMMAND, Entry, HardState
+from curve_storage.consensus.entry import COMMAND, HardState, LogEntry
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.record import RESTORE, unpack_header
 from curve_storage.consensus.wal.shared_log import SharedLog
@@ -16,7 +16,7 @@ from curve_storage.errors import DiskFailed, StoreReadOnly
 from curve_storage.feature_level import LEVEL, OLDEST, FeatureLevel
 from tests.integration.consensus.hosts import GROUP, SMALL, Cluster, Commands, Node
 
-STILL = GROUP + 1
+STALLED_GROUP = GROUP + 1
 SEGMENT = SMALL.log.segment_size
 LIMIT = SMALL.log.max_size // SEGMENT
 DATA = bytes(8000)
@@ -27,11 +27,11 @@ def prepare(directory: Path, segments: float) -> int:
     directory.mkdir(parents=True)
     log = SharedLog(RealDisk(directory), SMALL.log)
     log.open()
-    group = log.create_group(STILL, Membership(voters=(1, 2, 3)))
+    group = log.create_group(STALLED_GROUP, Membership(voters=(1, 2, 3)))
     log.save(group, HardState(1, 1), [], None)
     last = int(segments * SEGMENT) // len(DATA)
     for index in range(1, last + 1):
-        log.save(group, None, [Entry(index, 1, COMMAND, b"%d" % index, DATA)], None)
+        log.save(group, None, [LogEntry(index, 1, COMMAND, b"%d" % index, DATA)], None)
         log.pool.prepare()
         if (batch := log.take_batch()) is not None:
             batch.write()
@@ -51,7 +51,7 @@ async def load(cluster: Cluster, segments: int) -> int:
 
 
 def check(node: Node, last: int) -> None:
-    group = node.live.engine.groups[STILL]
+    group = node.live.engine.groups[STALLED_GROUP]
     assert group.raft is not None and node.fatal == []
     entries = group.log.read(1, last, 1 << 30)
     assert [entry.header for entry in entries] == [b"%d" % index for index in range(1, last + 1)]
@@ -60,7 +60,7 @@ def check(node: Node, last: int) -> None:
 
 async def start(cluster: Cluster) -> Node:
     node = await cluster.add(1, Membership(voters=(1,)) if 1 not in cluster.nodes else None)
-    node.live.add_group(STILL, Commands(cluster.directory / "still"))
+    node.live.add_group(STALLED_GROUP, Commands(cluster.directory / "still"))
     return node
 
 
@@ -173,7 +173,7 @@ async def test_log_that_cannot_grow_drops_entries_pinned_for_snapshot_transfer(
     fill_file_system(tmp_path / "node1" / "log", files, monkeypatch)
     cluster = Cluster(tmp_path)
     try:
-        kept = (await start(cluster)).live.engine.groups[STILL].log
+        kept = (await start(cluster)).live.engine.groups[STALLED_GROUP].log
         kept.released, kept.pinned = last, 0
         await asyncio.wait_for(load(cluster, files + 3), 40)
     finally:

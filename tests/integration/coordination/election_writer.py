@@ -20,14 +20,14 @@ import uvloop
 
 from curve_storage.clock import SystemClock
 from curve_storage.config import EtcdConfig
-from curve_storage.coordination.election import Election
+from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
-from curve_storage.coordination.fenced_store import GuardedStore
+from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 
 
-def tell(event: str, at: float | None = None, **more: Any) -> None:
+def emit_event(event: str, at: float | None = None, **more: Any) -> None:
     line = json.dumps({"event": event, "at": time.monotonic() if at is None else at, **more})
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
@@ -42,7 +42,7 @@ def stop_before_sending(client: EtcdClient, after: int) -> None:
         nonlocal count
         count += 1
         if count == after:
-            tell("stopping")
+            emit_event("stopping")
             os.kill(os.getpid(), signal.SIGSTOP)
         return await genuine(*args, **kwargs)
 
@@ -52,8 +52,8 @@ def stop_before_sending(client: EtcdClient, after: int) -> None:
 async def run(arguments: argparse.Namespace) -> None:
     config = EtcdConfig(endpoints=arguments.endpoints.split(","), prefix=arguments.prefix)
     client = EtcdClient(config)
-    election = Election(client, b"leader", arguments.name, arguments.name, arguments.ttl, SystemClock())
-    store = GuardedStore(client, election)
+    election = EtcdElection(client, b"leader", arguments.name, arguments.name, arguments.ttl, SystemClock())
+    store = FencedStore(client, election)
     ending = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ending.set)
     ended = asyncio.create_task(ending.wait())
@@ -67,7 +67,7 @@ async def run(arguments: argparse.Namespace) -> None:
             break
         await campaign
         term = election.term
-        tell("elected", term=term)
+        emit_event("elected", term=term)
         if arguments.stop_before:
             stop_before_sending(client, arguments.stop_before)
             arguments.stop_before = 0
@@ -75,22 +75,22 @@ async def run(arguments: argparse.Namespace) -> None:
             at = time.monotonic()
             if not election.is_leader():
                 break
-            tell("leading", at, term=term)
+            emit_event("leading", at, term=term)
             key = b"history/%016x/%s/%08d" % (term, arguments.name.encode(), written)
             try:
                 revision = await store.commit({key: b"%d" % term, b"last": key})
-                tell("written", term=term, key=key.decode(), revision=revision)
+                emit_event("written", term=term, key=key.decode(), revision=revision)
                 written += 1
             except CurveError as error:
-                tell("refused", term=term, key=key.decode(), code=error.code, error=str(error))
+                emit_event("refused", term=term, key=key.decode(), code=error.code, error=str(error))
                 written += 1
                 if arguments.unguarded:
                     await client.put(b"unguarded", key)
             await asyncio.sleep(0.01)
         if not ending.is_set():
-            tell("lost", term=term, reason=await election.wait_lost())
+            emit_event("lost", term=term, reason=await election.wait_lost())
     await election.resign()
-    tell("resigned")
+    emit_event("resigned")
     await client.close()
 
 

@@ -67,7 +67,7 @@ class Writer:
         self.process.wait()
 
 
-class Scene:
+class ElectionHarness:
     """The writers of one test, with checks of the history that they leave in etcd."""
 
     def __init__(self, cluster: EtcdCluster, directory: Path) -> None:
@@ -131,8 +131,8 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(three: EtcdCluster, tmp_path: Path) -> AsyncIterator[Scene]:
-    made = Scene(three, tmp_path)
+async def scene(three: EtcdCluster, tmp_path: Path) -> AsyncIterator[ElectionHarness]:
+    made = ElectionHarness(three, tmp_path)
     try:
         yield made
     finally:
@@ -146,7 +146,7 @@ async def scene(three: EtcdCluster, tmp_path: Path) -> AsyncIterator[Scene]:
         three.wait_healthy()
 
 
-async def second_writer(scene: Scene, **options: Any) -> Writer:
+async def second_writer(scene: ElectionHarness, **options: Any) -> Writer:
     """Start writer "b" and wait until it is registered as a candidate behind the leader."""
     writer = scene.writer("b", **options)
     client = EtcdClient(scene.cluster.config(scene.prefix), deadline=30)
@@ -157,7 +157,7 @@ async def second_writer(scene: Scene, **options: Any) -> Writer:
     return writer
 
 
-async def test_standby_takes_over_from_killed_leader(scene: Scene) -> None:
+async def test_standby_takes_over_from_killed_leader(scene: ElectionHarness) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -167,7 +167,7 @@ async def test_standby_takes_over_from_killed_leader(scene: Scene) -> None:
     assert [entry["name"] for entry in history if entry["name"] == "b"] and history[0]["name"] == "a"
 
 
-async def test_standby_takes_over_immediately_when_leader_resigns(scene: Scene) -> None:
+async def test_standby_takes_over_immediately_when_leader_resigns(scene: ElectionHarness) -> None:
     first = scene.writer("a", "--ttl", "60")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -179,7 +179,7 @@ async def test_standby_takes_over_immediately_when_leader_resigns(scene: Scene) 
     await scene.check()
 
 
-async def test_killing_standby_does_not_affect_leader(scene: Scene) -> None:
+async def test_killing_standby_does_not_affect_leader(scene: ElectionHarness) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -191,7 +191,7 @@ async def test_killing_standby_does_not_affect_leader(scene: Scene) -> None:
     await scene.check()
 
 
-async def test_writes_continue_after_etcd_leader_is_killed(scene: Scene) -> None:
+async def test_writes_continue_after_etcd_leader_is_killed(scene: ElectionHarness) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -206,7 +206,7 @@ async def test_writes_continue_after_etcd_leader_is_killed(scene: Scene) -> None
     await scene.check()
 
 
-async def test_leader_steps_down_without_etcd_quorum_and_writes_resume_afterwards(scene: Scene) -> None:
+async def test_leader_steps_down_without_etcd_quorum_and_writes_resume_afterwards(scene: ElectionHarness) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -222,7 +222,7 @@ async def test_leader_steps_down_without_etcd_quorum_and_writes_resume_afterward
     await scene.check()
 
 
-async def test_leader_partitioned_from_etcd_is_replaced(scene: Scene) -> None:
+async def test_leader_partitioned_from_etcd_is_replaced(scene: ElectionHarness) -> None:
     proxies = [Proxy(address) for address in scene.cluster.endpoints]
     try:
         endpoints = [await proxy.start() for proxy in proxies]
@@ -245,7 +245,7 @@ async def test_leader_partitioned_from_etcd_is_replaced(scene: Scene) -> None:
             await proxy.stop()
 
 
-async def test_paused_leader_is_replaced_and_steps_down_on_resume(scene: Scene) -> None:
+async def test_paused_leader_is_replaced_and_steps_down_on_resume(scene: ElectionHarness) -> None:
     first = scene.writer("a")
     await scene.writes(first)
     second = await second_writer(scene)
@@ -257,7 +257,7 @@ async def test_paused_leader_is_replaced_and_steps_down_on_resume(scene: Scene) 
     await scene.check()
 
 
-async def test_guard_rejects_write_of_leader_paused_after_leadership_check(scene: Scene) -> None:
+async def test_guard_rejects_write_of_leader_paused_after_leadership_check(scene: ElectionHarness) -> None:
     """No timeout can close this race. Only the guard in etcd rejects the write; without the guard it succeeds."""
     first = scene.writer("a", "--stop-before", "10", "--unguarded")
     await scene.until(lambda: first.events("stopping"), "a stops itself")
@@ -277,7 +277,7 @@ async def test_guard_rejects_write_of_leader_paused_after_leadership_check(scene
     await client.close()
 
 
-async def test_last_candidate_leads_after_two_leaders_are_killed(scene: Scene) -> None:
+async def test_last_candidate_leads_after_two_leaders_are_killed(scene: ElectionHarness) -> None:
     writers = {name: scene.writer(name) for name in ("a", "b", "c")}
     for _ in range(2):
         leader = await scene.until(

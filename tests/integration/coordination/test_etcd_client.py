@@ -13,9 +13,9 @@ import pytest
 from curve_storage.clock import SystemClock
 from curve_storage.config import EtcdConfig
 from curve_storage.coordination import candidates
-from curve_storage.coordination.election import Election
+from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
-from curve_storage.coordination.fenced_store import MAX_COMMIT_OPERATIONS, GuardedStore
+from curve_storage.coordination.fenced_store import MAX_COMMIT_OPERATIONS, FencedStore
 from curve_storage.coordination.model import Compare
 from curve_storage.coordination.watch import watch
 from curve_storage.errors import Aborted, InvalidArgument, NotFound, NotLeader, Unavailable
@@ -110,7 +110,7 @@ async def test_watch_resumes_after_its_channel_is_closed(client: EtcdClient) -> 
         await anext(changes)
         waiting, old = asyncio.ensure_future(anext(changes)), client.member(0)
         await asyncio.sleep(0.05)
-        client.follow([client.endpoints[0].replace("127.0.0.1", "localhost")])
+        client.set_endpoints([client.endpoints[0].replace("127.0.0.1", "localhost")])
         await old.channel.close()
         await client.put(b"w", b"2")
         assert (await asyncio.wait_for(waiting, 20))[0].kv.value == b"2"
@@ -129,8 +129,8 @@ async def test_invalid_endpoint_is_rejected() -> None:
         EtcdClient(EtcdConfig(endpoints=["ftp://x:1"]))
 
 
-def candidate(client: EtcdClient, name: str, ttl: float = 20) -> Election:
-    return Election(client, b"leader", name, f"{name}:6700", ttl, SystemClock())
+def candidate(client: EtcdClient, name: str, ttl: float = 20) -> EtcdElection:
+    return EtcdElection(client, b"leader", name, f"{name}:6700", ttl, SystemClock())
 
 
 async def test_candidates_become_leader_in_campaign_order(client: EtcdClient) -> None:
@@ -176,7 +176,7 @@ async def test_a_follower_leads_as_soon_as_the_leader_resigns(
     client: EtcdClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Renewals read only every 100 seconds here, so with this timeout only the watch can wake the follower.
-    monkeypatch.setattr(candidates, "PATIENCE", 1000.0)
+    monkeypatch.setattr(candidates, "POLL_SECONDS", 1000.0)
     one, two = candidate(client, "one", ttl=300), candidate(client, "two", ttl=300)
     await one.campaign()
     waiting = asyncio.create_task(two.campaign())
@@ -223,7 +223,7 @@ async def test_winner_whose_lease_is_gone_campaigns_again(client: EtcdClient) ->
 
 async def test_guarded_commits_succeed_only_while_leader(client: EtcdClient) -> None:
     one = candidate(client, "one")
-    store = GuardedStore(client, one)
+    store = FencedStore(client, one)
     with pytest.raises(NotLeader):
         await store.commit({b"x": b"1"})
     await one.campaign()
@@ -251,7 +251,7 @@ async def test_guarded_commits_succeed_only_while_leader(client: EtcdClient) -> 
 
 async def test_commit_sent_twice_takes_effect_once(client: EtcdClient, monkeypatch: pytest.MonkeyPatch) -> None:
     one = candidate(client, "one")
-    store = GuardedStore(client, one)
+    store = FencedStore(client, one)
     await one.campaign()
     await store.commit({b"k": b"0"})
     genuine = EtcdClient.submit
@@ -279,7 +279,7 @@ async def test_commit_sent_twice_takes_effect_once(client: EtcdClient, monkeypat
 
 async def test_concurrent_commits_are_all_rejected_after_etcd_is_rolled_back(client: EtcdClient) -> None:
     one = candidate(client, "one")
-    store = GuardedStore(client, one)
+    store = FencedStore(client, one)
     await one.campaign()
     backup = {pair.key for pair in (await client.get_prefix(b""))[0]}
     await store.commit({b"lost": b""})
@@ -294,7 +294,7 @@ async def test_concurrent_commits_are_all_rejected_after_etcd_is_rolled_back(cli
 
 async def test_first_commit_is_rejected_if_etcd_data_was_replaced_after_load(client: EtcdClient) -> None:
     one = candidate(client, "one")
-    store = EtcdStore(client, GuardedStore(client, one))
+    store = EtcdStore(client, FencedStore(client, one))
     await one.campaign()
     other_data = {pair.key for pair in (await client.get_prefix(b""))[0]}
     assert [record async for record in store.load("n/")] == []

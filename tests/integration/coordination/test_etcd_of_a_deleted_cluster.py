@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from curve_operator.components.etcd import command as etcd_command
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.disk_setup import main
 from curve_operator.etcd.member_list import directory
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 from curve_storage.config import EtcdConfig
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.errors import Unavailable
@@ -22,9 +22,9 @@ from tests.support.etcd_cluster import EtcdCluster
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(120)]
 
 
-def settings(namespace: str, name: str, uid: str = "u") -> Settings:
+def settings(namespace: str, name: str, uid: str = "u") -> ClusterSettings:
     metadata = {"namespace": namespace, "name": name, "uid": uid}
-    return interpret({"metadata": metadata}, default_image="i")
+    return parse_cluster({"metadata": metadata}, default_image="i")
 
 
 def flags(uid: str) -> tuple[str, ...]:
@@ -33,13 +33,13 @@ def flags(uid: str) -> tuple[str, ...]:
     return tuple(flag for flag in command if flag.startswith("--initial-cluster-token="))
 
 
-def ask(cluster: EtcdCluster, member: int) -> EtcdClient:
+def connect(cluster: EtcdCluster, member: int) -> EtcdClient:
     return EtcdClient(EtcdConfig(endpoints=[cluster.endpoints[member]]), deadline=3)
 
 
 async def test_etcd_member_of_deleted_cluster_cannot_join_recreated_cluster(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 3, extra=flags("first")) as cluster:
-        first = ask(cluster, 0)
+        first = connect(cluster, 0)
         for _ in range(40):
             await first.put(b"volume", b"old")
         await first.close()
@@ -52,7 +52,7 @@ async def test_etcd_member_of_deleted_cluster_cannot_join_recreated_cluster(tmp_
         for member in range(2):
             cluster.start(member)
         cluster.wait_healthy()
-        second = ask(cluster, 0)
+        second = connect(cluster, 0)
         await second.put(b"volume", b"new")
 
         cluster.start(2)
@@ -60,7 +60,7 @@ async def test_etcd_member_of_deleted_cluster_cannot_join_recreated_cluster(tmp_
         while "cluster ID mismatch" not in cluster.log(2):
             assert time.monotonic() < deadline, "the member is taken with its old data"
             await asyncio.sleep(0.1)
-        returned = ask(cluster, 2)
+        returned = connect(cluster, 2)
         with pytest.raises(Unavailable):
             await returned.get(b"volume")
 

@@ -20,7 +20,7 @@ from curve_storage.block.attach.volume_file import FILE_NAME, VolumeFile
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.fuse import mount
-from curve_storage.fuse.session import Session
+from curve_storage.fuse.session import FuseSession
 from curve_storage.units import MiB
 from e2e.chaos.file_device import FileDevice
 
@@ -29,7 +29,7 @@ SIZE = 320 * MiB
 STATES = int(os.environ.get("MKFS_STATES", "10"))
 
 
-class Faulty(FileDevice):
+class FaultyDevice(FileDevice):
     """A file-backed device that injects I/O errors and records writes.
 
     Attributes:
@@ -65,36 +65,36 @@ class Faulty(FileDevice):
 
 
 @asynccontextmanager
-async def attached(folder: Path) -> AsyncIterator[tuple[Faulty, str]]:
+async def attached(directory: Path) -> AsyncIterator[tuple[FaultyDevice, str]]:
     """Attach a faulty device like a volume, as a loop device over FUSE. Yield it with the loop device's path."""
-    backing, point = folder / "backing", folder / "fuse"
+    backing, point = directory / "backing", directory / "fuse"
     point.mkdir(exist_ok=True)
     with backing.open("ab") as file:
         file.truncate(SIZE)
-    device = Faulty(backing)
+    device = FaultyDevice(backing)
     device.writes = []
     descriptor = mount.open_device()
     mount.mount(descriptor, point, "curve-csi-test")
-    Session(descriptor, VolumeFile(device), clock=SystemClock(), on_end=lambda: None).start()
+    FuseSession(descriptor, VolumeFile(device), clock=SystemClock(), on_end=lambda: None).start()
     try:
         bound = await asyncio.to_thread(loop.attach, point / FILE_NAME)
         try:
             yield device, str(bound.path)
         finally:
-            await asyncio.to_thread(loop.detach, bound, patience=10)
+            await asyncio.to_thread(loop.detach, bound, timeout=10)
     finally:
         await mounts.unmount(str(point))
 
 
 @pytest.mark.parametrize(("kind", "refused"), [("ext4", 2), ("ext4", 100), ("xfs", 2)])
 async def test_unreadable_volume_is_not_formatted(tmp_path: Path, kind: str, refused: int) -> None:
-    folder = str(tmp_path / "files")
-    Path(folder).mkdir()
+    directory = str(tmp_path / "files")
+    Path(directory).mkdir()
     async with attached(tmp_path) as (device, path):
         await filesystem.prepare(path, kind, "", read_only=False)
-        await mounts.mount(path, folder, kind, [])
-        await asyncio.to_thread((Path(folder) / "data").write_text, "precious")
-        await mounts.unmount(folder)
+        await mounts.mount(path, directory, kind, [])
+        await asyncio.to_thread((Path(directory) / "data").write_text, "precious")
+        await mounts.unmount(directory)
         device.writes.clear()
         device.refused = refused
         with pytest.raises(Unavailable, match="Input/output error"):
@@ -102,11 +102,11 @@ async def test_unreadable_volume_is_not_formatted(tmp_path: Path, kind: str, ref
         assert not device.writes, "something was written to a volume that could not be read"
         device.refused = 0
         await filesystem.prepare(path, kind, "", read_only=False)
-        await mounts.mount(path, folder, kind, [])
+        await mounts.mount(path, directory, kind, [])
         try:
-            assert await asyncio.to_thread((Path(folder) / "data").read_text) == "precious"
+            assert await asyncio.to_thread((Path(directory) / "data").read_text) == "precious"
         finally:
-            await mounts.unmount(folder)
+            await mounts.unmount(directory)
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
@@ -149,7 +149,7 @@ async def test_staging_yields_consistent_file_system_after_power_loss_during_mkf
             check = ["e2fsck", "-f", "-n"] if kind == "ext4" else ["xfs_repair", "-n", "-f"]
             checked = subprocess.run([*check, state], capture_output=True, text=True)
             assert checked.returncode == 0, f"damaged file system after {number} writes: {checked.stdout[-500:]}"
-            place = await blank_check.read(str(state), blank_check.mark_place(SIZE), blank_check.MARK_SIZE)
+            place = await blank_check.read(str(state), blank_check.marker_offset(SIZE), blank_check.MARK_SIZE)
             assert place == bytes(len(place)), f"the mark is still there after {number} writes"
         if number < len(writes):
             with disk.open("r+b") as file:

@@ -21,12 +21,12 @@ import pytest
 import yaml
 
 from curve_csi.block.backend import BlockBackend
-from curve_csi.kube.client import Api
-from curve_csi.kube.credentials import anywhere
+from curve_csi.kube.client import KubeApi
+from curve_csi.kube.credentials import in_cluster_or_kubeconfig
 from curve_csi.main import Driver
 from curve_csi.options import parse
-from curve_csi.recovery.controller import Pace, Recovery
-from curve_csi.recovery.kube_objects import Objects
+from curve_csi.recovery.controller import Recovery, RecoveryTiming
+from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
@@ -34,12 +34,12 @@ from curve_storage.client.config import load_client_config
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Fenced
 from curve_storage.fs.admin import lifecycle
-from curve_storage.fs.client.meta.access_grant import FileGrant
-from curve_storage.fs.client.meta.client import Partitions
-from curve_storage.fs.protocol.model import ROOT
-from curve_storage.fs.protocol.requests import Renew
+from curve_storage.fs.client.meta.access_grant import AccessGrant
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests import RenewSession
 from curve_storage.playground import Playground, PlaygroundOptions
-from curve_storage.playground.layout import Layout
+from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.proto import filesystems_pb2 as files
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.units import GiB
@@ -66,10 +66,12 @@ FOREIGN = "kubernetes.io/csi/other^x"
 
 
 @pytest.fixture(scope="module")
-def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
-    playground, usual = Playground(tmp_path_factory.mktemp("loss")), Layout._mds
+def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlaygroundLayout]:
+    playground, usual = Playground(tmp_path_factory.mktemp("loss")), PlaygroundLayout._mds
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Layout, "_mds", lambda self, n: {**usual(self, n), "session_ttl": 3, "over_provisioning": 8})
+        patch.setattr(
+            PlaygroundLayout, "_mds", lambda self, n: {**usual(self, n), "session_ttl": 3, "over_provisioning": 8}
+        )
         try:
             options = PlaygroundOptions(pool_size=3 * GiB, volumehost=False, files=True)
             yield asyncio.run(playground.up(options, timeout=180))
@@ -91,7 +93,7 @@ def installed(plane: ControlPlane) -> tuple[list[str], Path]:
     """Install the chart's RBAC objects. Return the controller's arguments and a kubeconfig for its service account."""
     text = subprocess.check_output([program("helm"), "template", "r", CHART, "--namespace=default"], text=True)
     documents = [each for each in yaml.safe_load_all(text) if each]
-    plane.make(
+    plane.apply(
         *(each for each in documents if "Role" in each["kind"] or each["kind"] in ("ServiceAccount", "CSIDriver"))
     )
     config = yaml.safe_load(plane.kubeconfig.read_text())
@@ -99,7 +101,7 @@ def installed(plane: ControlPlane) -> tuple[list[str], Path]:
     (own := plane.kubeconfig.with_name("controller.conf")).write_text(json.dumps(config))
     for name in NODES:
         annotations = {"volumes.kubernetes.io/controller-managed-attach-detach": "true"}
-        plane.make(
+        plane.apply(
             manifest("v1", "Node", name, {}, annotations=annotations),
             manifest("storage.k8s.io/v1", "CSINode", name, {"drivers": [{"name": BLOCK, "nodeID": name}]}),
             manifest("coordination.k8s.io/v1", "Lease", name, {"leaseDurationSeconds": 6}, namespace="kube-node-lease"),
@@ -112,8 +114,8 @@ def manifest(api: str, kind: str, name: str, spec: Any, **metadata: Any) -> dict
     return {"apiVersion": api, "kind": kind, "metadata": {"name": name, **metadata}, "spec": spec}
 
 
-async def until(what: str, found: Callable[[], Awaitable[Any]], patience: float = 60.0) -> Any:
-    deadline = time.monotonic() + patience
+async def until(what: str, found: Callable[[], Awaitable[Any]], timeout: float = 60.0) -> Any:
+    deadline = time.monotonic() + timeout
     while not (result := await found()):
         if time.monotonic() >= deadline:
             raise WaitTimeout(f"waited in vain for: {what}")
@@ -121,7 +123,7 @@ async def until(what: str, found: Callable[[], Awaitable[Any]], patience: float 
     return result
 
 
-class World:
+class NodeLossHarness:
     """Simulated kubelets and scheduler, with helpers to create and inspect workloads.
 
     Attributes:
@@ -130,7 +132,7 @@ class World:
         asked: How often recovery has read each Node, which it does when the node misses heartbeats.
     """
 
-    def __init__(self, plane: ControlPlane, api: Api, cluster: Cluster, stack: AsyncExitStack) -> None:
+    def __init__(self, plane: ControlPlane, api: KubeApi, cluster: Cluster, stack: AsyncExitStack) -> None:
         self.plane, self.api, self.cluster, self.stack = plane, api, cluster, stack
         self.running = set(NODES)
         self.asked = Counter[str]()
@@ -153,7 +155,9 @@ class World:
         source = {"capacity": {"storage": "1Gi"}, "csi": {"driver": driver, "volumeHandle": handle}}
         wanted = {"resources": {"requests": {"storage": "1Gi"}}, "volumeName": name}
         volume = manifest("v1", "PersistentVolume", name, common | source)
-        await asyncio.to_thread(self.plane.make, volume, manifest("v1", "PersistentVolumeClaim", name, common | wanted))
+        await asyncio.to_thread(
+            self.plane.apply, volume, manifest("v1", "PersistentVolumeClaim", name, common | wanted)
+        )
 
     async def volume(self, name: str) -> tuple[int, str]:
         backend = BlockBackend(self.cluster.mds, BLOCK)
@@ -170,7 +174,7 @@ class World:
         stateful = manifest(
             "apps/v1", "StatefulSet", name, {"selector": {"matchLabels": {"app": name}}, "template": template}
         )
-        await asyncio.to_thread(self.plane.make, stateful if owner else manifest("v1", "Pod", f"{name}-0", spec))
+        await asyncio.to_thread(self.plane.apply, stateful if owner else manifest("v1", "Pod", f"{name}-0", spec))
 
     async def pod(self, name: str) -> Any:
         return await self.api.get(f"{PODS}/{name}-0")
@@ -193,7 +197,7 @@ class World:
         used = [*(await self.in_use(node) or [FOREIGN]), f"kubernetes.io/csi/{BLOCK}^{volume[1]}"]
         await self.merge(f"/api/v1/nodes/{node}/status", {"status": {"volumesInUse": used}})
         epoch = int(attachment["status"]["attachmentMetadata"]["epoch"])
-        opened = await BlockVolume.open(self.cluster, volume_id=volume[0], epoch=epoch, patience=30)
+        opened = await BlockVolume.open(self.cluster, volume_id=volume[0], epoch=epoch, timeout=30)
         self.stack.push_async_callback(opened.close)
         await self.merge(f"{PODS}/{name}-0/status", {"status": {"phase": "Running", "conditions": [READY]}})
         return opened
@@ -214,12 +218,12 @@ class World:
 
 @pytest.fixture
 async def world(
-    layout: Layout,
+    layout: PlaygroundLayout,
     plane: ControlPlane,
     installed: tuple[list[str], Path],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-) -> AsyncIterator[World]:
+) -> AsyncIterator[NodeLossHarness]:
     """Run the CSI controller, the attacher, the simulated kubelets and two replicas of recovery."""
     arguments, own = installed
     socket = tmp_path / "csi.sock"
@@ -229,11 +233,11 @@ async def world(
         cluster = Cluster(load_client_config(layout.client_file))
         stack.push_async_callback(cluster.close)
         monkeypatch.setenv("KUBECONFIG", str(plane.kubeconfig))
-        made = World(plane, Api(anywhere()), cluster, stack)
+        made = NodeLossHarness(plane, KubeApi(in_cluster_or_kubeconfig()), cluster, stack)
         stack.push_async_callback(made.api.close)
         monkeypatch.setenv("KUBECONFIG", str(own))
 
-        class Observed(Objects):
+        class Observed(KubeObjects):
             async def node(self, name: str) -> Any:
                 made.asked[name] += 1
                 return await super().node(name)
@@ -251,9 +255,18 @@ async def world(
         stack.callback(attacher.wait)
         stack.callback(attacher.kill)
         options = parse(["controller", *arguments, *given, f"--node-loss-after={AFTER}"])
-        pace = Pace(lost=0.4, dead=0.7, forgotten=1.0, patience=1.0, gone=AFTER)
+        pace = RecoveryTiming(
+            lost_node_interval=0.4,
+            dead_mount_interval=0.7,
+            orphan_interval=1.0,
+            dead_mount_grace=1.0,
+            unknown_node_timeout=AFTER,
+        )
         replicas = [
-            Recovery(options, cluster, Observed(Api(anywhere()), options.recover, cluster.clock), pace) for _ in "ab"
+            Recovery(
+                options, cluster, Observed(KubeApi(in_cluster_or_kubeconfig()), options.recover, cluster.clock), pace
+            )
+            for _ in "ab"
         ]
         for work in (made.kubelets(), *(each.run() for each in replicas)):
             task = asyncio.create_task(work)
@@ -268,7 +281,7 @@ def cut_off(volume: BlockVolume) -> None:
     volume._session._renewal.cancel()
 
 
-async def mount(world: World, name: str, node: str) -> Partitions:
+async def mount(world: NodeLossHarness, name: str, node: str) -> RemoteMetadataClient:
     await lifecycle.create(world.cluster, name, store="", options={})
     await world.claim(name, FS, f"/{name}")
     wish = files.Mount(id=7, node=node, path=f"/var/lib/curve/filesystems/{name}/mount")
@@ -277,13 +290,15 @@ async def mount(world: World, name: str, node: str) -> Partitions:
         return await world.cluster.mds.filesystems.OpenMount(files.MountRequest(name=name, mount=wish))
 
     stall = StallMonitor(world.cluster.clock, name)
-    partitions = Partitions(world.cluster, FileGrant(await ask(), ask, 1), stall, session=wish.id, patience=30)
+    partitions = RemoteMetadataClient(
+        world.cluster, AccessGrant(await ask(), ask, 1), stall, session=wish.id, timeout=30
+    )
     world.stack.push_async_callback(partitions.close)
-    await partitions.change(ROOT, Renew())
+    await partitions.execute(ROOT_INO, RenewSession())
     return partitions
 
 
-async def test_lost_node_is_fenced_before_its_pods_are_deleted(world: World) -> None:
+async def test_lost_node_is_fenced_before_its_pods_are_deleted(world: NodeLossHarness) -> None:
     volumes = {name: await world.volume(name) for name in ("db", "bare", "busy")}
     shared = await mount(world, "shared", "n1")
     await world.workload("db", "db", "shared")
@@ -300,7 +315,7 @@ async def test_lost_node_is_fenced_before_its_pods_are_deleted(world: World) -> 
     async def write_late() -> None:
         late.extend(
             await asyncio.gather(
-                db.write(0, memoryview(b"z" * 4096)), shared.change(ROOT, Renew()), return_exceptions=True
+                db.write(0, memoryview(b"z" * 4096)), shared.execute(ROOT_INO, RenewSession()), return_exceptions=True
             )
         )
 
@@ -339,7 +354,7 @@ async def test_lost_node_is_fenced_before_its_pods_are_deleted(world: World) -> 
     assert not await world.taints("n2")
 
 
-async def test_recovery_handles_manually_deleted_volume_attachments(world: World) -> None:
+async def test_recovery_handles_manually_deleted_volume_attachments(world: NodeLossHarness) -> None:
     volumes = {name: await world.volume(name) for name in ("fenced", "forgotten", "manual")}
     request = mds.AttachVolumeRequest(volume=mds.VolumeRef(id=volumes["manual"][0]), node="n4")
     await world.cluster.mds.namespace.AttachVolume(request)
@@ -361,13 +376,13 @@ async def test_recovery_handles_manually_deleted_volume_attachments(world: World
     assert (await world.pod("fenced"))["metadata"]["deletionGracePeriodSeconds"] > 0
 
 
-async def test_job_pod_failure_policy_can_ignore_node_loss(world: World) -> None:
+async def test_job_pod_failure_policy_can_ignore_node_loss(world: NodeLossHarness) -> None:
     await world.volume("batch")
     volumes = [{"name": "data", "persistentVolumeClaim": {"claimName": "batch"}}]
     pod = {"containers": [{"name": "main", "image": "none"}], "volumes": volumes, "restartPolicy": "Never"}
     policy = {"rules": [{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}]}
     spec = {"backoffLimit": 0, "podFailurePolicy": policy, "template": {"spec": {**pod, "nodeName": "n5"}}}
-    await asyncio.to_thread(world.plane.make, manifest("batch/v1", "Job", "batch", spec))
+    await asyncio.to_thread(world.plane.apply, manifest("batch/v1", "Job", "batch", spec))
     await until("the attachment", lambda: world.attachment("batch", "n5"))
     (first,) = await world.api.items(PODS, labelSelector="job-name=batch")
     world.running.remove("n5")

@@ -16,7 +16,7 @@ import pytest
 
 from curve_csi.host import mounts
 from curve_storage.playground import Playground, PlaygroundOptions, cleanup
-from curve_storage.playground.layout import Layout
+from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.system import mountinfo
 from curve_storage.units import GiB
 from tests.support.waiting import WaitTimeout
@@ -35,7 +35,7 @@ def program() -> str:
 
 
 @pytest.fixture(scope="module")
-def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
+def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlaygroundLayout]:
     directory = tmp_path_factory.mktemp("csi")
     playground = Playground(directory, lambda text: print(text, flush=True))
     try:
@@ -47,7 +47,7 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Layout]:
 
 
 @pytest.fixture(scope="module")
-def driver(layout: Layout, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+def driver(layout: PlaygroundLayout, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Start a driver with the controller and node services, and yield the path of its socket."""
     folder = tmp_path_factory.mktemp("drv")
     sock = folder / "csi.sock"
@@ -79,7 +79,7 @@ def driver(layout: Layout, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.mark.turns(2)
 @pytest.mark.parametrize("access", ["mount", "block"])
-def test_csi_sanity_suite_passes(driver: Path, layout: Layout, access: str) -> None:
+def test_csi_sanity_suite_passes(driver: Path, layout: PlaygroundLayout, access: str) -> None:
     base = driver.parent / access
     base.mkdir()
     parameters = base / "parameters.yaml"

@@ -17,7 +17,7 @@ import pytest
 
 from curve_storage.playground import Playground, cleanup
 from curve_storage.playground.layout import find_etcd
-from curve_storage.playground.processes import alive
+from curve_storage.playground.processes import is_alive
 
 pytestmark = [
     pytest.mark.etcd,
@@ -90,7 +90,7 @@ def run(text: str, home: Path) -> str:
                 print(f"--- {log.name}\n" + "\n".join(log.read_text(errors="replace").splitlines()[-8:]))
             processes = playground.processes()
             subprocess.run(["curve", "playground", "down", "--delete"], env=environment, timeout=180, check=False)
-            assert not [known for known in processes if alive(known)]
+            assert not [known for known in processes if is_alive(known)]
         assert not cleanup.loops_under(directory / "volumehost")
         assert not cleanup.fuse_mounts(home) and not cleanup.mounts_of_devices(directory / "volumehost")
     assert shell.returncode == 0 and ended_by_itself, output[-1000:]

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from curve_storage.cli.connect import volume_host
+from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.fs.admin import lifecycle
@@ -24,13 +24,13 @@ from curve_storage.proto import volumehost_pb2 as pb
 from tests.support.waiting import WaitTimeout
 
 UP_TIMEOUT = 120.0
-PATIENCE = 90.0
+TIMEOUT = 90.0
 LOG_SIZE = 64 << 20
 KEYS = {"AWS_ACCESS_KEY_ID": "tester", "AWS_SECRET_ACCESS_KEY": "not-so-secret"}
 METASERVERS = ("metaserver1", "metaserver2", "metaserver3")
 
 
-def until(condition: Callable[[], Any], seconds: float = PATIENCE, error: type[Exception] = WaitTimeout) -> Any:
+def until(condition: Callable[[], Any], seconds: float = TIMEOUT, error: type[Exception] = WaitTimeout) -> Any:
     """Wait for a process or mount to reach a state, and return the condition's value."""
     deadline = time.monotonic() + seconds
     while not (found := condition()):
@@ -40,13 +40,13 @@ def until(condition: Callable[[], Any], seconds: float = PATIENCE, error: type[E
     return found
 
 
-def until_data(condition: Callable[[], Any], seconds: float = PATIENCE) -> Any:
+def until_data(condition: Callable[[], Any], seconds: float = TIMEOUT) -> Any:
     """Wait for the contents or attributes of files. Unlike with `until`, a test that fails here is not retried."""
     return until(condition, seconds, AssertionError)
 
 
 @dataclass(frozen=True)
-class Mounted:
+class MountedFilesystem:
     """A file system with two mounts, `one` and `other`, each served by its own data process."""
 
     name: str
@@ -55,12 +55,12 @@ class Mounted:
     objects: Path
 
 
-class Files:
+class FsPlayground:
     """A running playground with helpers to create and mount file systems and to kill processes."""
 
-    def __init__(self, playground: Playground, folder: Path) -> None:
+    def __init__(self, playground: Playground, directory: Path) -> None:
         self.playground = playground
-        self.folder = folder
+        self.folder = directory
 
     def curve(
         self, *arguments: object, status: int = 0, environment: Mapping[str, str] = {}
@@ -79,8 +79,8 @@ class Files:
 
     def host(self, method: str, request: Any) -> Any:
         async def call() -> Any:
-            async with volume_host(self.playground.layout().host_socket) as host:
-                return await host.call(method, request, timeout=PATIENCE)
+            async with connect_volume_host(self.playground.layout().host_socket) as host:
+                return await host.call(method, request, timeout=TIMEOUT)
 
         return asyncio.run(call())
 
@@ -139,16 +139,16 @@ class Files:
         change()
 
     @contextmanager
-    def made(self, name: str, store: str = "", options: Mapping[str, str] = {}) -> Iterator[Mounted]:
+    def made(self, name: str, store: str = "", options: Mapping[str, str] = {}) -> Iterator[MountedFilesystem]:
         """Create a file system, mount it twice and unmount it on exit."""
-        keep = lifecycle.LEAST_KEEP
-        made = self.on_cluster(lambda c: lifecycle.create(c, name, store=store, options=options, keep=keep))
+        keep = lifecycle.MIN_RETENTION
+        made = self.on_cluster(lambda c: lifecycle.create(c, name, store=store, options=options, retention=keep))
         paths = [self.folder / f"{name}-{number}" for number in (1, 2)]
         try:
             for path in paths:
                 path.mkdir()
                 self.host("MountFilesystem", pb.MountRequest(filesystem=name, path=str(path)))
-            yield Mounted(name, paths[0], paths[1], Path(made.store) / made.prefix)
+            yield MountedFilesystem(name, paths[0], paths[1], Path(made.store) / made.prefix)
         finally:
             for log in (self.playground.layout().host_root / "mounts").glob("*/process.log"):
                 print(f"--- {log}\n{log.read_text()[-3000:]}")

@@ -18,11 +18,11 @@ from pathlib import Path
 import pytest
 
 from curve_storage.playground import Playground, PlaygroundOptions, cleanup
-from curve_storage.playground.layout import Layout
-from curve_storage.playground.processes import alive
+from curve_storage.playground.layout import PlaygroundLayout
+from curve_storage.playground.processes import is_alive
 from curve_storage.units import GiB
-from e2e.testcluster.paths import Places
-from tests.integration.fs.cluster import KEYS, LOG_SIZE, UP_TIMEOUT, Files, Mounted, until
+from e2e.testcluster.paths import ClusterPaths
+from tests.integration.fs.cluster import KEYS, LOG_SIZE, UP_TIMEOUT, FsPlayground, MountedFilesystem, until
 
 _numbers = itertools.count(1)
 
@@ -37,66 +37,66 @@ def _own_mounts() -> None:
 
 
 @contextmanager
-def _running() -> Iterator[Files]:
+def _running() -> Iterator[FsPlayground]:
     if os.geteuid() != 0:
         pytest.skip("mounting needs root")
     _own_mounts()
-    folder = Path(tempfile.mkdtemp(prefix="cf"))
+    directory = Path(tempfile.mkdtemp(prefix="cf"))
     # Some tests access the mounts as other users.
-    folder.chmod(0o755)
-    playground = Playground(folder / "pg")
+    directory.chmod(0o755)
+    playground = Playground(directory / "pg")
     try:
         options = PlaygroundOptions(pool_size=GiB, log_size=LOG_SIZE, files=True)
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
-        yield Files(playground, folder)
+        yield FsPlayground(playground, directory)
     finally:
         processes = playground.processes() if playground.exists else []
         problems = asyncio.run(playground.down(delete=True))
         assert not problems
-        assert not [known for known in processes if alive(known)]
+        assert not [known for known in processes if is_alive(known)]
         assert not cleanup.fuse_mounts(playground.directory / "volumehost")
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 @pytest.fixture(scope="package")
-def files() -> Iterator[Files]:
+def files() -> Iterator[FsPlayground]:
     with _running() as running:
         yield running
 
 
 @pytest.fixture(scope="module")
-def own_files(request: pytest.FixtureRequest) -> Iterator[Files]:
+def own_files(request: pytest.FixtureRequest) -> Iterator[FsPlayground]:
     """Run a separate playground for one module. The module's `MDS` dictionary overrides MDS settings."""
-    usual = Layout._mds
+    usual = PlaygroundLayout._mds
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Layout, "_mds", lambda layout, n: usual(layout, n) | request.module.MDS)
+        patch.setattr(PlaygroundLayout, "_mds", lambda layout, n: usual(layout, n) | request.module.MDS)
         with _running() as running:
             yield running
 
 
 @pytest.fixture
-def mounted(files: Files) -> Iterator[Mounted]:
+def mounted(files: FsPlayground) -> Iterator[MountedFilesystem]:
     with files.made(f"fs{next(_numbers)}") as made:
         yield made
 
 
 @pytest.fixture(scope="module")
-def _shared(files: Files) -> Iterator[Mounted]:
+def _shared(files: FsPlayground) -> Iterator[MountedFilesystem]:
     with files.made(f"fs{next(_numbers)}") as made:
         yield made
 
 
 @pytest.fixture
-def here(_shared: Mounted) -> Path:
+def here(_shared: MountedFilesystem) -> Path:
     """Return a new directory in the file system that the module's tests share."""
-    folder = _shared.one / f"test{next(_numbers)}"
-    folder.mkdir()
-    folder.chmod(0o777)
-    return folder
+    directory = _shared.one / f"test{next(_numbers)}"
+    directory.mkdir()
+    directory.chmod(0o777)
+    return directory
 
 
 @pytest.fixture
-def there(_shared: Mounted, here: Path) -> Path:
+def there(_shared: MountedFilesystem, here: Path) -> Path:
     """Return the `here` directory as seen through the second mount."""
     return _shared.other / here.name
 
@@ -107,7 +107,7 @@ def s3(tmp_path: Path) -> Iterator[str]:
     (tmp_path / "bucket").mkdir()
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    command = [Places.default().bin / "versitygw", "--port", f"127.0.0.1:{port}", "--quiet"]
+    command = [ClusterPaths.default().bin / "versitygw", "--port", f"127.0.0.1:{port}", "--quiet"]
     command += ["--access", KEYS["AWS_ACCESS_KEY_ID"], "--secret", KEYS["AWS_SECRET_ACCESS_KEY"], "posix", tmp_path]
 
     def listens() -> bool:

@@ -23,8 +23,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from curve_storage.fs.mount.replies import VALID
-from curve_storage.fs.protocol.model import BLOCK, CHUNK, INLINE
+from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
+from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, OBJECT_SIZE
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
@@ -48,7 +48,9 @@ def fallocate(file: int, mode: int, offset: int, length: int) -> None:
 def content(path: Path) -> str:
     """Return a hash of all regions of the file that the random calls can write."""
     with path.open("rb") as file:
-        parts = [os.pread(file.fileno(), 1 << 20, start) for start in (0, BLOCK - (1 << 19), CHUNK - (1 << 19))]
+        parts = [
+            os.pread(file.fileno(), 1 << 20, start) for start in (0, OBJECT_SIZE - (1 << 19), CHUNK_SIZE - (1 << 19))
+        ]
     return hashlib.sha1(b"".join(parts)).hexdigest()
 
 
@@ -105,7 +107,11 @@ def on_names(rng: random.Random) -> tuple[str, Call]:
 
 def on_contents(rng: random.Random, count: int) -> tuple[str, Call]:
     n, mode = rng.randrange(count), rng.choice((0, 1, 3, 16))
-    offset = max(0, rng.choice((0, 0, INLINE, BLOCK, CHUNK)) + rng.randint(-100_000, 100_000) // rng.choice((1, 50)))
+    offset = max(
+        0,
+        rng.choice((0, 0, INLINE_LIMIT, OBJECT_SIZE, CHUNK_SIZE))
+        + rng.randint(-100_000, 100_000) // rng.choice((1, 50)),
+    )
     data = rng.randbytes(rng.choice((1, 100, 4096, 20_000, 200_000)))
     calls: dict[str, Call] = {
         "write": lambda _, files: os.pwrite(files[n], data, offset),
@@ -160,12 +166,12 @@ def main() -> None:
         print(".", end="", flush=True)
         if len(done) > stay and not ours:
             # Wait until the kernel's cache for the other mount has expired.
-            time.sleep(VALID)
+            time.sleep(MAX_CACHE_SECONDS)
             mount, other, stay = other, mount, len(done) + 300
             assert tree_after_others(mount) == tree(local), f"data differ in the other mount, after {done[-15:]}"
     for file in ours:
         os.close(file)
-    time.sleep(VALID)
+    time.sleep(MAX_CACHE_SECONDS)
     assert tree(mount) == tree_after_others(other) == tree(local), "data differ at the end"
     print(f"\n{len(done)} {longest:.2f}")
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from curve_storage.units import KiB, MiB
-from tests.integration.fs.cluster import Files, until
+from tests.integration.fs.cluster import FsPlayground, until
 
 STORE_SIZE = 512 * MiB
 
@@ -24,7 +24,7 @@ class Claim:
     `mounts` are the two mount points, `paths` the claim's directory in each, and `store` the tmpfs with the objects.
     """
 
-    files: Files
+    files: FsPlayground
     filesystem: str
     mounts: tuple[Path, Path]
     paths: tuple[Path, Path]
@@ -86,7 +86,7 @@ def _available(path: Path) -> int:
 
 
 @contextmanager
-def claim(files: Files, name: str, size: str) -> Iterator[Claim]:
+def claim(files: FsPlayground, name: str, size: str) -> Iterator[Claim]:
     """Creates the file system `name` with a claim of `size`, such as "4Mi", and mounts it twice."""
     store = files.folder / f"{name}-store"
     store.mkdir()

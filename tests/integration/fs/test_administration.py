@@ -13,13 +13,13 @@ import pytest
 
 from curve_storage.objectstore.s3 import S3Store
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import KEYS, Files, Mounted, until
+from tests.integration.fs.cluster import KEYS, FsPlayground, MountedFilesystem, until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/cli")
-def test_fs_cli_creates_mounts_unmounts_and_deletes_file_system(files: Files) -> None:
+def test_fs_cli_creates_mounts_unmounts_and_deletes_file_system(files: FsPlayground) -> None:
     place = files.folder / "cli"
     assert "no such file system" in files.curve("fs", "mount", "cli", place, status=3).stderr
     assert "cannot be used" in files.curve("fs", "create", "cli", "--store", "/no/such/place", status=4).stderr
@@ -47,7 +47,7 @@ def test_fs_cli_creates_mounts_unmounts_and_deletes_file_system(files: Files) ->
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/cli")
-def test_failed_fs_commands_leave_no_directories_behind(files: Files, mounted: Mounted) -> None:
+def test_failed_fs_commands_leave_no_directories_behind(files: FsPlayground, mounted: MountedFilesystem) -> None:
     files.curve("fs", "mount", "mistyped", files.folder / "made" / "for it", status=3)
     assert not (files.folder / "made").exists()
     assert (
@@ -61,7 +61,7 @@ def test_failed_fs_commands_leave_no_directories_behind(files: Files, mounted: M
     assert files.mount_at(mounted.one) is None
 
 
-def test_file_system_quota_is_enforced_on_all_mounts(files: Files, mounted: Mounted) -> None:
+def test_file_system_quota_is_enforced_on_all_mounts(files: FsPlayground, mounted: MountedFilesystem) -> None:
     files.curve("fs", "quota", mounted.name, "--size", "2Mi", "--files", "3")
     (mounted.one / "first").write_bytes(bytes(MiB + 1))
     for what in (lambda: (mounted.other / "second").write_bytes(bytes(MiB)), (mounted.one / "third").mkdir):
@@ -77,7 +77,9 @@ def test_file_system_quota_is_enforced_on_all_mounts(files: Files, mounted: Moun
 
 
 @pytest.mark.parametrize("size", [0, MiB])
-def test_write_beyond_the_quota_fails_and_truncation_works(files: Files, mounted: Mounted, size: int) -> None:
+def test_write_beyond_the_quota_fails_and_truncation_works(
+    files: FsPlayground, mounted: MountedFilesystem, size: int
+) -> None:
     files.curve("fs", "quota", mounted.name, "--size", "1Mi")
     with (mounted.one / "log").open("wb", buffering=0) as file:
         file.write(b"x" * MiB)
@@ -94,7 +96,9 @@ def test_write_beyond_the_quota_fails_and_truncation_works(files: Files, mounted
     "storage_daemon/curve_storage/fs/metadata",
     "storage_daemon/curve_storage/fs/client",
 )
-def test_objects_of_deleted_files_are_collected_unless_file_is_open(files: Files, mounted: Mounted) -> None:
+def test_objects_of_deleted_files_are_collected_unless_file_is_open(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
     def stored() -> list[int]:
         return sorted(path.stat().st_size for path in mounted.objects.glob("*/*"))
 
@@ -110,7 +114,9 @@ def test_objects_of_deleted_files_are_collected_unless_file_is_open(files: Files
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/objectstore")
-def test_file_data_is_stored_in_s3_and_fsck_reports_missing_object(files: Files, s3: str, tmp_path: Path) -> None:
+def test_file_data_is_stored_in_s3_and_fsck_reports_missing_object(
+    files: FsPlayground, s3: str, tmp_path: Path
+) -> None:
     create = ("fs", "create", "ins3", "--store", "s3://bucket/below", "--endpoint", s3)
     wrong = files.curve(*create, status=4, environment={**KEYS, "AWS_SECRET_ACCESS_KEY": "wrong"})
     assert "credentials" in wrong.stderr
@@ -145,7 +151,7 @@ async def test_read_past_end_of_s3_object_returns_short_data_instead_of_error(s3
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/objectstore", "storage_daemon/curve_storage/cli")
-def test_s3_options_can_be_changed_and_the_marker_repaired(files: Files, s3: str, tmp_path: Path) -> None:
+def test_s3_options_can_be_changed_and_the_marker_repaired(files: FsPlayground, s3: str, tmp_path: Path) -> None:
     create = ("fs", "create", "repair", "--store", "s3://bucket/repair", "--endpoint", s3)
     files.curve(*create, environment=KEYS)
     assert "ignored: timeout" in files.curve(*create, "--s3-option", "timeout=60", environment=KEYS).stderr

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fs.cluster import Files, Mounted
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem
 
 
 def test_reader_that_follows_a_log_gets_only_appended_bytes(here: Path) -> None:
@@ -123,7 +123,7 @@ def test_flock_is_free_after_close(here: Path, there: Path) -> None:
             fcntl.flock(second, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_locks_command_names_the_holder(files: Files, mounted: Mounted) -> None:
+def test_locks_command_names_the_holder(files: FsPlayground, mounted: MountedFilesystem) -> None:
     with (mounted.one / "lock").open("w") as lock:
         fcntl.lockf(lock, fcntl.LOCK_EX, 10, 5)
         (row,) = files.data("fs", "locks", mounted.name, "/lock")
@@ -131,7 +131,7 @@ def test_locks_command_names_the_holder(files: Files, mounted: Mounted) -> None:
         assert row["node"]
 
 
-def test_nothing_is_cached_with_timeouts_of_zero(files: Files) -> None:
+def test_nothing_is_cached_with_timeouts_of_zero(files: FsPlayground) -> None:
     with files.configured(entry_timeout=0.0, attribute_timeout=0.0), files.made("uncached") as mounted:
         (mounted.one / "file").touch()
         assert (mounted.other / "file").stat().st_size == 0

@@ -20,7 +20,7 @@ from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import lifecycle
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.wire.messages import group_id
-from tests.integration.fs.cluster import LOG_SIZE, METASERVERS, Files, Mounted, until
+from tests.integration.fs.cluster import LOG_SIZE, METASERVERS, FsPlayground, MountedFilesystem, until
 from tests.integration.fs.test_tools import settle
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(3000)]
@@ -46,14 +46,14 @@ class Load:
     open.
     """
 
-    def __init__(self, mounted: Mounted, folder: Path) -> None:
+    def __init__(self, mounted: MountedFilesystem, directory: Path) -> None:
         script, mounts = "tests.integration.fs.load", (mounted.one, mounted.other)
         commands = [
-            ["-m", script, str(SEED + n), mounts[n % 2] / f"w{n}", mounts[1 - n % 2] / f"w{n}", folder / f"w{n}"]
+            ["-m", script, str(SEED + n), mounts[n % 2] / f"w{n}", mounts[1 - n % 2] / f"w{n}", directory / f"w{n}"]
             for n in range(4)
         ]
         commands += [["-c", APPENDER, mount / "log", str(n)] for n, mount in enumerate(mounts)]
-        self._logs = [folder / f"load{n}" for n in range(len(commands))]
+        self._logs = [directory / f"load{n}" for n in range(len(commands))]
         self._programs = []
         for command, log in zip(commands, self._logs, strict=True):
             with log.open("w") as out:
@@ -90,9 +90,9 @@ class Load:
 
 
 @contextmanager
-def load(mounted: Mounted, folder: Path, what: str) -> Iterator[Load]:
+def load(mounted: MountedFilesystem, directory: Path, what: str) -> Iterator[Load]:
     print(f"CURVE_TEST_SEED={SEED}")
-    running = Load(mounted, folder)
+    running = Load(mounted, directory)
     try:
         running.goes_on()
         yield running
@@ -101,7 +101,9 @@ def load(mounted: Mounted, folder: Path, what: str) -> Iterator[Load]:
         running.kill()
 
 
-def test_workload_is_unaffected_by_sigkill_of_any_daemon(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+def test_workload_is_unaffected_by_sigkill_of_any_daemon(
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
+) -> None:
     rng = random.Random(SEED)
     with load(mounted, tmp_path, f"{ROUNDS} rounds of kill -9") as running:
         for number in range(ROUNDS):
@@ -119,7 +121,7 @@ def test_workload_is_unaffected_by_sigkill_of_any_daemon(files: Files, mounted: 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/volumehost")
 def test_workload_is_unaffected_by_data_process_upgrade_and_keeper_restart(
-    files: Files, mounted: Mounted, tmp_path: Path
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     with load(mounted, tmp_path, "upgrade") as running:
         before = files.data_process(mounted.one)
@@ -137,7 +139,7 @@ def test_workload_is_unaffected_by_data_process_upgrade_and_keeper_restart(
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
 def test_metaserver_replica_with_lost_database_is_rebuilt_from_snapshot(
-    files: Files, mounted: Mounted, tmp_path: Path
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     """The rebuilt replica is finally made the leader, so that reads verify its contents."""
     large = bytes(60_000)
@@ -157,7 +159,9 @@ def test_metaserver_replica_with_lost_database_is_rebuilt_from_snapshot(
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
-def test_new_metaserver_replaces_one_with_lost_disk(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+def test_new_metaserver_replaces_one_with_lost_disk(
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
+) -> None:
     """Follows the procedure in the operations guide, reusing the address, then makes the new metaserver leader."""
     layout = files.playground.layout()
     (mounted.one / "old").write_bytes(b"small enough to lie with its metadata")
@@ -183,20 +187,22 @@ def test_new_metaserver_replaces_one_with_lost_disk(files: Files, mounted: Mount
     files.curve("fs", "fsck", mounted.name, "--data")
 
 
-def test_synced_directory_survives_sigkill_of_all_metaservers(files: Files, mounted: Mounted) -> None:
+def test_synced_directory_survives_sigkill_of_all_metaservers(files: FsPlayground, mounted: MountedFilesystem) -> None:
     for number in range(100):
         (mounted.one / str(number)).touch()
         if number % 10 == 0:
             (mounted.one / str(number)).unlink()
-    folder = os.open(mounted.one, os.O_RDONLY)
-    os.fsync(folder)
-    os.close(folder)
+    directory = os.open(mounted.one, os.O_RDONLY)
+    os.fsync(directory)
+    os.close(directory)
     files.kill(*METASERVERS)
     files.heal()
     assert sorted(map(int, os.listdir(mounted.other))) == [number for number in range(100) if number % 10]
 
 
-def test_open_files_writes_and_locks_survive_data_process_crash(files: Files, mounted: Mounted) -> None:
+def test_open_files_writes_and_locks_survive_data_process_crash(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
     with open(mounted.one / "file", "w+b", buffering=0) as file, open(mounted.other / "file", "rb") as rival:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.write(b"not synced" * 10_000)
@@ -211,7 +217,9 @@ def test_open_files_writes_and_locks_survive_data_process_crash(files: Files, mo
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/volumehost")
-def test_lost_mount_keeps_synced_data_and_leaves_no_partial_writes(files: Files, mounted: Mounted) -> None:
+def test_lost_mount_keeps_synced_data_and_leaves_no_partial_writes(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
     """Killing the data process and the descriptor keeper together simulates the loss of the node."""
     synced = os.open(mounted.one / "synced", os.O_CREAT | os.O_WRONLY | os.O_DSYNC)
     staged = os.open(mounted.one / "staged", os.O_CREAT | os.O_WRONLY)
@@ -231,7 +239,7 @@ def test_lost_mount_keeps_synced_data_and_leaves_no_partial_writes(files: Files,
     until(lambda: len(files.data("fs", "mounts", mounted.name)) == 2)
 
 
-def test_corrupt_or_missing_object_fails_read_with_eio(mounted: Mounted) -> None:
+def test_corrupt_or_missing_object_fails_read_with_eio(mounted: MountedFilesystem) -> None:
     data = random.Random(1).randbytes(300_000)
     (mounted.one / "file").write_bytes(data)
     (stored,) = mounted.objects.glob("*/*")
@@ -244,7 +252,9 @@ def test_corrupt_or_missing_object_fails_read_with_eio(mounted: Mounted) -> None
     assert (mounted.other / "file").read_bytes() == data
 
 
-def test_write_blocks_and_mount_reports_while_object_store_is_unavailable(files: Files, mounted: Mounted) -> None:
+def test_write_blocks_and_mount_reports_while_object_store_is_unavailable(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
     away = mounted.objects.with_name("away")
     mounted.objects.rename(away)
     try:
@@ -257,7 +267,7 @@ def test_write_blocks_and_mount_reports_while_object_store_is_unavailable(files:
     assert (mounted.other / "file").read_bytes() == bytes(102_400)
 
 
-def test_forced_unmount_succeeds_without_metaserver_quorum(files: Files, mounted: Mounted) -> None:
+def test_forced_unmount_succeeds_without_metaserver_quorum(files: FsPlayground, mounted: MountedFilesystem) -> None:
     files.kill("metaserver1", "metaserver2")
     said = until(lambda: files.mount_at(mounted.one).message)
     assert "chunkserver" not in said
@@ -265,9 +275,11 @@ def test_forced_unmount_succeeds_without_metaserver_quorum(files: Files, mounted
     assert files.mount_at(mounted.one) is None
 
 
-def test_file_system_can_be_deleted_without_metaserver_quorum(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_system_can_be_deleted_without_metaserver_quorum(
+    files: FsPlayground, monkeypatch: pytest.MonkeyPatch
+) -> None:
     made = files.data("fs", "create", "headless")
-    monkeypatch.setattr(lifecycle, "_PATIENCE", 2.0)
+    monkeypatch.setattr(lifecycle, "_REQUEST_TIMEOUT", 2.0)
     files.kill("metaserver1", "metaserver2")
     try:
         with pytest.raises(Unavailable) as raised:

@@ -25,13 +25,13 @@ from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.system import mountinfo
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import PATIENCE, Files, until
+from tests.integration.fs.cluster import TIMEOUT, FsPlayground, until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]
 Mode = csi.VolumeCapability.AccessMode
 Code = grpc.StatusCode
 FILESYSTEM = "claims"
-IN_TURN = pytest.mark.turns(3, "csi/curve_csi", "storage_daemon/curve_storage/volumehost")
+SHARDED = pytest.mark.turns(3, "csi/curve_csi", "storage_daemon/curve_storage/volumehost")
 
 
 def capability(mode: int = Mode.MULTI_NODE_MULTI_WRITER, **mount: Any) -> csi.VolumeCapability:
@@ -48,7 +48,7 @@ def refused(code: grpc.StatusCode, words: str) -> Iterator[None]:
 class Driver:
     """The CSI driver process. It has its own mount namespace, as in a pod, so tests see only propagated mounts."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: FsPlayground) -> None:
         self.files = files
         self.folder = files.folder / "csi"
         self.socket = self.folder / "csi.sock"
@@ -68,7 +68,7 @@ class Driver:
             )  # fmt: skip
         until(lambda: self.socket.exists() or self.process.poll() is not None)
         self._channel = grpc.insecure_channel(f"unix:{self.socket}")
-        grpc.channel_ready_future(self._channel).result(PATIENCE)
+        grpc.channel_ready_future(self._channel).result(TIMEOUT)
         self.controller, self.node = csi_pb2_grpc.ControllerStub(self._channel), csi_pb2_grpc.NodeStub(self._channel)
 
     def kill(self) -> None:
@@ -81,28 +81,28 @@ class Driver:
             name=name, capacity_range={"required_bytes": size}, volume_capabilities=[capability()],
             parameters={"filesystem": FILESYSTEM, **parameters},
         )  # fmt: skip
-        return str(self.controller.CreateVolume(request, timeout=PATIENCE).volume.volume_id)
+        return str(self.controller.CreateVolume(request, timeout=TIMEOUT).volume.volume_id)
 
     def delete(self, volume: str) -> None:
-        self.controller.DeleteVolume(csi.DeleteVolumeRequest(volume_id=volume), timeout=PATIENCE)
+        self.controller.DeleteVolume(csi.DeleteVolumeRequest(volume_id=volume), timeout=TIMEOUT)
 
     def publish(self, volume: str, pod: str, how: csi.VolumeCapability | None = None, readonly: bool = False) -> Path:
         target = self.folder / "pods" / pod
         request = csi.NodePublishVolumeRequest(
             volume_id=volume, target_path=str(target), volume_capability=how or capability(), readonly=readonly
         )
-        self.node.NodePublishVolume(request, timeout=PATIENCE)
+        self.node.NodePublishVolume(request, timeout=TIMEOUT)
         return target
 
     def unpublish(self, volume: str, *targets: Path) -> None:
         for target in targets:
             request = csi.NodeUnpublishVolumeRequest(volume_id=volume, target_path=str(target))
-            self.node.NodeUnpublishVolume(request, timeout=PATIENCE)
+            self.node.NodeUnpublishVolume(request, timeout=TIMEOUT)
             assert target.name not in os.listdir(target.parent)
 
     def stats(self, volume: str, target: Path) -> csi.NodeGetVolumeStatsResponse:
         request = csi.NodeGetVolumeStatsRequest(volume_id=volume, volume_path=str(target))
-        return self.node.NodeGetVolumeStats(request, timeout=PATIENCE)
+        return self.node.NodeGetVolumeStats(request, timeout=TIMEOUT)
 
     def served(self) -> list[pb.Mount]:
         found = self.files.host("ListMounts", pb.ListRequest()).mounts
@@ -119,7 +119,7 @@ class Driver:
 
 
 @pytest.fixture(scope="module")
-def driver(files: Files) -> Iterator[Driver]:
+def driver(files: FsPlayground) -> Iterator[Driver]:
     made = Driver(files)
     (made.folder / "pods").mkdir(parents=True)
     subprocess.run(["mount", "--bind", "--make-shared", made.folder, made.folder], check=True)
@@ -276,8 +276,10 @@ def test_restarted_node_plugin_releases_unused_mount(driver: Driver) -> None:
     driver.nothing_is_mounted()
 
 
-@IN_TURN
-def test_unpublish_succeeds_while_volume_host_and_data_process_are_unresponsive(driver: Driver, files: Files) -> None:
+@SHARDED
+def test_unpublish_succeeds_while_volume_host_and_data_process_are_unresponsive(
+    driver: Driver, files: FsPlayground
+) -> None:
     volume = driver.create("silent")
     pod = driver.publish(volume, "silent")
     (pod / "file").write_text("kept")
@@ -296,10 +298,10 @@ def test_unpublish_succeeds_while_volume_host_and_data_process_are_unresponsive(
     driver.unpublish(volume, pod)
 
 
-@IN_TURN
+@SHARDED
 # The extra mount is needed because a playground without a live mount would clean up the dead ones.
 @pytest.mark.usefixtures("mounted")
-def test_publish_creates_new_mount_after_old_one_is_lost(driver: Driver, files: Files) -> None:
+def test_publish_creates_new_mount_after_old_one_is_lost(driver: Driver, files: FsPlayground) -> None:
     """Simulates a node restart, except that the bind mounts remain.
 
     The MDS must learn that the old mount is released even if it is unavailable at first.

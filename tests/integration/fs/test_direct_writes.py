@@ -8,13 +8,15 @@ import os
 import pytest
 
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import Files, Mounted
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem
 from tests.integration.fs.random_io import opened, read_file
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(300)]
 
 
-def test_a_failed_direct_write_keeps_what_another_mount_has_appended(files: Files, mounted: Mounted) -> None:
+def test_a_failed_direct_write_keeps_what_another_mount_has_appended(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
     files.curve("fs", "quota", mounted.name, "--size", "1Mi")
     (mounted.other / "filler").write_bytes(os.urandom(MiB // 2))
     (mounted.one / "file").write_bytes(b"first")

@@ -12,49 +12,51 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage.playground.processes import alive
+from curve_storage.playground.processes import is_alive
 from curve_storage.proto import mds_pb2
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import Files, Mounted, until
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 from tests.integration.fs.test_tools import settle
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
 
 @contextmanager
-def on_a_small_disk(files: Files, folder: Path) -> Iterator[None]:
+def on_a_small_disk(files: FsPlayground, directory: Path) -> Iterator[None]:
     """Move a directory of the first metaserver to a small tmpfs, killing the metaserver before and after."""
-    aside = folder.with_name("aside")
+    aside = directory.with_name("aside")
     files.kill("metaserver1")
-    folder.rename(aside)
-    folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "small", folder], check=True)
+    directory.rename(aside)
+    directory.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "small", directory], check=True)
     try:
-        shutil.copytree(aside, folder, dirs_exist_ok=True)
+        shutil.copytree(aside, directory, dirs_exist_ok=True)
         yield
     finally:
         files.kill("metaserver1")
         shutil.rmtree(aside)
-        shutil.copytree(folder, aside, ignore=shutil.ignore_patterns("filler"))
-        subprocess.run(["umount", "--lazy", folder], check=True)
-        folder.rmdir()
-        aside.rename(folder)
+        shutil.copytree(directory, aside, ignore=shutil.ignore_patterns("filler"))
+        subprocess.run(["umount", "--lazy", directory], check=True)
+        directory.rmdir()
+        aside.rename(directory)
 
 
-def fill(folder: Path) -> None:
-    with suppress(OSError), open(folder / "filler", "ab", buffering=0) as filler:
+def fill(directory: Path) -> None:
+    with suppress(OSError), open(directory / "filler", "ab", buffering=0) as filler:
         while True:
             filler.write(bytes(MiB))
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
-def test_metaserver_pauses_replica_on_full_disk_and_catches_up_afterwards(files: Files, mounted: Mounted) -> None:
-    layout, folder = files.playground.layout(), files.playground.directory / "metaserver1" / "copysets"
+def test_metaserver_pauses_replica_on_full_disk_and_catches_up_afterwards(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
+    layout, directory = files.playground.layout(), files.playground.directory / "metaserver1" / "copysets"
     log = layout.logs / "metaserver1.log"
     files.curve("scheduler", "disable", "leader")
     with ExitStack() as undo:
         undo.callback(files.curve, "scheduler", "enable", "leader")
-        undo.enter_context(on_a_small_disk(files, folder))
+        undo.enter_context(on_a_small_disk(files, directory))
         files.heal()
         process, values = files.playground.identity("metaserver1"), []
 
@@ -68,35 +70,37 @@ def test_metaserver_pauses_replica_on_full_disk_and_catches_up_afterwards(files:
 
         files.make_lead("metaserver1", set_one)
         files.heal()
-        fill(folder)
+        fill(directory)
         until(lambda: any(set_one() for _ in range(50)))
         for _ in range(20):
             set_one()
-        (folder / "filler").unlink()
+        (directory / "filler").unlink()
         until(lambda: "resuming the replica" in log.read_text())
-        assert alive(process)
+        assert is_alive(process)
         assert "transferring leadership because the disk is full" in log.read_text()
         files.make_lead("metaserver1", set_one)
         assert [os.getxattr(mounted.other / str(number), "user.large") for number in range(len(values))] == values
 
 
 @pytest.mark.turns(3, "storage_daemon/curve_storage/fs/metaserver", "storage_daemon/curve_storage/fs/metadata")
-def test_metaserver_starts_on_full_disk_and_resumes_when_space_is_freed(files: Files, mounted: Mounted) -> None:
-    layout, folder = files.playground.layout(), files.playground.directory / "metaserver1"
+def test_metaserver_starts_on_full_disk_and_resumes_when_space_is_freed(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
+    layout, directory = files.playground.layout(), files.playground.directory / "metaserver1"
     log = layout.logs / "metaserver1.log"
     os.setxattr(mounted.one, "user.before", b"1")
     settle(mounted.one)
-    with on_a_small_disk(files, folder):
+    with on_a_small_disk(files, directory):
         start = log.stat().st_size
 
         def said(words: str) -> bool:
-            assert alive(files.playground.identity("metaserver1")), log.read_bytes()[start:].decode()
+            assert is_alive(files.playground.identity("metaserver1")), log.read_bytes()[start:].decode()
             return words.encode() in log.read_bytes()[start:]
 
         def starts_without_room() -> bool:
             """Restart on a full disk. Startup may free trash and half-written files, so this can need repeating."""
             files.kill("metaserver1")
-            fill(folder)
+            fill(directory)
             files.playground.start_missing(layout)
             deadline = time.monotonic() + 15
             until(lambda: said("pausing the replica") or time.monotonic() > deadline)
@@ -111,7 +115,7 @@ def test_metaserver_starts_on_full_disk_and_resumes_when_space_is_freed(files: F
         os.setxattr(mounted.one, "user.meanwhile", b"2")
         settle(mounted.one)
         # Grow the disk by more than the metaserver's free-space reserve.
-        subprocess.run(["mount", "-o", "remount,size=2g", folder], check=True)
+        subprocess.run(["mount", "-o", "remount,size=2g", directory], check=True)
         until(lambda: said("resuming the replica"))
         files.heal()
         files.make_lead("metaserver1", lambda: (os.setxattr(mounted.one, "user.after", b"3"), settle(mounted.one)))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from curve_storage.fs.protocol.requests import LEASE_TTL
-from tests.integration.fs.cluster import Files, Mounted, until
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
@@ -32,14 +32,14 @@ while not select.select([sys.stdin], [], [], 0)[0]:
 """
 
 
-def journals(files: Files) -> list[Path]:
+def journals(files: FsPlayground) -> list[Path]:
     return list((files.playground.layout().host_root / "mounts").glob("*/journals/*"))
 
 
-class Maker:
+class FileCreator:
     """A process that creates files named 0, 1, ... under a lease as fast as it can."""
 
-    def __init__(self, files: Files, directory: Path, log: Path) -> None:
+    def __init__(self, files: FsPlayground, directory: Path, log: Path) -> None:
         self._files, self._log = files, log
         with log.open("w") as out:
             self._program = subprocess.Popen(
@@ -69,9 +69,9 @@ def whole_files(directory: Path) -> int:
 
 
 def test_write_behind_journal_survives_data_process_and_metaserver_crashes(
-    files: Files, mounted: Mounted, tmp_path: Path
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
-    maker = Maker(files, mounted.one / "a" / "b", tmp_path / "log")
+    maker = FileCreator(files, mounted.one / "a" / "b", tmp_path / "log")
     for others in ([], [], ["metaserver1", "metaserver2", "metaserver3", "volumehost"]):
         maker.goes_on()
         files.kill(files.data_process(mounted.one), *others)
@@ -82,7 +82,7 @@ def test_write_behind_journal_survives_data_process_and_metaserver_crashes(
     until(lambda: not journals(files))
 
 
-def test_another_mount_sees_what_was_closed_under_a_lease(files: Files, mounted: Mounted) -> None:
+def test_another_mount_sees_what_was_closed_under_a_lease(files: FsPlayground, mounted: MountedFilesystem) -> None:
     for turn in range(5):
         directory = Path(f"turn{turn}", "inner")
         (mounted.one / directory).mkdir(parents=True)
@@ -93,10 +93,10 @@ def test_another_mount_sees_what_was_closed_under_a_lease(files: Files, mounted:
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/fs/client")
 def test_node_loss_keeps_prefix_of_changes_including_all_synced_ones(
-    files: Files, mounted: Mounted, tmp_path: Path
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     directory = Path("a", "b")
-    maker = Maker(files, mounted.one / directory, tmp_path / "log")
+    maker = FileCreator(files, mounted.one / directory, tmp_path / "log")
     maker.goes_on()
     synced, opened = maker.made(), os.open(mounted.one / directory, os.O_DIRECTORY)
     os.fsync(opened)

@@ -62,7 +62,7 @@ def set_times(seconds: int) -> object:
     return os.lstat("it").st_atime_ns, os.lstat("it").st_mtime_ns
 
 
-OF_ALL: dict[str, Callable[[int], object]] = {
+CALLS_FOR_ALL_TYPES: dict[str, Callable[[int], object]] = {
     "make": lambda kind: make(kind, "new"),
     "make in a setgid directory": lambda kind: make(kind, "sticky/new"),
     "make what exists": lambda kind: make(kind, "it"),
@@ -82,7 +82,7 @@ OF_ALL: dict[str, Callable[[int], object]] = {
     "touch": lambda _: os.utime("it", follow_symlinks=False),
     "after 2106": lambda _: set_times(1 << 32),
 }
-OF_FILES: dict[str, Callable[[int], object]] = {
+CALLS_FOR_REGULAR_FILES: dict[str, Callable[[int], object]] = {
     "write": lambda _: write(0),
     "append": lambda _: write(os.O_APPEND),
     "write in step": lambda _: write(os.O_SYNC),
@@ -110,15 +110,15 @@ def prepare(kind: int) -> None:
             os.chmod(name, mode)
 
 
-def look() -> dict[str, os.stat_result]:
+def stat_all() -> dict[str, os.stat_result]:
     return {name: os.lstat(name) for name in NAMES if os.path.lexists(name)}
 
 
-def outcome(folder: Path, kind: int, call: Callable[[int], object], user: int) -> dict[str, Any]:
-    folder.mkdir()
-    with chdir(folder):
+def outcome(directory: Path, kind: int, call: Callable[[int], object], user: int) -> dict[str, Any]:
+    directory.mkdir()
+    with chdir(directory):
         prepare(kind)
-        before, now = {each.st_ino: each for each in look().values()}, time.time_ns()
+        before, now = {each.st_ino: each for each in stat_all().values()}, time.time_ns()
         # File timestamps come from the coarse clock, so wait for it to advance.
         while time.clock_gettime_ns(_CLOCK_REALTIME_COARSE) <= now:
             time.sleep(0.001)
@@ -127,7 +127,7 @@ def outcome(folder: Path, kind: int, call: Callable[[int], object], user: int) -
                 found = {"result": call(kind)}
             except OSError as error:
                 found = {"result": errno.errorcode[error.errno or 0]}
-        for name, seen in look().items():
+        for name, seen in stat_all().items():
             old, size = before.get(seen.st_ino), not stat.S_ISDIR(seen.st_mode) and seen.st_size
             changed = old and (seen.st_mtime_ns != old.st_mtime_ns, seen.st_ctime_ns != old.st_ctime_ns)
             found[name] = (oct(seen.st_mode), seen.st_uid, seen.st_gid, seen.st_nlink, seen.st_rdev, size, changed)
@@ -136,7 +136,7 @@ def outcome(folder: Path, kind: int, call: Callable[[int], object], user: int) -
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_results_attributes_and_timestamps_match_local_file_system(here: Path, tmp_path: Path, kind: str) -> None:
-    calls, differences = OF_ALL | (OF_FILES if kind == "file" else {}), []
+    calls, differences = CALLS_FOR_ALL_TYPES | (CALLS_FOR_REGULAR_FILES if kind == "file" else {}), []
     for (name, call), user in itertools.product(calls.items(), (0, OWNER, STRANGER)):
         ours, local = (outcome(place / f"{name} {user}", KINDS[kind], call, user) for place in (here, tmp_path))
         differences += [

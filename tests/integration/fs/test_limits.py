@@ -8,10 +8,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.integration.fs.cluster import Files, Mounted, until
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 
 
-def test_unlinked_open_files_count_against_quota(files: Files, mounted: Mounted) -> None:
+def test_unlinked_open_files_count_against_quota(files: FsPlayground, mounted: MountedFilesystem) -> None:
     files.curve("fs", "quota", mounted.name, "--tree", "claim", "--size", "1Mi", "--files", "4")
     claim = mounted.one / "claim"
     with ExitStack() as stack:
@@ -26,7 +26,9 @@ def test_unlinked_open_files_count_against_quota(files: Files, mounted: Mounted)
     until(lambda: (os.statvfs(claim).f_bfree, os.statvfs(claim).f_ffree) == (os.statvfs(claim).f_blocks, 3))
 
 
-def test_removing_or_replacing_an_open_file_does_not_free_its_quota(files: Files, mounted: Mounted) -> None:
+def test_removing_or_replacing_an_open_file_does_not_free_its_quota(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
     files.curve("fs", "quota", mounted.name, "--tree", "claim", "--size", "1Mi")
     claim = mounted.one / "claim"
     for name in ("removed", "replaced", "closed", "empty"):

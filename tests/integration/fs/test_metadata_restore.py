@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
-from curve_operator.controllers.cluster.backup import FOLDER, plan_backups
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.backup import MOUNT_PATH, plan_backups
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.model.actions import Plan
-from curve_operator.model.observed import Observed
+from curve_operator.model.observed import ObservedCluster
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.proto import volumehost_pb2 as host
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
-from tests.integration.fs.cluster import KEYS, Files
+from tests.integration.fs.cluster import KEYS, FsPlayground
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -39,7 +39,7 @@ def block(text: object) -> bytes:
 
 async def made(cluster: Cluster, path: str, size: int) -> BlockVolume:
     await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=path, size=size))
-    return await BlockVolume.open(cluster, path=path, patience=None)
+    return await BlockVolume.open(cluster, path=path, timeout=None)
 
 
 async def write_on(volume: BlockVolume, file: Path, stop: asyncio.Event) -> int:
@@ -53,7 +53,7 @@ async def write_on(volume: BlockVolume, file: Path, stop: asyncio.Event) -> int:
     return number
 
 
-def lose_etcd(files: Files) -> None:
+def lose_etcd(files: FsPlayground) -> None:
     files.kill("etcd")
     shutil.rmtree(files.playground.directory / "etcd")
     files.playground.start_missing(files.playground.layout())
@@ -63,7 +63,7 @@ async def reasons(cluster: Cluster) -> list[str]:
     return [each.code for each in (await cluster.mds.admin.GetStatus(mds_pb2.Empty(), timeout=60)).reasons]
 
 
-async def through_a_restore(files: Files, cluster: Cluster, backup: Path, folder: Path) -> None:
+async def through_a_restore(files: FsPlayground, cluster: Cluster, backup: Path, directory: Path) -> None:
     async def curve(*arguments: object, status: int = 0) -> Any:
         return await asyncio.to_thread(files.curve, *arguments, status=status)
 
@@ -89,13 +89,13 @@ async def through_a_restore(files: Files, cluster: Cluster, backup: Path, folder
     await curve("fs", "create", "newer")
     newer = await cluster.mds.filesystems.Get(filesystems_pb2.NameRequest(name="newer"))
     for name in ("older", "newer"):
-        (folder / name).mkdir()
+        (directory / name).mkdir()
         await asyncio.to_thread(
-            files.host, "MountFilesystem", host.MountRequest(filesystem=name, path=str(folder / name))
+            files.host, "MountFilesystem", host.MountRequest(filesystem=name, path=str(directory / name))
         )
-        (folder / name / "file").write_text(name)
+        (directory / name / "file").write_text(name)
     stop = asyncio.Event()
-    writer = asyncio.create_task(write_on(busy, folder / "older" / "counter", stop))
+    writer = asyncio.create_task(write_on(busy, directory / "older" / "counter", stop))
 
     await asyncio.to_thread(lose_etcd, files)
     while await reasons(cluster) != ["metadata_lost"]:
@@ -145,15 +145,15 @@ async def through_a_restore(files: Files, cluster: Cluster, backup: Path, folder
     await fresh.close()
     assert "restore_findings" not in await reasons(cluster)
 
-    assert (folder / "older" / "counter").read_text() == str(last)
+    assert (directory / "older" / "counter").read_text() == str(last)
     # The MDS knows both mounts again, and they keep working.
     for name in ("older", "newer"):
         assert len((await cluster.mds.filesystems.Get(filesystems_pb2.NameRequest(name=name))).mounts) == 1
-        assert (folder / name / "file").read_text() == name
-        (folder / name / "after").write_text(name)
+        assert (directory / name / "file").read_text() == name
+        (directory / name / "after").write_text(name)
 
 
-def test_restore_into_empty_etcd_recovers_volumes_and_mounts_in_use(own_files: Files, tmp_path: Path) -> None:
+def test_restore_into_empty_etcd_recovers_volumes_and_mounts_in_use(own_files: FsPlayground, tmp_path: Path) -> None:
     files = own_files
     files.curve("fs", "create", "older")
     try:
@@ -170,26 +170,28 @@ def commands_of_the_operator(spec: dict[str, Any], claim: Path) -> list[list[str
     """Return the `curve` arguments of the operator's backup CronJobs, with `claim` as the PVC's mount path."""
     resource = {"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "spec": {"etcd": {"backup": spec}}}
     plan = Plan()
-    plan_backups(interpret(resource, default_image="i"), Observed(resource=resource, objects={}), plan)
+    plan_backups(parse_cluster(resource, default_image="i"), ObservedCluster(resource=resource, objects={}), plan)
     pods = [each.manifest["spec"]["jobTemplate"]["spec"]["template"]["spec"] for each in plan.actions]
-    return [[word.replace(FOLDER, str(claim)) for word in pod["containers"][0]["command"][1:]] for pod in pods]
+    return [[word.replace(MOUNT_PATH, str(claim)) for word in pod["containers"][0]["command"][1:]] for pod in pods]
 
 
-def test_metadata_backups_to_directory_s3_and_stdout_are_readable(own_files: Files, s3: str, tmp_path: Path) -> None:
+def test_metadata_backups_to_directory_s3_and_stdout_are_readable(
+    own_files: FsPlayground, s3: str, tmp_path: Path
+) -> None:
     """The MDS refuses an unneeded restore only after reading the whole backup, so the refusal validates it."""
     files = own_files
     cluster = files.data("status")["cluster_id"]
     old = [f"curve-{cluster}-2020010{day}T000000Z.db" for day in (1, 2)]
     others = ["notes.txt", "curve-another-20200101T000000Z.db"]
     in_s3 = {"s3": {"bucket": "bucket", "path": "a/b", "endpoint": s3}}
-    for folder, place in (("plain", {"volumeClaim": "plain"}), ("bucket/a/b", in_s3)):
-        save, restore = commands_of_the_operator({**place, "keep": 2}, tmp_path / folder)
-        (tmp_path / folder).mkdir(parents=True)
+    for directory, place in (("plain", {"volumeClaim": "plain"}), ("bucket/a/b", in_s3)):
+        save, restore = commands_of_the_operator({**place, "keep": 2}, tmp_path / directory)
+        (tmp_path / directory).mkdir(parents=True)
         for name in (*old, *others):
-            (tmp_path / folder / name).write_text("old")
+            (tmp_path / directory / name).write_text("old")
         files.curve(*save, environment=KEYS)
-        (new,) = set(os.listdir(tmp_path / folder)) - {*old, *others}
-        assert set(os.listdir(tmp_path / folder)) == {old[1], new, *others}
+        (new,) = set(os.listdir(tmp_path / directory)) - {*old, *others}
+        assert set(os.listdir(tmp_path / directory)) == {old[1], new, *others}
         said = files.curve(*restore, f"--cluster={cluster}", status=5, environment=KEYS).stderr
         assert new in said and "--force" in said
     command = [sys.executable, "-m", "curve_storage.cli.main", "metadata"]

@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import Files, until
+from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.test_crashes import load
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 class Server:
     """An object server process that stores objects in a local directory."""
 
-    def __init__(self, files: Files, folder: Path) -> None:
+    def __init__(self, files: FsPlayground, folder: Path) -> None:
         self.data, self._config = folder / "data", folder / "objectserver.yaml"
         self.data.mkdir()
         with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
@@ -55,7 +55,7 @@ class Server:
 
 
 @pytest.fixture
-def server(files: Files, tmp_path: Path) -> Iterator[Server]:
+def server(files: FsPlayground, tmp_path: Path) -> Iterator[Server]:
     made = Server(files, tmp_path)
     made.start()
     yield made
@@ -64,7 +64,9 @@ def server(files: Files, tmp_path: Path) -> Iterator[Server]:
 
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/fs/objectserver", "storage_daemon/curve_storage/objectstore")
-def test_workload_is_unaffected_by_sigkill_of_object_server(files: Files, server: Server, tmp_path: Path) -> None:
+def test_workload_is_unaffected_by_sigkill_of_object_server(
+    files: FsPlayground, server: Server, tmp_path: Path
+) -> None:
     with files.made("served", server.location) as mounted:
         with load(mounted, tmp_path, "kill -9 of the object server") as running:
             for number in range(4):
@@ -88,7 +90,7 @@ def test_workload_is_unaffected_by_sigkill_of_object_server(files: Files, server
     assert not list(server.data.iterdir())
 
 
-def test_full_object_server_disk_returns_enospc_and_keeps_existing_data(files: Files, server: Server) -> None:
+def test_full_object_server_disk_returns_enospc_and_keeps_existing_data(files: FsPlayground, server: Server) -> None:
     data = random.Random(1).randbytes(5 * MiB)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "small", server.data], check=True)
     try:

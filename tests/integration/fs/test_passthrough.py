@@ -20,7 +20,7 @@ import pytest
 
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import Files, Mounted, until, until_data
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until, until_data
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 
@@ -71,12 +71,12 @@ class Cached:
             os.close(file)
 
 
-def folder_of(files: Files, mount: Path) -> Path:
+def folder_of(files: FsPlayground, mount: Path) -> Path:
     states = (files.playground.layout().host_root / "mounts").glob("*/state.json")
     return next(state.parent for state in states if f'"{mount}"' in state.read_text())
 
 
-def written(files: Files, mounted: Mounted, data: bytes = DATA, mode: int = 0o555) -> Cached:
+def written(files: FsPlayground, mounted: MountedFilesystem, data: bytes = DATA, mode: int = 0o555) -> Cached:
     here = mounted.one / f"passed{next(_numbers)}"
     here.write_bytes(data)
     here.chmod(mode)
@@ -84,7 +84,7 @@ def written(files: Files, mounted: Mounted, data: bytes = DATA, mode: int = 0o55
 
 
 @pytest.fixture
-def cached(files: Files, _shared: Mounted) -> Cached:
+def cached(files: FsPlayground, _shared: MountedFilesystem) -> Cached:
     if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 9):
         pytest.skip("passthrough needs Linux 6.9")
     return written(files, _shared)
@@ -103,7 +103,7 @@ def whole(file: int) -> bytes:
     return os.pread(file, 8 * MiB, 0)
 
 
-def every_way(path: Path, scratch: Path) -> bytes:
+def read_with_every_method(path: Path, scratch: Path) -> bytes:
     """Read the file with read, O_DIRECT, mmap and sendfile, assert that all agree and return the content."""
     seen = path.read_bytes()
     for flags in (os.O_RDONLY, os.O_DIRECT, os.O_APPEND):
@@ -116,7 +116,7 @@ def every_way(path: Path, scratch: Path) -> bytes:
     return seen
 
 
-def test_passthrough_read_works_while_data_process_is_stopped(files: Files, cached: Cached) -> None:
+def test_passthrough_read_works_while_data_process_is_stopped(files: FsPlayground, cached: Cached) -> None:
     pid = files.data_process(cached.mount)
     with cached.reader() as file:
         os.kill(pid, signal.SIGSTOP)
@@ -128,7 +128,9 @@ def test_passthrough_read_works_while_data_process_is_stopped(files: Files, cach
     cached.closed()
 
 
-def test_fully_read_file_uses_passthrough_on_next_open(files: Files, cached: Cached, _shared: Mounted) -> None:
+def test_fully_read_file_uses_passthrough_on_next_open(
+    files: FsPlayground, cached: Cached, _shared: MountedFilesystem
+) -> None:
     elsewhere = Cached(cached.there, cached.here, cached.node, folder_of(files, _shared.other), _shared.other)
     with opened(cached.there, os.O_RDONLY) as file:
         assert not elsewhere.passed() and whole(file) == DATA
@@ -136,7 +138,7 @@ def test_fully_read_file_uses_passthrough_on_next_open(files: Files, cached: Cac
         assert whole(file) == DATA
 
 
-def test_writable_file_does_not_use_passthrough(files: Files, _shared: Mounted) -> None:
+def test_writable_file_does_not_use_passthrough(files: FsPlayground, _shared: MountedFilesystem) -> None:
     cached = written(files, _shared, mode=0o644)
     cached.closed()
     with opened(cached.here, os.O_RDONLY) as reader, opened(cached.here, os.O_RDWR) as writer:
@@ -158,18 +160,18 @@ def test_passthrough_reader_sees_writes_of_same_mount_immediately(cached: Cached
             os.write(writer, b"end")
             assert whole(reader) == now + b"end"
         cached.here.write_bytes(b"anew")
-        assert whole(reader) == every_way(cached.here, tmp_path) == cached.there.read_bytes() == b"anew"
+        assert whole(reader) == read_with_every_method(cached.here, tmp_path) == cached.there.read_bytes() == b"anew"
 
 
 def test_new_open_sees_content_closed_on_another_mount(cached: Cached, tmp_path: Path) -> None:
-    assert every_way(cached.here, tmp_path) == DATA
+    assert read_with_every_method(cached.here, tmp_path) == DATA
     with cached.reader():
         for content in (DATA[::-1], DATA + DATA, b"short", DATA[5:]):
             cached.there.write_bytes(content)
-            assert every_way(cached.here, tmp_path) == content and cached.passed()
+            assert read_with_every_method(cached.here, tmp_path) == content and cached.passed()
     cached.closed()
     cached.there.write_bytes(DATA[:-5])
-    assert every_way(cached.here, tmp_path) == DATA[:-5]
+    assert read_with_every_method(cached.here, tmp_path) == DATA[:-5]
 
 
 def test_stale_page_cache_is_not_served_after_passthrough_ends(cached: Cached) -> None:
@@ -227,7 +229,9 @@ def test_concurrent_opens_with_mixed_flags_all_succeed(cached: Cached) -> None:
     cached.closed()
 
 
-def test_passthrough_file_can_be_executed_and_read_after_unlink(files: Files, cached: Cached, _shared: Mounted) -> None:
+def test_passthrough_file_can_be_executed_and_read_after_unlink(
+    files: FsPlayground, cached: Cached, _shared: MountedFilesystem
+) -> None:
     program = written(files, _shared, code := Path("/bin/echo").read_bytes() + DATA)
     with program.reader() as file:
         assert subprocess.check_output([program.here, "runs"]) == b"runs\n"
@@ -237,7 +241,7 @@ def test_passthrough_file_can_be_executed_and_read_after_unlink(files: Files, ca
 
 @pytest.mark.parametrize("how", ["kill", pytest.param("upgrade", marks=pytest.mark.turns(2))])
 def test_passthrough_continues_after_data_process_is_replaced(
-    files: Files, cached: Cached, tmp_path: Path, how: str
+    files: FsPlayground, cached: Cached, tmp_path: Path, how: str
 ) -> None:
     with cached.reader() as reader:
         before = files.data_process(cached.mount)
@@ -245,10 +249,10 @@ def test_passthrough_continues_after_data_process_is_replaced(
             files.kill(before)
         else:
             assert {one["error"] for one in files.data("fs", "upgrade")} == {""}
-        assert whole(reader) == every_way(cached.here, tmp_path) == DATA
+        assert whole(reader) == read_with_every_method(cached.here, tmp_path) == DATA
         assert files.data_process(cached.mount) != before
         cached.there.write_bytes(DATA[::-1])
-        assert every_way(cached.here, tmp_path) == whole(reader) == DATA[::-1]
+        assert read_with_every_method(cached.here, tmp_path) == whole(reader) == DATA[::-1]
         with opened(cached.here, os.O_WRONLY) as writer:
             os.write(writer, b"new")
             assert os.pread(reader, 3, 0) == b"new"
@@ -257,7 +261,7 @@ def test_passthrough_continues_after_data_process_is_replaced(
 
 
 def test_full_cache_disk_causes_misses_or_enospc_but_never_wrong_data(
-    files: Files, cached: Cached, mounted: Mounted
+    files: FsPlayground, cached: Cached, mounted: MountedFilesystem
 ) -> None:
     disk = folder_of(files, mounted.one) / "cache"
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "cache", disk], check=True)
@@ -286,7 +290,7 @@ def test_full_cache_disk_causes_misses_or_enospc_but_never_wrong_data(
 
 @pytest.mark.turns(2, "storage_daemon/curve_storage/fs/mount")
 @pytest.mark.parametrize("policy", ["never", "always"])
-def test_passthrough_policy_applies_regardless_of_file_mode(files: Files, cached: Cached, policy: str) -> None:
+def test_passthrough_policy_applies_regardless_of_file_mode(files: FsPlayground, cached: Cached, policy: str) -> None:
     """The objects are deleted, which proves that reads come from the cache under both policies."""
     with files.configured(passthrough=policy, free=0), files.made(f"passed-{policy}") as mounted:
         made = written(files, mounted, mode=0o444 if policy == "never" else 0o644)
@@ -298,7 +302,9 @@ def test_passthrough_policy_applies_regardless_of_file_mode(files: Files, cached
             assert whole(file) == DATA and made.passed() == (policy == "always")
 
 
-def test_read_only_mount_uses_passthrough_for_writable_files(files: Files, cached: Cached, _shared: Mounted) -> None:
+def test_read_only_mount_uses_passthrough_for_writable_files(
+    files: FsPlayground, cached: Cached, _shared: MountedFilesystem
+) -> None:
     path = files.folder / "read-only"
     path.mkdir()
     cached.here.chmod(0o644)

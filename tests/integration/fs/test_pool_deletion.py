@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.fs.cluster import METASERVERS, Files, until
+from tests.integration.fs.cluster import METASERVERS, FsPlayground, until
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
 
-def test_pool_deletion_removes_sole_replica_although_it_is_leader(files: Files) -> None:
+def test_pool_deletion_removes_sole_replica_although_it_is_leader(files: FsPlayground) -> None:
     def removed() -> int:
         logs = files.playground.layout().logs
         return sum((logs / f"{name}.log").read_text().count("replica removed") for name in METASERVERS)

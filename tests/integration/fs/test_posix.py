@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage.fs.protocol.model import CHUNK
+from curve_storage.fs.protocol.model import CHUNK_SIZE
 from curve_storage.units import GiB, MiB
 from tests.integration.fs.cluster import until, until_data
 
@@ -178,10 +178,10 @@ def test_concurrent_appends_from_two_mounts_are_atomic(here: Path, there: Path) 
 
 def test_append_crosses_chunk_boundary(here: Path, there: Path) -> None:
     with opened(here / "file", os.O_WRONLY | os.O_APPEND | os.O_CREAT) as file:
-        os.truncate(there / "file", CHUNK - 3)
+        os.truncate(there / "file", CHUNK_SIZE - 3)
         os.write(file, b"across")
     with opened(there / "file") as file:
-        assert os.pread(file, 100, CHUNK - 4) == b"\0across"
+        assert os.pread(file, 100, CHUNK_SIZE - 4) == b"\0across"
 
 
 def test_unaligned_direct_io_is_visible_on_other_mount_immediately(here: Path, there: Path) -> None:
@@ -347,8 +347,8 @@ def test_a_large_file_is_copied_and_mapped(here: Path, there: Path) -> None:
         while os.copy_file_range(source, copy, GiB):
             pass
         with mmap.mmap(copy, 0) as memory:
-            memory[CHUNK - 2 : CHUNK + 2] = b"edge"
-    assert (here / "copy").read_bytes() == data[: CHUNK - 2] + b"edge" + data[CHUNK + 2 :]
+            memory[CHUNK_SIZE - 2 : CHUNK_SIZE + 2] = b"edge"
+    assert (here / "copy").read_bytes() == data[: CHUNK_SIZE - 2] + b"edge" + data[CHUNK_SIZE + 2 :]
 
 
 def test_executable_runs_from_mount(here: Path, there: Path) -> None:
@@ -420,8 +420,8 @@ def test_handled_signals_do_not_fail_calls_with_eintr(here: Path) -> None:
 def test_sqlite_database_is_shared_between_mounts_through_locks(here: Path, there: Path) -> None:
     """Both connections keep the file open, so only taking a lock reveals the other's writes."""
 
-    def count(folder: Path) -> None:
-        with closing(sqlite3.connect(folder / "db", timeout=120, isolation_level=None)) as database:
+    def count(directory: Path) -> None:
+        with closing(sqlite3.connect(directory / "db", timeout=120, isolation_level=None)) as database:
             for _ in range(15):
                 database.execute("begin immediate")
                 (value,) = database.execute("select n from counter").fetchone()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.fs.cluster import Files, until
+from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.space import Claim, claim
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]
@@ -185,7 +185,7 @@ class Database:
 
 
 @contextmanager
-def database(files: Files, name: str, local_wal: bool = False) -> Iterator[tuple[Claim, Database]]:
+def database(files: FsPlayground, name: str, local_wal: bool = False) -> Iterator[tuple[Claim, Database]]:
     # The user postgres cannot enter pytest's temporary directories.
     with tempfile.TemporaryDirectory() as local, claim(files, name, "48Mi") as space:
         shutil.chown(local, "postgres")
@@ -199,7 +199,7 @@ def database(files: Files, name: str, local_wal: bool = False) -> Iterator[tuple
                 print(created.log.read_text()[-6000:])
 
 
-def test_postgresql_recovers_on_the_other_mount_after_kill_9(files: Files) -> None:
+def test_postgresql_recovers_on_the_other_mount_after_kill_9(files: FsPlayground) -> None:
     with database(files, "postgresql-kill") as (_, server):
         for side, data_process in ((0, True), (1, False)):
             server.crash_under_load(side, data_process)
@@ -212,7 +212,7 @@ def test_postgresql_recovers_on_the_other_mount_after_kill_9(files: Files) -> No
 @pytest.mark.turns(2)
 @pytest.mark.parametrize("wal", ["shared", "local"])
 @pytest.mark.parametrize("what", ["claim", "store"])
-def test_postgresql_loses_no_commit_when_space_runs_out(files: Files, what: str, wal: str) -> None:
+def test_postgresql_loses_no_commit_when_space_runs_out(files: FsPlayground, what: str, wal: str) -> None:
     """With the write-ahead log on a local disk, commits continue while writes to the tables fail."""
     with database(files, f"postgresql-{what}-{wal}", local_wal=wal == "local") as (space, server):
         assert server.commit()

@@ -70,7 +70,7 @@ def test_privilege_bits_are_cleared_as_on_local_file_system(here: Path, change: 
     with tempfile.TemporaryDirectory() as local:
         os.chmod(local, 0o777)
         for number, (kind, who) in enumerate(itertools.product(kinds, [(0, 0), (0, NOBODY), (NOBODY, NOBODY)])):
-            ours, theirs = (left(Path(folder, str(number)), change, *kind, *who) for folder in (here, local))
+            ours, theirs = (left(Path(directory, str(number)), change, *kind, *who) for directory in (here, local))
             assert ours == theirs, (kind, who)
 
 

@@ -11,15 +11,17 @@ import pytest
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
 from curve_storage.fs.admin import lifecycle, quotas
-from curve_storage.fs.protocol.model import Usage
+from curve_storage.fs.protocol.model import QuotaUsage
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import Files, Mounted
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(400)]
 
 
-def test_directory_quota_applies_to_all_mounts_and_is_reclaimed_while_unmounted(files: Files, mounted: Mounted) -> None:
+def test_directory_quota_applies_to_all_mounts_and_is_reclaimed_while_unmounted(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
     name, one, other = mounted.name, mounted.one, mounted.other
     files.curve("fs", "quota", name, "--tree", "claim", "--size", "2Mi")
     (one / "claim" / "first").write_bytes(bytes(MiB + 1))
@@ -39,21 +41,21 @@ def test_directory_quota_applies_to_all_mounts_and_is_reclaimed_while_unmounted(
         files.host("UnmountFilesystem", pb.UnmountRequest(path=str(path)))
 
     async def without_a_mount(cluster: Cluster) -> None:
-        assert await quotas.create(cluster, name, "claim", most_bytes=1) == Usage(MiB + 1, 3, 2 * MiB)
-        assert (await quotas.set_quota(cluster, name, "claim", most_bytes=None, most_files=9)).most_bytes == 2 * MiB
+        assert await quotas.create(cluster, name, "claim", max_bytes=1) == QuotaUsage(MiB + 1, 3, 2 * MiB)
+        assert (await quotas.set_quota(cluster, name, "claim", max_bytes=None, max_files=9)).max_bytes == 2 * MiB
         with pytest.raises(AlreadyExists):
-            await quotas.create(cluster, name, "outside", most_bytes=1)
+            await quotas.create(cluster, name, "outside", max_bytes=1)
         with pytest.raises(InvalidArgument):
-            await quotas.create(cluster, name, "a/b", most_bytes=1)
+            await quotas.create(cluster, name, "a/b", max_bytes=1)
         assert await quotas.names(cluster, name) == ["claim"]
         away = mounted.objects.rename(mounted.objects.with_name("away"))
         for gone in ("claim", "claim", "outside"):
             await quotas.delete(cluster, name, gone)
         with pytest.raises(NotFound):
             await quotas.usage(cluster, name, "claim")
-        assert await lifecycle.usage(cluster, name) == Usage(3 * MiB, 2)
+        assert await lifecycle.usage(cluster, name) == QuotaUsage(3 * MiB, 2)
         Path(away).rename(mounted.objects)
-        assert await lifecycle.collect(cluster, name)
+        assert await lifecycle.collect_garbage(cluster, name)
 
     files.on_cluster(without_a_mount)
     assert [path.stat().st_size for path in mounted.objects.glob("*/*")] == [3 * MiB]

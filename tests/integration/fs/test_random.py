@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fs import random_concurrent
-from tests.integration.fs.cluster import Files, Mounted, until
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem, until
 from tests.integration.fs.random_io import READ_MODES
 from tests.integration.fs.space import claim
 
@@ -29,9 +29,9 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(300 + 100 
 class Program:
     """A process that runs one of the `random_*.py` scripts, and exits with an error when a check fails."""
 
-    def __init__(self, script: str, seed: int, arguments: tuple[object, ...], folder: Path) -> None:
+    def __init__(self, script: str, seed: int, arguments: tuple[object, ...], directory: Path) -> None:
         self.script, self.arguments = script, arguments
-        self.log = folder / f"{script}-{seed}.out"
+        self.log = directory / f"{script}-{seed}.out"
         command = [sys.executable, "-m", f"tests.integration.fs.random_{script}", str(seed)]
         with self.log.open("a") as out:
             self.process = subprocess.Popen(
@@ -52,10 +52,10 @@ class Program:
 class Programs:
     """The programs of one test."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.rng = random.Random(SEED)
         self.running: list[Program] = []
-        self._folder = folder
+        self._folder = directory
 
     def start(self, script: str, *arguments: object) -> Program:
         self.running.append(Program(script, self.rng.getrandbits(40), arguments, self._folder))
@@ -90,9 +90,9 @@ class Programs:
 
 
 @contextmanager
-def programs(folder: Path) -> Iterator[Programs]:
+def programs(directory: Path) -> Iterator[Programs]:
     print(f"CURVE_TEST_SEED={SEED}")
-    started = Programs(folder)
+    started = Programs(directory)
     try:
         yield started
         started.finish()
@@ -103,13 +103,15 @@ def programs(folder: Path) -> Iterator[Programs]:
             print(program.last_operations())
 
 
-def kill_a_data_process(files: Files, mounts: tuple[Path, Path], rng: random.Random) -> None:
+def kill_a_data_process(files: FsPlayground, mounts: tuple[Path, Path], rng: random.Random) -> None:
     victim = rng.choice(mounts)
     print(f"killing the data process of {victim}")
     files.kill(files.data_process(victim))
 
 
-def test_two_mounts_give_the_results_of_a_local_directory(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+def test_two_mounts_give_the_results_of_a_local_directory(
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
+) -> None:
     mounts = (mounted.one, mounted.other)
     with programs(tmp_path) as load:
         for name in ("first", "second"):
@@ -123,7 +125,7 @@ def test_two_mounts_give_the_results_of_a_local_directory(files: Files, mounted:
 
 
 def test_concurrent_readers_and_lock_holders_see_only_correct_data(
-    files: Files, mounted: Mounted, tmp_path: Path
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     mounts = (mounted.one, mounted.other)
     random_concurrent.prepare(mounted.one, tmp_path)
@@ -147,7 +149,7 @@ def test_concurrent_readers_and_lock_holders_see_only_correct_data(
 
 
 @pytest.mark.parametrize("what", ["claim", "store"])
-def test_no_write_is_lost_silently_when_space_runs_out(files: Files, tmp_path: Path, what: str) -> None:
+def test_no_write_is_lost_silently_when_space_runs_out(files: FsPlayground, tmp_path: Path, what: str) -> None:
     with claim(files, f"random-{what}", "1Mi" if what == "claim" else "1Gi") as space, programs(tmp_path) as load:
         program = load.start("full", *space.paths, what)
         for _ in range(ROUNDS):

@@ -20,38 +20,38 @@ from curve_storage.playground import cluster
 from curve_storage.playground.processes import spawn
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import METASERVERS, Files, Mounted, until
-from tests.integration.fs.test_leases import Maker, whole_files
+from tests.integration.fs.cluster import METASERVERS, FsPlayground, MountedFilesystem, until
+from tests.integration.fs.test_leases import FileCreator, whole_files
 from tests.integration.fs.test_passthrough import Cached, folder_of
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
 DATA = random.Random(1).randbytes(MiB + 12345)
 CODE = ("storage_daemon/curve_storage/volumehost", "storage_daemon/curve_storage/fs/client")
-_SHUTDOWN, _WITHOUT_ITS_LOG = 0x8004587D, 2
+_SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2
 
 
-def root_of(files: Files) -> Path:
+def root_of(files: FsPlayground) -> Path:
     return files.playground.layout().host_root
 
 
-def host_log(files: Files) -> str:
+def host_log(files: FsPlayground) -> str:
     return (files.playground.layout().logs / "volumehost.log").read_text()
 
 
-def mount(files: Files, name: str, path: Path) -> None:
+def mount(files: FsPlayground, name: str, path: Path) -> None:
     files.host("MountFilesystem", pb.MountRequest(filesystem=name, path=str(path)))
 
 
-def unmount(files: Files, path: Path) -> None:
+def unmount(files: FsPlayground, path: Path) -> None:
     files.host("UnmountFilesystem", pb.UnmountRequest(path=str(path)))
 
 
-def unsaved(files: Files) -> list[Path]:
+def unsaved(files: FsPlayground) -> list[Path]:
     return list(root_of(files).glob("salvage/*"))
 
 
-def saver(files: Files) -> int | None:
+def find_salvage_pid(files: FsPlayground) -> int | None:
     """Return the PID of the process that recovers the writes of a lost mount, if one is running."""
     for each in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
@@ -73,7 +73,7 @@ def unclosed(*paths: Path) -> Iterator[list[int]]:
 
 
 @contextmanager
-def without_its_store(mounted: Mounted) -> Iterator[None]:
+def without_its_store(mounted: MountedFilesystem) -> Iterator[None]:
     mounted.objects.rename(away := mounted.objects.with_name("away"))
     try:
         yield
@@ -81,13 +81,15 @@ def without_its_store(mounted: Mounted) -> Iterator[None]:
         away.rename(mounted.objects)
 
 
-def lose(files: Files, pid: int, *others: str) -> None:
+def lose_mount(files: FsPlayground, pid: int, *others: str) -> None:
     """Kill the mount of this data process. Other mounts survive by passing their descriptors to the next keeper."""
     os.kill(pid, signal.SIGSTOP)
     files.kill("volumehost", "keeper", pid, *others)
 
 
-def test_unsent_writes_of_lost_mount_are_recovered_in_background(files: Files, mounted: Mounted) -> None:
+def test_unsent_writes_of_lost_mount_are_recovered_in_background(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
     """The metaservers are down at first, and the recovery process and the volume host are killed midway."""
     pid, directory = files.data_process(mounted.one), mounted.one / "a" / "b"
     with unclosed(mounted.one / "mine", mounted.one / "contested") as (mine, contested):
@@ -105,11 +107,11 @@ def test_unsent_writes_of_lost_mount_are_recovered_in_background(files: Files, m
                 os.kill(server, signal.SIGSTOP)
             for number in range(50, 60):
                 (directory / str(number)).write_bytes(b"%d" % number)
-            lose(files, pid, *METASERVERS)
+            lose_mount(files, pid, *METASERVERS)
         finally:
             files.kill(*METASERVERS)
     files.playground.start_missing(files.playground.layout(), leave=METASERVERS)
-    first = until(lambda: saver(files))
+    first = until(lambda: find_salvage_pid(files))
     until(
         lambda: (
             (root_of(files) / "host.sock").exists()
@@ -118,9 +120,9 @@ def test_unsent_writes_of_lost_mount_are_recovered_in_background(files: Files, m
     )
     files.curve("fs", "umount", mounted.one)
     files.kill(first)
-    second = until(lambda: (pid := saver(files)) != first and pid)
+    second = until(lambda: (pid := find_salvage_pid(files)) != first and pid)
     files.kill("volumehost")
-    until(lambda: saver(files) != second)
+    until(lambda: find_salvage_pid(files) != second)
     files.heal()
     until(lambda: not unsaved(files))
     assert whole_files(mounted.other / "a" / "b") == 60
@@ -135,15 +137,15 @@ def test_unsent_writes_of_lost_mount_are_recovered_in_background(files: Files, m
 
 
 @pytest.mark.turns(3, *CODE)
-def test_releasing_lost_mount_stops_recovery_of_its_writes(files: Files, mounted: Mounted) -> None:
+def test_releasing_lost_mount_stops_recovery_of_its_writes(files: FsPlayground, mounted: MountedFilesystem) -> None:
     pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
     with without_its_store(mounted):
         with unclosed(mounted.one / "file") as (file,):
             os.fsync(file)
             os.write(file, DATA)
-            lose(files, pid)
+            lose_mount(files, pid)
         files.heal()
-        until(lambda: saver(files))
+        until(lambda: find_salvage_pid(files))
         files.curve("fs", "release", mounted.name, number)
         until(lambda: not unsaved(files))
     assert (mounted.other / "file").read_bytes() == b""
@@ -152,14 +154,14 @@ def test_releasing_lost_mount_stops_recovery_of_its_writes(files: Files, mounted
 
 @pytest.mark.turns(2, *CODE)
 def test_writes_recovered_after_time_limit_are_kept_for_export_not_applied(
-    files: Files, mounted: Mounted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pid, number = files.data_process(mounted.one), folder_of(files, mounted.one).name
     with without_its_store(mounted), unclosed(mounted.one / "file") as (file,):
         os.fsync(file)
         node = os.fstat(file).st_ino
         os.write(file, DATA)
-        lose(files, pid)
+        lose_mount(files, pid)
     # Each change advances the metaservers' clock, by at least 11.5 s in total.
     for _ in range(24):
         os.utime(mounted.other)
@@ -181,14 +183,14 @@ def test_writes_recovered_after_time_limit_are_kept_for_export_not_applied(
 
 
 @pytest.fixture
-def any_free_space(files: Files) -> Iterator[None]:
+def any_free_space(files: FsPlayground) -> Iterator[None]:
     with files.configured(free=0):
         yield
 
 
 @pytest.mark.turns(2, *CODE)
 @pytest.mark.usefixtures("any_free_space")
-def test_cache_survives_remount_but_not_recreation_of_file_system(files: Files) -> None:
+def test_cache_survives_remount_but_not_recreation_of_file_system(files: FsPlayground) -> None:
     path = files.folder / "again"
     path.mkdir()
     # Both rounds use the same inode number, version and size.
@@ -216,7 +218,7 @@ def test_cache_survives_remount_but_not_recreation_of_file_system(files: Files) 
 class Disk:
     """A separate ext4 file system mounted at the volume host's root directory."""
 
-    def __init__(self, files: Files, image: Path) -> None:
+    def __init__(self, files: FsPlayground, image: Path) -> None:
         self._files, self._image, self.root = files, image, root_of(files)
         with image.open("wb") as file:
             file.truncate(512 * MiB)
@@ -234,12 +236,12 @@ class Disk:
 
     def lose_power(self) -> None:
         directory = os.open(self.root, os.O_RDONLY)
-        fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _WITHOUT_ITS_LOG))
+        fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
         os.close(directory)
 
 
 @pytest.fixture
-def disk(files: Files, tmp_path: Path) -> Iterator[Disk]:
+def disk(files: FsPlayground, tmp_path: Path) -> Iterator[Disk]:
     made = Disk(files, tmp_path / "disk")
     files.kill("volumehost", "keeper")
     made.mount()
@@ -254,14 +256,14 @@ def disk(files: Files, tmp_path: Path) -> Iterator[Disk]:
 
 @pytest.mark.turns(2, *CODE)
 def test_journal_staged_writes_and_cache_are_recovered_after_power_loss(
-    files: Files, disk: Disk, mounted: Mounted, tmp_path: Path
+    files: FsPlayground, disk: Disk, mounted: MountedFilesystem, tmp_path: Path
 ) -> None:
     unmount(files, mounted.other)
     here, pid = mounted.one, files.data_process(mounted.one)
     for name in ("kept", "changed"):
         (here / name).write_bytes(DATA)
     (kept,) = mounted.objects.glob(f"*/{(here / 'kept').stat().st_ino}_*")
-    maker = Maker(files, here / "a" / "b", tmp_path / "log")
+    maker = FileCreator(files, here / "a" / "b", tmp_path / "log")
     maker.goes_on()
     synced = maker.made()
     with unclosed(here / "staged") as (staged,):
@@ -281,7 +283,7 @@ def test_journal_staged_writes_and_cache_are_recovered_after_power_loss(
             # This commits the ext4 journal, so names and sizes are on disk but file data is not.
             os.fsync(other.fileno())
         disk.lose_power()
-        lose(files, pid)
+        lose_mount(files, pid)
     maker.end(status=1)
     subprocess.run(["umount", "--lazy", here], check=True)
     disk.unmount()

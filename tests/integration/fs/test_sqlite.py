@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fs import sqlite_writer
-from tests.integration.fs.cluster import Files, until
+from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.space import Claim, claim
 from tests.integration.fs.sqlite_writer import ROWS, connect, payload
 
@@ -97,7 +97,7 @@ class Database:
 
 
 @pytest.fixture(scope="module")
-def space(files: Files) -> Iterator[Claim]:
+def space(files: FsPlayground) -> Iterator[Claim]:
     with claim(files, "sqlite", "32Mi") as created:
         yield created
 

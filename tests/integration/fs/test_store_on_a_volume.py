@@ -22,13 +22,13 @@ from curve_storage.client.config import load_client_config
 from curve_storage.errors import NotFound, NotLeader, Unavailable
 from curve_storage.fs.objectserver import maintenance
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.api import MARK, VOLUME_LABEL
-from curve_storage.objectstore.objectserver_client import RemoteStore
+from curve_storage.objectstore.api import MARKER_NAME, VOLUME_LABEL
+from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.units import GiB
 from curve_storage.wire.token import Keyring
-from tests.integration.fs.cluster import Files, until
+from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.test_crashes import load
 from tests.support.ports import free_ports
 
@@ -44,7 +44,7 @@ MDS = {"over_provisioning": 4}
 
 
 @pytest.fixture
-def files(own_files: Files) -> Files:
+def files(own_files: FsPlayground) -> FsPlayground:
     return own_files
 
 
@@ -101,9 +101,9 @@ def _copy(source: socket.socket, target: socket.socket) -> None:
 class Servers:
     """Object server processes, keyed by address in `running`. Like a pod, each new one gets a new address."""
 
-    def __init__(self, files: Files, folder: Path) -> None:
+    def __init__(self, files: FsPlayground, directory: Path) -> None:
         self.service, self.running = Service(), dict[str, subprocess.Popen[bytes]]()
-        self._files, self._folder, self._path = files, folder, f"/{folder.name}"
+        self._files, self._folder, self._path = files, directory, f"/{directory.name}"
         self.volume = pb.VolumeRef(path=self._path)
         self.like = yaml.safe_load(next(files.playground.directory.rglob("metaserver1*.yaml")).read_text())
         request = pb.CreateVolumeRequest(path=self._path, size=GiB, labels={VOLUME_LABEL: "test"})
@@ -140,7 +140,7 @@ class Servers:
 
 
 @pytest.fixture
-def servers(files: Files, tmp_path: Path) -> Iterator[Servers]:
+def servers(files: FsPlayground, tmp_path: Path) -> Iterator[Servers]:
     made = Servers(files, tmp_path)
     try:
         made.start()
@@ -153,7 +153,7 @@ def servers(files: Files, tmp_path: Path) -> Iterator[Servers]:
 
 
 def test_workload_is_unaffected_by_object_server_restarts_and_failover(
-    files: Files, servers: Servers, tmp_path: Path
+    files: FsPlayground, servers: Servers, tmp_path: Path
 ) -> None:
     with files.made("on-volume", f"curve://{servers.service.address}") as mounted:
         with load(mounted, tmp_path, "object servers ended and killed") as running:
@@ -174,11 +174,13 @@ def test_workload_is_unaffected_by_object_server_restarts_and_failover(
     files.curve("fs", "delete", "on-volume", "--yes")
 
 
-def test_a_damaged_index_is_found_and_rebuilt_while_the_file_system_is_mounted(files: Files, servers: Servers) -> None:
+def test_a_damaged_index_is_found_and_rebuilt_while_the_file_system_is_mounted(
+    files: FsPlayground, servers: Servers
+) -> None:
     path, data = servers.volume.path, random.Random(0).randbytes(5_000_000)
 
     async def damage(cluster: Cluster) -> None:
-        async with maintenance.exclusive(cluster, path) as volume:
+        async with maintenance.open_exclusively(cluster, path) as volume:
             await volume.write(0, b"x" * 4096)
 
     with files.made("rebuilt", f"curve://{servers.service.address}") as mounted:
@@ -197,7 +199,7 @@ def test_a_damaged_index_is_found_and_rebuilt_while_the_file_system_is_mounted(f
 
 
 def test_standby_takes_volume_only_on_suspected_failure_and_old_holder_serves_no_stale_data(
-    files: Files, servers: Servers
+    files: FsPlayground, servers: Servers
 ) -> None:
     first, second = servers.running
     old, new = (f"{5:016x}/{name}" for name in ("old", "new"))
@@ -205,26 +207,26 @@ def test_standby_takes_volume_only_on_suspected_failure_and_old_holder_serves_no
     async def work(cluster: Cluster) -> None:
         keyring = servers.like.get("keyring")
         channels = cluster.channels(ClusterToken(Keyring.load(Path(keyring)), cluster.clock) if keyring else bytes)
-        one, other = (RemoteStore(address, 1, channels, lambda: asyncio.sleep(0)) for address in (first, second))
+        one, other = (ObjectServerClient(address, 1, channels, lambda: asyncio.sleep(0)) for address in (first, second))
 
-        async def ask_second(ask: protocol.Ask) -> bytes:
+        async def ask_second(ask: protocol.ObjectRequest) -> bytes:
             return bytes((await channels.channel(second).call(protocol.GET, protocol.encode(ask), timeout=60)).payload)
 
         await one.prepare()
-        await one.put(MARK, b"mark")
+        await one.put(MARKER_NAME, b"mark")
         await other.put(old, b"old")
         for doubt in (False, True):
             with pytest.raises(NotLeader) as sent_on:
-                await ask_second(protocol.Ask(1, old, 0, 9, doubt=doubt))
+                await ask_second(protocol.ObjectRequest(1, old, 0, 9, suspect_holder=doubt))
             assert protocol.address_of(sent_on.value.leader) == first
         with pytest.raises(NotLeader, match="addressed to a different object server"):
-            await ask_second(protocol.Ask(1, old, 0, 9, holder=sent_on.value.leader, doubt=True))
+            await ask_second(protocol.ObjectRequest(1, old, 0, 9, holder=sent_on.value.leader, suspect_holder=True))
 
         servers.tell(first, signal.SIGSTOP)
         with pytest.raises(NotLeader):
-            await ask_second(protocol.Ask(1, old, 0, 9))
-        assert await ask_second(protocol.Ask(1, old, 0, 9, doubt=True)) == b"old"
-        fresh = RemoteStore(second, 1, channels, lambda: asyncio.sleep(0))
+            await ask_second(protocol.ObjectRequest(1, old, 0, 9))
+        assert await ask_second(protocol.ObjectRequest(1, old, 0, 9, suspect_holder=True)) == b"old"
+        fresh = ObjectServerClient(second, 1, channels, lambda: asyncio.sleep(0))
         await fresh.delete([old])
         await fresh.put(new, b"new")
         servers.tell(first, signal.SIGCONT)

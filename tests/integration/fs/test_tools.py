@@ -11,7 +11,7 @@ import pytest
 
 from curve_storage.fs.protocol import dump_format
 from curve_storage.units import MiB
-from tests.integration.fs.cluster import Files, Mounted
+from tests.integration.fs.cluster import FsPlayground, MountedFilesystem
 
 pytestmark = [
     pytest.mark.etcd,
@@ -35,7 +35,9 @@ def settle(folder: Path) -> None:
     os.close(descriptor)
 
 
-def test_imported_dump_becomes_independent_file_system(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+def test_imported_dump_becomes_independent_file_system(
+    files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path
+) -> None:
     one, file = mounted.one, tmp_path / "curvefs.dump"
     files.curve("fs", "quota", mounted.name, "--tree", "tree", "--size", "8Mi")
     (one / "tree" / "large").write_bytes(DATA)
@@ -65,7 +67,9 @@ def test_imported_dump_becomes_independent_file_system(files: Files, mounted: Mo
         assert (copy.other / "new").read_text() == "new"
 
 
-def test_fsck_reports_damaged_files_but_not_store_outage_as_damage(files: Files, mounted: Mounted) -> None:
+def test_fsck_reports_damaged_files_but_not_store_outage_as_damage(
+    files: FsPlayground, mounted: MountedFilesystem
+) -> None:
     def found(*more: str) -> dict[str, str]:
         report = json.loads(files.curve("fs", "fsck", mounted.name, "-o", "json", *more, status=8).stdout)
         assert (report["unnamed"], report["unnamed_bytes"]) == (1, 5)
@@ -99,7 +103,7 @@ def test_fsck_reports_damaged_files_but_not_store_outage_as_damage(files: Files,
     assert not files.curve("fs", "fsck", mounted.name, status=4).stdout
 
 
-def test_waldump_records_match_dump(files: Files, mounted: Mounted, tmp_path: Path) -> None:
+def test_waldump_records_match_dump(files: FsPlayground, mounted: MountedFilesystem, tmp_path: Path) -> None:
     known = files.data("fs", "show", mounted.name)
     copyset = "{pool_id}/{copyset_id}".format(**known["partitions"][0])
     waldump = ("fs", "waldump", files.playground.directory / "metaserver1", "--copyset", copyset)
@@ -123,5 +127,5 @@ def test_waldump_records_match_dump(files: Files, mounted: Mounted, tmp_path: Pa
         ("SET", b"stays"), ("SET", b"goes"), ("DEL", b"goes"),
     ]  # fmt: skip
     files.curve("fs", "dump", mounted.name, tmp_path / "dump")
-    pairs = dump_format.Reader("dump").feed((tmp_path / "dump").read_bytes())
+    pairs = dump_format.DumpReader("dump").feed((tmp_path / "dump").read_bytes())
     assert [[key.hex(), value.hex()] for key, value in pairs if key.hex().startswith(entries)] == [printed[0][1:]]

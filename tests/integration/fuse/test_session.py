@@ -20,10 +20,10 @@ import pytest
 from curve_storage.block.attach.volume_file import VolumeFile
 from curve_storage.clock import SystemClock
 from curve_storage.fuse import abi, mount
-from curve_storage.fuse.handshake import SessionFacts
-from curve_storage.fuse.ops import Attributes, Buffer, Caching, FilesystemSpace, Opened, Operations
+from curve_storage.fuse.handshake import SessionParameters
+from curve_storage.fuse.ops import Attributes, Buffer, CacheTimeouts, FilesystemSpace, OpenResult, Operations
 from curve_storage.fuse.request import Request
-from curve_storage.fuse.session import Session
+from curve_storage.fuse.session import FuseSession
 from curve_storage.system import mountinfo
 from e2e.chaos.file_device import FileDevice
 
@@ -43,10 +43,10 @@ def own_mounts() -> None:
         pytest.fail(f"no mount namespace: {os.strerror(ctypes.get_errno())}")
 
 
-class Memory(Operations):
+class InMemoryFilesystem(Operations):
     """A file system with the single file `f`. Reads and writes block while `gate` is clear."""
 
-    caching = Caching(entry=60, attributes=60)
+    caching = CacheTimeouts(entry=60, attributes=60)
 
     def __init__(self, size: int) -> None:
         self.data = bytearray(size)
@@ -68,8 +68,8 @@ class Memory(Operations):
     async def getattr(self, request: Request, inode: int) -> Attributes:
         return Attributes(inode=1, mode=stat.S_IFDIR | 0o700) if inode == abi.ROOT_INODE else self._attributes()
 
-    async def open(self, request: Request, inode: int, flags: int) -> Opened:
-        return Opened(flags=abi.Open.DIRECT_IO | abi.Open.NOFLUSH | abi.Open.PARALLEL_DIRECT_WRITES)
+    async def open(self, request: Request, inode: int, flags: int) -> OpenResult:
+        return OpenResult(flags=abi.Open.DIRECT_IO | abi.Open.NOFLUSH | abi.Open.PARALLEL_DIRECT_WRITES)
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
         self.started += 1
@@ -96,27 +96,27 @@ class Memory(Operations):
 
 
 class Mounted:
-    def __init__(self, folder: Path, ops: Operations, slabs: int) -> None:
-        self.folder = folder
-        self.file = folder / "f"
+    def __init__(self, directory: Path, ops: Operations, slabs: int) -> None:
+        self.folder = directory
+        self.file = directory / "f"
         self.ended = asyncio.Event()
         self.descriptor = mount.open_device()
-        mount.mount(self.descriptor, folder, "test")
+        mount.mount(self.descriptor, directory, "test")
         self.session = self.make(ops, slabs)
         self.session.start()
 
-    def make(self, ops: Operations, slabs: int = 4, **options: Any) -> Session:
-        return Session(self.descriptor, ops, clock=SystemClock(), on_end=self.ended.set, slabs=slabs, **options)
+    def make(self, ops: Operations, slabs: int = 4, **options: Any) -> FuseSession:
+        return FuseSession(self.descriptor, ops, clock=SystemClock(), on_end=self.ended.set, slabs=slabs, **options)
 
 
 @asynccontextmanager
-async def mounted(folder: Path, ops: Operations, slabs: int = 4) -> AsyncIterator[Mounted]:
-    folder.mkdir()
-    found = Mounted(folder, ops, slabs)
+async def mounted(directory: Path, ops: Operations, slabs: int = 4) -> AsyncIterator[Mounted]:
+    directory.mkdir()
+    found = Mounted(directory, ops, slabs)
     try:
         yield found
     finally:
-        await asyncio.to_thread(mount.unmount, folder, lazy=True)
+        await asyncio.to_thread(mount.unmount, directory, lazy=True)
         await asyncio.wait_for(found.ended.wait(), 30)
         os.close(found.descriptor)
 
@@ -132,7 +132,7 @@ def pattern(offset: int, size: int) -> bytes:
 
 
 async def test_reads_writes_and_errors_reach_caller_and_are_counted(tmp_path: Path) -> None:
-    ops = Memory(8 * MiB)
+    ops = InMemoryFilesystem(8 * MiB)
     async with mounted(tmp_path / "m", ops) as found:
 
         def work() -> None:
@@ -151,11 +151,11 @@ async def test_reads_writes_and_errors_reach_caller_and_are_counted(tmp_path: Pa
         statistics = found.session.statistics
         assert statistics.writes.bytes == 4 * MiB + 3 and statistics.reads.bytes == 4 * MiB + 5
         assert statistics.errors == 1
-        assert found.session.inflight == 0 and found.session.oldest() == 0.0
+        assert found.session.inflight == 0 and found.session.oldest_request_age() == 0.0
 
 
 async def test_writes_beyond_buffer_count_wait_in_kernel_and_complete(tmp_path: Path) -> None:
-    ops = Memory(64 * MiB)
+    ops = InMemoryFilesystem(64 * MiB)
     async with mounted(tmp_path / "m", ops, slabs=2) as found:
         ops.gate.clear()
 
@@ -176,8 +176,8 @@ async def test_writes_beyond_buffer_count_wait_in_kernel_and_complete(tmp_path: 
 
 @pytest.mark.parametrize("patience", [0.0, 0.5])
 async def test_killing_reader_cancels_its_pending_read(tmp_path: Path, patience: float) -> None:
-    ops = Memory(MiB)
-    ops.patience = patience
+    ops = InMemoryFilesystem(MiB)
+    ops.interrupt_delay = patience
     async with mounted(tmp_path / "m", ops) as found:
         ops.gate.clear()
         reader = await asyncio.create_subprocess_exec(
@@ -193,7 +193,7 @@ async def test_killing_reader_cancels_its_pending_read(tmp_path: Path, patience:
 
 async def test_session_takeover_answers_each_request_exactly_once(tmp_path: Path) -> None:
     """The first session is abandoned with requests in flight, and the kernel resends them to the second."""
-    ops = Memory(16 * MiB)
+    ops = InMemoryFilesystem(16 * MiB)
     async with mounted(tmp_path / "m", ops) as found:
         ops.gate.clear()
 
@@ -214,14 +214,14 @@ async def test_session_takeover_answers_each_request_exactly_once(tmp_path: Path
         assert ops.writes == [], "an abandoned request was carried out"
         before, ops.asked = ops.asked, []
         ops.gate.set()
-        second = found.make(ops, facts=first.facts)
+        second = found.make(ops, facts=first.parameters)
         second.start(takeover=True)
         assert await asyncio.wait_for(asyncio.gather(*writers), 60) == [65536] * 8
         assert sorted(ops.writes) == [index * 65536 for index in range(8)]
         assert second.statistics.resent >= 4
-        again = {request.unique for request in ops.asked if request.repeated}
-        assert again == {request.unique for request in before}, "a request keeps its name"
-        assert not any(request.repeated for request in before)
+        again = {request.fuse_request_id for request in ops.asked if request.resent}
+        assert again == {request.fuse_request_id for request in before}, "a request keeps its name"
+        assert not any(request.resent for request in before)
         assert {(request.uid, request.gid) for request in ops.asked} == {(os.getuid(), os.getgid())}
         assert all(Path(f"/proc/{request.pid}").exists() for request in ops.asked)
         assert second.statistics.errors == 0
@@ -229,7 +229,7 @@ async def test_session_takeover_answers_each_request_exactly_once(tmp_path: Path
 
 async def test_takeover_without_kernel_resend_fails_in_flight_requests_with_eio(tmp_path: Path) -> None:
     """Later requests succeed, and no request is resent."""
-    ops = Memory(16 * MiB)
+    ops = InMemoryFilesystem(16 * MiB)
     async with mounted(tmp_path / "m", ops) as found:
         ops.gate.clear()
 
@@ -249,8 +249,10 @@ async def test_takeover_without_kernel_resend_fails_in_flight_requests_with_eio(
         first.abandon()
         await until(lambda: first.inflight == 0)
         ops.gate.set()
-        assert first.facts is not None
-        facts = SessionFacts(first.facts.minor, first.facts.flags & ~int(abi.Init.HAS_RESEND), first.facts.max_write)
+        assert first.parameters is not None
+        facts = SessionParameters(
+            first.parameters.minor, first.parameters.flags & ~int(abi.Init.HAS_RESEND), first.parameters.max_write
+        )
         second = found.make(ops, facts=facts)
         second.start(takeover=True)
         await asyncio.to_thread(os.statvfs, found.folder)
@@ -260,7 +262,7 @@ async def test_takeover_without_kernel_resend_fails_in_flight_requests_with_eio(
 
 
 async def test_drain_waits_for_in_flight_requests(tmp_path: Path) -> None:
-    ops = Memory(MiB)
+    ops = InMemoryFilesystem(MiB)
     async with mounted(tmp_path / "m", ops) as found:
         ops.gate.clear()
         reading = asyncio.create_task(asyncio.to_thread(found.file.read_bytes))
@@ -268,12 +270,12 @@ async def test_drain_waits_for_in_flight_requests(tmp_path: Path) -> None:
         found.session.stop_reading()
         asyncio.get_running_loop().call_later(0.1, ops.gate.set)
         assert await found.session.drain(60) == 0
-        found.make(ops, facts=found.session.facts).start(takeover=True)
+        found.make(ops, facts=found.session.parameters).start(takeover=True)
         assert await asyncio.wait_for(reading, 60) == bytes(MiB)
 
 
 async def test_cached_size_is_refreshed_after_attribute_invalidation(tmp_path: Path) -> None:
-    ops = Memory(MiB)
+    ops = InMemoryFilesystem(MiB)
     async with mounted(tmp_path / "m", ops) as found:
         size = lambda: found.file.stat().st_size  # noqa: E731
         assert await asyncio.to_thread(size) == MiB
@@ -284,7 +286,7 @@ async def test_cached_size_is_refreshed_after_attribute_invalidation(tmp_path: P
 
 
 async def test_unmount_ends_the_session(tmp_path: Path) -> None:
-    async with mounted(tmp_path / "m", Memory(MiB)) as found:
+    async with mounted(tmp_path / "m", InMemoryFilesystem(MiB)) as found:
         held = await asyncio.to_thread(os.open, found.file, os.O_RDONLY)
         done = await asyncio.to_thread(subprocess.run, ["umount", str(found.folder)], capture_output=True)
         assert done.returncode != 0 and not found.ended.is_set(), "a file is open"

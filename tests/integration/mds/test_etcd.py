@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from curve_storage.clock import SystemClock
-from curve_storage.coordination.election import Election
+from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
-from curve_storage.coordination.fenced_store import GuardedStore
+from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.mds.state.etcd_store import EtcdStore
-from curve_storage.mds.state.records import CopysetRecord, Entry, encode
+from curve_storage.mds.state.records import CopysetRecord, EntryRecord, encode
 from curve_storage.mds.state.store import MAX_CHANGES, MemoryStore, Store
 from curve_storage.mds.state.tables import ClusterState
 from curve_storage.proto import mds_pb2 as pb
@@ -29,7 +29,7 @@ from tests.support.waiting import WaitTimeout
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(120)]
 
 
-class Seat:
+class LeaderStore:
     """A store, with a function that revokes its leadership."""
 
     def __init__(self, store: Store, depose: Callable[[], Any]) -> None:
@@ -37,23 +37,23 @@ class Seat:
 
 
 @pytest.fixture(params=["memory", "etcd"])
-async def seat(request: pytest.FixtureRequest, etcd: EtcdCluster) -> AsyncIterator[Seat]:
+async def seat(request: pytest.FixtureRequest, etcd: EtcdCluster) -> AsyncIterator[LeaderStore]:
     if request.param == "memory":
         memory = MemoryStore()
 
         async def depose() -> None:
             memory.leader = False
 
-        yield Seat(memory, depose)
+        yield LeaderStore(memory, depose)
         return
     client = EtcdClient(etcd.config(f"{uuid.uuid4().hex}/"))
-    election = Election(client, b"mds/leader", "a", "a", 5.0, SystemClock())
+    election = EtcdElection(client, b"mds/leader", "a", "a", 5.0, SystemClock())
     await election.campaign()
 
     async def delete_key() -> None:
         await client.delete(election.key)
 
-    yield Seat(EtcdStore(client, GuardedStore(client, election)), delete_key)
+    yield LeaderStore(EtcdStore(client, FencedStore(client, election)), delete_key)
     await election.resign()
     await client.close()
 
@@ -62,7 +62,7 @@ async def content(store: Store, prefix: str) -> list[tuple[str, bytes]]:
     return [pair async for pair in store.load(prefix)]
 
 
-async def test_store_loads_in_key_order_and_rejects_commits_after_leadership_loss(seat: Seat) -> None:
+async def test_store_loads_in_key_order_and_rejects_commits_after_leadership_loss(seat: LeaderStore) -> None:
     store = seat.store
     await store.commit({"state/b": b"2", "state/a": b"1", "other": b"x"}, [])
     assert await content(store, "state/") == [("state/a", b"1"), ("state/b", b"2")]
@@ -79,7 +79,7 @@ async def test_store_loads_in_key_order_and_rejects_commits_after_leadership_los
     assert not await content(store, "state/late")
 
 
-async def test_large_cluster_state_is_loaded_completely(seat: Seat) -> None:
+async def test_large_cluster_state_is_loaded_completely(seat: LeaderStore) -> None:
     state = ClusterState(seat.store, lambda error: None)
     await state.load()
     for start in range(0, 1500, MAX_CHANGES):
@@ -108,7 +108,7 @@ async def test_mds_reports_corrupt_record_and_is_unready_until_it_is_restored(
 ) -> None:
     lonely = make_trio(etcd.endpoints, 1)
     prefix = lonely.prefix
-    entry = Entry(id=16, parent=1, name="a", size=1 << 30, poolset="default")
+    entry = EntryRecord(id=16, parent=1, name="a", size=1 << 30, poolset="default")
     client = EtcdClient(etcd.config(prefix))
     value = bytearray(encode(entry))
     value[-1] ^= 1

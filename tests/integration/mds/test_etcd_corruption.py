@@ -13,18 +13,18 @@ from typing import Any
 import pytest
 
 from curve_storage.clock import SystemClock
-from curve_storage.coordination.election import Election
+from curve_storage.coordination.election import EtcdElection
 from curve_storage.coordination.etcd import EtcdClient
-from curve_storage.coordination.fenced_store import GuardedStore
+from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import Corruption
 from curve_storage.mds.state.etcd_store import EtcdStore
 from curve_storage.mds.state.records import (
     ClusterRecord,
-    Counter,
-    Entry,
-    Record,
+    CounterRecord,
+    EntryRecord,
+    EtcdRecord,
     SchedulerRecord,
-    Segment,
+    SegmentRecord,
     encode,
     pack_ids,
 )
@@ -38,12 +38,12 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
 
 MEMBERS = 3
 PREFIX = "rot/"
-RECORDS: list[Record] = [
-    Entry(id=16, parent=1, name="a", size=SEGMENT_SIZE, poolset="default"),
-    Entry(id=17, parent=1, name="b", size=SEGMENT_SIZE, poolset="default"),
-    Entry(id=18, parent=1, name="c", size=SEGMENT_SIZE, poolset="default"),
-    Segment(volume=16, index=0, pool=1, first_chunk=1, copysets=pack_ids([1] * (SEGMENT_SIZE // CHUNK_SIZE))),
-    Counter(name="entry", reserved=1000),
+RECORDS: list[EtcdRecord] = [
+    EntryRecord(id=16, parent=1, name="a", size=SEGMENT_SIZE, poolset="default"),
+    EntryRecord(id=17, parent=1, name="b", size=SEGMENT_SIZE, poolset="default"),
+    EntryRecord(id=18, parent=1, name="c", size=SEGMENT_SIZE, poolset="default"),
+    SegmentRecord(volume=16, index=0, pool=1, first_chunk=1, copysets=pack_ids([1] * (SEGMENT_SIZE // CHUNK_SIZE))),
+    CounterRecord(name="entry", reserved=1000),
     ClusterRecord(cluster_id="c", segment_size=SEGMENT_SIZE, chunk_size=CHUNK_SIZE),
     SchedulerRecord(name="leader", enabled=False),
 ]
@@ -58,10 +58,10 @@ def etcds(tmp_path: Path) -> Iterator[EtcdCluster]:
 @asynccontextmanager
 async def leading(etcds: EtcdCluster) -> AsyncIterator[tuple[EtcdClient, EtcdStore]]:
     client = EtcdClient(etcds.config(PREFIX))
-    election = Election(client, b"mds/leader", "a", "a", 10.0, SystemClock())
+    election = EtcdElection(client, b"mds/leader", "a", "a", 10.0, SystemClock())
     await election.campaign()
     try:
-        yield client, EtcdStore(client, GuardedStore(client, election))
+        yield client, EtcdStore(client, FencedStore(client, election))
     finally:
         await election.resign()
         await client.close()
@@ -137,7 +137,7 @@ async def test_mds_repairs_corrupt_etcd_records_from_other_members(etcds: EtcdCl
     async with leading(etcds) as (client, store):
         for member in range(MEMBERS):
             while client.current != member:
-                client.leave(client.current)
+                client.fail_over(client.current)
             state = ClusterState(store, lambda error: None)
             loaded = await state.load()
             # The MDS has created further counters; how many depends on timing.
@@ -160,7 +160,7 @@ async def test_load_switches_etcd_member_when_a_key_is_corrupt(etcds: EtcdCluste
     await asyncio.to_thread(flip, etcds, 0, [(PREFIX + RECORDS[0].key).encode()], at, bit)
     async with leading(etcds) as (client, store):
         while client.current != 0:
-            client.leave(client.current)
+            client.fail_over(client.current)
         with pytest.raises(Corruption):
             await ClusterState(store, lambda error: None).load()
         assert client.current == 1

@@ -31,7 +31,7 @@ def small_etcd(tmp_path: Path) -> Iterator[EtcdCluster]:
         yield cluster
 
 
-def ask(etcd: EtcdCluster, path: str, **body: Any) -> dict[str, Any]:
+def call_etcd_api(etcd: EtcdCluster, path: str, **body: Any) -> dict[str, Any]:
     """Call etcd's HTTP API, as an administrator would with etcdctl."""
     request = urllib.request.Request(f"http://{etcd.endpoints[0]}/v3/{path}", json.dumps(body).encode())
     with urllib.request.urlopen(request, timeout=60) as reply:
@@ -41,11 +41,11 @@ def ask(etcd: EtcdCluster, path: str, **body: Any) -> dict[str, Any]:
 
 def free(etcd: EtcdCluster) -> None:
     """Compact and defragment etcd, then clear its NOSPACE alarms."""
-    revision = ask(etcd, "maintenance/status")["header"]["revision"]
-    ask(etcd, "kv/compaction", revision=revision, physical=True)
-    ask(etcd, "maintenance/defragment")
-    for alarm in ask(etcd, "maintenance/alarm", action="GET")["alarms"]:
-        ask(etcd, "maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE", memberID=alarm["memberID"])
+    revision = call_etcd_api(etcd, "maintenance/status")["header"]["revision"]
+    call_etcd_api(etcd, "kv/compaction", revision=revision, physical=True)
+    call_etcd_api(etcd, "maintenance/defragment")
+    for alarm in call_etcd_api(etcd, "maintenance/alarm", action="GET")["alarms"]:
+        call_etcd_api(etcd, "maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE", memberID=alarm["memberID"])
 
 
 async def test_mds_serves_reads_while_etcd_is_full_and_recovers_when_space_is_freed(

@@ -20,9 +20,9 @@ from curve_storage.mds.api.authorization import RULES
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import filesystems_pb2 as files
 from curve_storage.proto import mds_pb2 as pb
-from curve_storage.rpc.caller_identity import Role
+from curve_storage.rpc.caller_identity import CallerRole
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.units import GiB
 from curve_storage.wire.tls import SERVER_NAME, build_context
 from curve_storage.wire.token import TokenVerifier
@@ -50,9 +50,9 @@ def certificates(tmp_path: Path) -> dict[str, TlsFiles]:
     now, made = datetime.now(UTC), {}
     authority = tls.new_authority("test", now)
     for name, sans in NAMES.items():
-        pair, folder = tls.issue(authority, name, sans, now), tmp_path / "tls" / name
-        folder.mkdir(parents=True)
-        made[name] = TlsFiles(ca=folder / "ca.crt", cert=folder / "tls.crt", key=folder / "tls.key")
+        pair, directory = tls.issue(authority, name, sans, now), tmp_path / "tls" / name
+        directory.mkdir(parents=True)
+        made[name] = TlsFiles(ca=directory / "ca.crt", cert=directory / "tls.crt", key=directory / "tls.key")
         made[name].ca.write_bytes(authority.bundle())
         made[name].cert.write_bytes(pair.cert)
         made[name].key.write_bytes(pair.key)
@@ -114,7 +114,7 @@ async def refusal(call: Any) -> type[CurveError] | None:
 async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
     leader = (await trio.leader(clients["admin"])).address
     (other,) = set(trio.addresses) - {leader}
-    while await refusal(clients["admin"].ask(other, RELAY, _relayed("/curve.mds.v1.Admin/GetStatus"), 5)):
+    while await refusal(clients["admin"].call_instance(other, RELAY, _relayed("/curve.mds.v1.Admin/GetStatus"), 5)):
         # Wait until the standby knows the leader.
         await asyncio.sleep(0.2)
     open_to = {
@@ -124,18 +124,24 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
         "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment ClaimVolume",
     }
     for method in RULES.keys() - {RELAY}:
-        assert await refusal(clients["shared"].ask(leader, method, b"", 10)) is Unauthenticated, method
+        assert await refusal(clients["shared"].call_instance(leader, method, b"", 10)) is Unauthenticated, method
         for name, allowed in open_to.items():
             if not any(method.endswith(f"/{each}") or method.endswith(f".{each}") for each in allowed.split()):
-                assert await refusal(clients[name].ask(leader, method, b"", 10)) is PermissionDenied, (name, method)
-                assert await refusal(clients[name].ask(other, RELAY, _relayed(method), 10)), (name, method)
+                assert await refusal(clients[name].call_instance(leader, method, b"", 10)) is PermissionDenied, (
+                    name,
+                    method,
+                )
+                assert await refusal(clients[name].call_instance(other, RELAY, _relayed(method), 10)), (name, method)
     listing = "/curve.mds.v1.Topology/ListChunkServers"
-    assert await clients["admin"].ask(other, RELAY, _relayed(listing), 10)
+    assert await clients["admin"].call_instance(other, RELAY, _relayed(listing), 10)
     for name in open_to:
-        assert await refusal(clients[name].ask(other, RELAY, _relayed(listing), 10)) is PermissionDenied
+        assert await refusal(clients[name].call_instance(other, RELAY, _relayed(listing), 10)) is PermissionDenied
         for address, method, request in ((leader, listing, b""), (other, RELAY, _relayed(listing))):
-            assert await refusal(clients[name].ask(address, method, request, 10, "curve:administrator")) is Unavailable
-    assert await refusal(clients["shared"].ask(other, RELAY, _relayed(listing), 10)) is Unauthenticated
+            assert (
+                await refusal(clients[name].call_instance(address, method, request, 10, "curve:administrator"))
+                is Unavailable
+            )
+    assert await refusal(clients["shared"].call_instance(other, RELAY, _relayed(listing), 10)) is Unauthenticated
 
 
 def _relayed(method: str, request: Any = None) -> bytes:
@@ -169,8 +175,8 @@ async def volumes(trio: Any, clients: dict[str, MdsClient]) -> None:
     leader = (await trio.leader(clients["admin"])).address
     (other,) = set(trio.addresses) - {leader}
     passed_on = _relayed("/curve.mds.v1.Namespace/OpenVolume", pb.OpenVolumeRequest(volume=ref))
-    assert await refusal(clients["b"].ask(other, RELAY, passed_on, 10)) is Fenced
-    assert await refusal(clients["a"].ask(other, RELAY, passed_on, 10)) is None
+    assert await refusal(clients["b"].call_instance(other, RELAY, passed_on, 10)) is Fenced
+    assert await refusal(clients["a"].call_instance(other, RELAY, passed_on, 10)) is None
     claim = pb.ClaimVolumeRequest(volume=opened.volume, session=opened.session, token=opened.token)
     assert [await refusal(node.ClaimVolume(claim)) for node in (a, b)] == [None, Fenced]
     await admin.ReleaseVolume(pb.ReleaseVolumeRequest(volume=ref))
@@ -211,7 +217,9 @@ async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
             "ReleaseVolume": pb.ReleaseVolumeRequest(volume=ref),
             "AttachVolume": pb.AttachVolumeRequest(volume=ref, node="t"),
         }
-        of_servers = {method for method, roles in RULES.items() if Role.SERVER in roles and ".Namespace/" in method}
+        of_servers = {
+            method for method, roles in RULES.items() if CallerRole.SERVER in roles and ".Namespace/" in method
+        }
         assert {method.rpartition("/")[2] for method in of_servers} == requests.keys(), "each narrows by itself"
         for method, request in requests.items():
             assert await refusal(getattr(server, method)(request)) is expected, method
@@ -257,13 +265,13 @@ async def filesystems(clients: dict[str, MdsClient]) -> None:
     assert await refusal(a.OpenMount(mount(1, "a"))) is PermissionDenied
 
 
-async def change_of_certificate(trio: Any, certificates: dict[str, TlsFiles], folder: Path) -> None:
+async def change_of_certificate(trio: Any, certificates: dict[str, TlsFiles], directory: Path) -> None:
     """Check that a running client switches from the shared certificate to its node's certificate."""
-    running = MdsClient(trio.addresses, tls=node_certificate.in_place_of(certificates["shared"], folder))
+    running = MdsClient(trio.addresses, tls=node_certificate.tls_files_with_fallback(certificates["shared"], directory))
     request = pb.GetVolumeRequest(volume=pb.VolumeRef(path="/r"))
     assert await refusal(running.namespace.GetVolume(request)) is Unauthenticated
     for node, expected in (("a", Fenced), ("b", None)):
-        node_certificate.store(folder, certificates[node].cert.read_bytes(), certificates[node].key.read_bytes())
+        node_certificate.store(directory, certificates[node].cert.read_bytes(), certificates[node].key.read_bytes())
         assert await refusal(running.namespace.GetVolume(request)) is expected
     await running.close()
 
@@ -271,11 +279,11 @@ async def change_of_certificate(trio: Any, certificates: dict[str, TlsFiles], fo
 @pytest.mark.parametrize("name", [SERVER_NAME, "admin", "chunkserver"])
 async def test_only_server_certificate_is_trusted_as_server(certificates: dict[str, TlsFiles], name: str) -> None:
     """A node certificate is rejected even if the node is named after the servers' common name."""
-    server = make_server()
+    server = create_server()
     port = listen(server, "127.0.0.1:0", certificates[name])
     await server.start()
     client = MdsClient([f"127.0.0.1:{port}"], tls=certificates["a"])
-    answer = await refusal(client.ask(client.address, "/curve.mds.v1.Admin/GetLeader", b"", 10))
+    answer = await refusal(client.call_instance(client.address, "/curve.mds.v1.Admin/GetLeader", b"", 10))
     assert (answer is Unavailable) == (name != "chunkserver")
     await client.close()
     await server.stop(0)

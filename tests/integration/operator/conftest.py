@@ -17,7 +17,7 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlan
     """Run a Kubernetes control plane with the CRDs and three Nodes for the whole session."""
     with ControlPlane(tmp_path_factory.mktemp("control-plane")) as plane:
         nodes = [{"apiVersion": "v1", "kind": "Node", "metadata": {"name": f"n{index}"}} for index in range(3)]
-        plane.make(*map(crd.render, resources.ALL), *nodes)
+        plane.apply(*map(crd.render, resources.ALL), *nodes)
         done = plane.kubectl("wait", "--for=condition=Established", "crd", "--all")
         assert done.returncode == 0, done.stderr
         yield plane

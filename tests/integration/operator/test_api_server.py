@@ -18,10 +18,10 @@ import yaml
 from curve_operator import names
 from curve_operator.controllers.cluster.dependents import with_dependents
 from curve_operator.controllers.cluster.observe import KINDS
-from curve_operator.controllers.cluster.parse_spec import interpret
-from curve_operator.controllers.cluster.reconcile import Reconciler
-from curve_operator.kube.client import Kube, connect
-from curve_operator.model.observed import Observed, StoreView, ready_since
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
+from curve_operator.controllers.cluster.reconcile import ClusterReconciler
+from curve_operator.kube.client import KubeClient, connect
+from curve_operator.model.observed import ObservedCluster, StoreView, ready_since
 from tests.support.cluster_edits import BASE
 from tests.support.control_plane import ControlPlane, kubelets, program, resource
 from tests.support.waiting import WaitTimeout
@@ -55,12 +55,14 @@ metaserver: {port: 16800, externalPort: 16800, copySets: 100, instances: 1}
 
 
 @pytest.mark.parametrize("sample", [FS_ONE_HOST, FS_LATER], ids=["one-host", "later"])
-async def test_upstream_samples_of_curvefs_apply_unchanged(kubernetes: ControlPlane, kube: Kube, sample: str) -> None:
+async def test_upstream_samples_of_curvefs_apply_unchanged(
+    kubernetes: ControlPlane, kube: KubeClient, sample: str
+) -> None:
     text = resource("my-fscluster", sample, names.CURVEFS_KIND)
     done = await asyncio.to_thread(kubernetes.kubectl, "apply", "--validate=strict", "-f", "-", text=text)
     assert done.returncode == 0, done.stderr
-    reconciler = Reconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
-    await reconciler.round("default", "my-fscluster")
+    reconciler = ClusterReconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
+    await reconciler.reconcile("default", "my-fscluster")
     await reconciler.close()
     found = await kube.get(API, names.CURVEFS_KIND, "my-fscluster", "default")
     assert found is not None
@@ -74,24 +76,24 @@ async def test_upstream_samples_of_curvefs_apply_unchanged(kubernetes: ControlPl
 
 
 async def test_deleting_curvefs_named_like_a_curvecluster_keeps_the_clusters_objects(
-    kubernetes: ControlPlane, kube: Kube
+    kubernetes: ControlPlane, kube: KubeClient
 ) -> None:
-    kubernetes.make(resource("namesake", BASE))
+    kubernetes.apply(resource("namesake", BASE))
     operator = Operator(kube, "namesake")
     await operator.round()
     before = await operator.objects()
-    kubernetes.make(resource("namesake", {"nodes": ["n0"], "cleanupConfirm": "Confirm"}, names.CURVEFS_KIND))
-    other = Reconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
-    await other.round("default", "namesake")
+    kubernetes.apply(resource("namesake", {"nodes": ["n0"], "cleanupConfirm": "Confirm"}, names.CURVEFS_KIND))
+    other = ClusterReconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
+    await other.reconcile("default", "namesake")
     found = await kube.get(API, names.CURVEFS_KIND, "namesake", "default")
     assert found is not None and "a CurveCluster in this namespace has the same name" in found["status"]["message"]
     await kube.delete(API, names.CURVEFS_KIND, "namesake", "default")
-    assert (await other.round("default", "namesake")).gone
+    assert (await other.reconcile("default", "namesake")).gone
     assert uids((await operator.objects()).values()) == uids(before.values())
     await operator.close()
 
 
-async def test_object_store_volumes_do_not_block_cluster_deletion(kubernetes: ControlPlane, kube: Kube) -> None:
+async def test_object_store_volumes_do_not_block_cluster_deletion(kubernetes: ControlPlane, kube: KubeClient) -> None:
     """This applies to the PVC of an existing file system, and to the volume of a deleted PVC that is being reclaimed."""
 
     def volume(name: str, claim: str, policy: str = "Delete", handle: str = "1.c-9.default.1", **csi: str) -> Any:
@@ -110,7 +112,7 @@ async def test_object_store_volumes_do_not_block_cluster_deletion(kubernetes: Co
 
     filesystem = json.loads(resource("live", {"clusterName": "stores"}, names.FILESYSTEM_KIND))
     filesystem["metadata"]["finalizers"] = [names.FILESYSTEM_FINALIZER]
-    kubernetes.make(
+    kubernetes.apply(
         filesystem,
         *(claim(name) for name in ("live", "kept")),
         *(volume(f"pv-{name}", names.store_claim(name)) for name in ("live", "kept", "leaving")),
@@ -127,10 +129,10 @@ async def test_object_store_volumes_do_not_block_cluster_deletion(kubernetes: Co
     )
     cluster = json.loads(resource("stores", {**BASE, "metaserver": {}})) | {"status": {"clusterId": "c-9"}}
     cluster["metadata"]["uid"] = "u"
-    settings = interpret(cluster, default_image="")
-    assert (await with_dependents(kube, settings, Observed(cluster, {}))).stores == (StoreView("pv-live"),)
+    settings = parse_cluster(cluster, default_image="")
+    assert (await with_dependents(kube, settings, ObservedCluster(cluster, {}))).stores == (StoreView("pv-live"),)
     cluster["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
-    found = await with_dependents(kube, settings, Observed(cluster, {}))
+    found = await with_dependents(kube, settings, ObservedCluster(cluster, {}))
     assert found.persistent_volumes == ("pv-files", "pv-kept", "pv-retained")
     assert found.stores == (StoreView("pv-leaving", True), StoreView("pv-live"), StoreView("pv-stranded", True, True))
 
@@ -138,16 +140,16 @@ async def test_object_store_volumes_do_not_block_cluster_deletion(kubernetes: Co
 class Operator:
     """Runs reconciles for one cluster on demand."""
 
-    def __init__(self, kube: Kube, name: str) -> None:
+    def __init__(self, kube: KubeClient, name: str) -> None:
         self.kube = kube
         self.name = name
-        self._reconciler = Reconciler(kube, "curve:test", "test", lambda: True)
+        self._reconciler = ClusterReconciler(kube, "curve:test", "test", lambda: True)
 
     async def close(self) -> None:
         await self._reconciler.close()
 
     async def round(self) -> None:
-        await self._reconciler.round("default", self.name)
+        await self._reconciler.reconcile("default", self.name)
 
     async def until(self, what: str, done: Callable[[], Awaitable[bool]]) -> None:
         """Reconcile until `done` returns true."""
@@ -174,7 +176,7 @@ class Operator:
 
 
 @pytest.fixture
-async def kube(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Kube]:
+async def kube(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[KubeClient]:
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     async with connect() as connection, kubelets(connection):
         yield connection
@@ -184,7 +186,7 @@ def uids(items: Iterable[dict[str, Any]]) -> set[str]:
     return {item["metadata"]["uid"] for item in items}
 
 
-async def test_a_corrected_image_reaches_every_pod(kubernetes: ControlPlane, kube: Kube) -> None:
+async def test_a_corrected_image_reaches_every_pod(kubernetes: ControlPlane, kube: KubeClient) -> None:
     """This includes pods that never became ready, which the StatefulSet controller does not replace."""
     operator = Operator(kube, "typo")
 
@@ -192,38 +194,38 @@ async def test_a_corrected_image_reaches_every_pod(kubernetes: ControlPlane, kub
         images = [pod["spec"]["containers"][0]["image"] for pod in await operator.pods()]
         return len(images) == count and all(word in image for image in images)
 
-    kubernetes.make(resource("typo", {**BASE, "image": "curve:bad", "etcd": {"image": "etcd:bad"}}))
+    kubernetes.apply(resource("typo", {**BASE, "image": "curve:bad", "etcd": {"image": "etcd:bad"}}))
     await operator.until("the wrong image is everywhere", lambda: with_image("bad", 6))
-    kubernetes.make(resource("typo", {**BASE, "image": "curve:good", "etcd": {"image": "etcd:good"}}))
+    kubernetes.apply(resource("typo", {**BASE, "image": "curve:good", "etcd": {"image": "etcd:good"}}))
     await operator.until("the right one is", lambda: with_image("good", 9))
     await operator.close()
 
 
 async def test_cluster_of_earlier_operator_version_is_adopted_without_pod_restarts(
-    kubernetes: ControlPlane, kube: Kube, monkeypatch: pytest.MonkeyPatch
+    kubernetes: ControlPlane, kube: KubeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Adoption removes the owner references from all objects."""
-    kubernetes.make(resource("older", BASE))
+    kubernetes.apply(resource("older", BASE))
     operator = Operator(kube, "older")
     found = await operator.resource()
     assert found is not None
     owner = {"apiVersion": API, "kind": "CurveCluster", "name": "older", "uid": found["metadata"]["uid"]}
-    apply = Kube.apply
+    apply = KubeClient.apply
 
-    async def as_before(self: Kube, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
+    async def as_before(self: KubeClient, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
         older = json.loads(json.dumps(manifest))
         older["metadata"]["ownerReferences"] = [{**owner, "controller": True, "blockOwnerDeletion": True}]
-        for name in names.KEEP:
+        for name in names.ARGOCD_ANNOTATIONS:
             del older["metadata"]["annotations"][name]
         return await apply(self, older, manager)
 
-    monkeypatch.setattr(Kube, "apply", as_before)
+    monkeypatch.setattr(KubeClient, "apply", as_before)
     await operator.round()
     async with asyncio.timeout(60):
         while not await operator.runs():
             await asyncio.sleep(0.1)
     pods, secrets = uids(await operator.pods()), uids(await kube.list("v1", "Secret", "default"))
-    monkeypatch.setattr(Kube, "apply", apply)
+    monkeypatch.setattr(KubeClient, "apply", apply)
 
     async def taken_over() -> bool:
         objects = await operator.objects()
@@ -232,7 +234,9 @@ async def test_cluster_of_earlier_operator_version_is_adopted_without_pod_restar
             len(sets) == 7
             and all(item["status"].get("readyReplicas") for item in sets if "mds" not in item["metadata"]["name"])
             and not any(item["metadata"].get("ownerReferences") for item in objects.values())
-            and all(names.KEEP.items() <= item["metadata"]["annotations"].items() for item in objects.values())
+            and all(
+                names.ARGOCD_ANNOTATIONS.items() <= item["metadata"]["annotations"].items() for item in objects.values()
+            )
         )
 
     await operator.until("this version's cluster runs", taken_over)
@@ -241,11 +245,11 @@ async def test_cluster_of_earlier_operator_version_is_adopted_without_pod_restar
     await operator.close()
 
 
-async def test_confirmed_cleanup_deletes_only_etcd_pvcs(kubernetes: ControlPlane, kube: Kube) -> None:
+async def test_confirmed_cleanup_deletes_only_etcd_pvcs(kubernetes: ControlPlane, kube: KubeClient) -> None:
     """Otherwise a recreated cluster would find metadata for chunks that no longer exist."""
-    kubernetes.make(resource("claimed", {**BASE, "etcd": {"volumeClaim": {}}, "cleanupConfirm": "Confirm"}))
+    kubernetes.apply(resource("claimed", {**BASE, "etcd": {"volumeClaim": {}}, "cleanupConfirm": "Confirm"}))
     size = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    kubernetes.make({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+    kubernetes.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
                      "metadata": {"name": "of-a-user", "namespace": "default"}, "spec": size})  # fmt: skip
     operator = Operator(kube, "claimed")
     await operator.until("the cluster runs", operator.runs)
@@ -267,8 +271,10 @@ async def test_confirmed_cleanup_deletes_only_etcd_pvcs(kubernetes: ControlPlane
     await operator.close()
 
 
-async def test_foreground_deletion_removes_no_objects_until_confirmed(kubernetes: ControlPlane, kube: Kube) -> None:
-    kubernetes.make(resource("kept", BASE))
+async def test_foreground_deletion_removes_no_objects_until_confirmed(
+    kubernetes: ControlPlane, kube: KubeClient
+) -> None:
+    kubernetes.apply(resource("kept", BASE))
     operator = Operator(kube, "kept")
     await operator.until("the cluster runs", operator.runs)
     await kube.patch(API, "CurveCluster", "kept", "default", {"status": {"poolCreated": True}}, subresource="status")
@@ -306,10 +312,10 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
     rendered = subprocess.run(
         [program("helm"), "template", "operator", chart, *values], capture_output=True, text=True, check=True
     )
-    kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "guarded"}}, rendered.stdout)
+    kubernetes.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "guarded"}}, rendered.stdout)
     cluster = json.loads(resource("full", BASE))
     cluster["metadata"]["namespace"] = "guarded"
-    kubernetes.make(cluster)
+    kubernetes.apply(cluster)
 
     def change(body: dict[str, Any], *more: str) -> None:
         arguments = ("curvecluster", "full", "-n", "guarded", "--type=merge", f"--patch={json.dumps(body)}")
@@ -333,7 +339,7 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
     assert refusal() == ""
     change({"status": {"filesystemsInUse": 1}}, "--subresource=status")
     assert "1 file system(s) are in use" in refusal()
-    kubernetes.make({**cluster, "kind": names.FILESYSTEM_KIND, "spec": {}})
+    kubernetes.apply({**cluster, "kind": names.FILESYSTEM_KIND, "spec": {}})
     filesystem = ("curvefilesystem", "full", "-n", "guarded")
     assert kubernetes.kubectl("delete", *filesystem, "--dry-run=server").returncode == 0
     mark = '--patch={"status": {"inUse": "it is mounted"}}'
@@ -352,13 +358,13 @@ def test_the_api_server_refuses_to_delete_a_cluster_with_volumes(kubernetes: Con
 
 @pytest.mark.turns(2, "operator/curve_operator")
 async def test_operator_process_reconciles_every_kind_with_chart_rbac(
-    kubernetes: ControlPlane, kube: Kube, tmp_path: Path
+    kubernetes: ControlPlane, kube: KubeClient, tmp_path: Path
 ) -> None:
     chart = Path(__file__).resolve().parents[3] / "charts" / "curve-operator"
     values = ("--namespace=rights", "--show-only=templates/rbac.yaml")
     command = [program("helm"), "template", "operator", chart, *values]
     rendered = await asyncio.to_thread(subprocess.check_output, command, text=True)
-    kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "rights"}}, rendered)
+    kubernetes.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "rights"}}, rendered)
     account = next(item for item in yaml.safe_load_all(rendered) if item["kind"] == "ServiceAccount")
     config = yaml.safe_load(kubernetes.kubeconfig.read_text())
     token = kubernetes.kubectl("create", "token", account["metadata"]["name"], "-n", "rights").stdout.strip()
@@ -370,7 +376,7 @@ async def test_operator_process_reconciles_every_kind_with_chart_rbac(
         names.FILESYSTEM_KIND: ("shared", {}),
     }
     for kind, (name, spec) in specs.items():
-        kubernetes.make(resource(name, spec, kind).replace('"default"', '"rights"'))
+        kubernetes.apply(resource(name, spec, kind).replace('"default"', '"rights"'))
     options = ("--image=curve:test", "--namespace=rights", "--lease-namespace=rights", "--http=127.0.0.1:0")
     environment = {**os.environ, "KUBECONFIG": str(tmp_path / "kubeconfig")}
     process = await asyncio.create_subprocess_exec(
@@ -404,22 +410,22 @@ async def test_reconcile_applies_nothing_once_converged(
     done = await asyncio.to_thread(kubernetes.kubectl, "apply", "-f", "-", text=resource("demo", spec))
     assert done.returncode == 0, done.stderr
     applied: list[str] = []
-    original = Kube.apply
+    original = KubeClient.apply
 
-    async def counting(self: Kube, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
+    async def counting(self: KubeClient, manifest: dict[str, Any], manager: str) -> dict[str, Any]:
         applied.append(f"{manifest['kind']} {manifest['metadata']['name']}")
         return await original(self, manifest, manager)
 
-    monkeypatch.setattr(Kube, "apply", counting)
+    monkeypatch.setattr(KubeClient, "apply", counting)
     async with connect() as kube:
-        reconciler = Reconciler(kube, "curve:test", "test", lambda: True)
+        reconciler = ClusterReconciler(kube, "curve:test", "test", lambda: True)
         try:
             for _ in range(4):
-                await reconciler.round("default", "demo")
+                await reconciler.reconcile("default", "demo")
             assert len([item for item in applied if item.startswith("StatefulSet demo-cs-")]) == 6
             assert len([item for item in applied if item.startswith("StatefulSet demo-etcd-")]) == 3
             applied.clear()
-            await reconciler.round("default", "demo")
+            await reconciler.reconcile("default", "demo")
             assert applied == [], "what the server stored is taken for drift"
             found = await kube.get("operator.curve.io/v1", "CurveCluster", "demo", "default")
             assert found is not None
@@ -430,7 +436,7 @@ async def test_reconcile_applies_nothing_once_converged(
             await kube.delete("operator.curve.io/v1", "CurveCluster", "demo", "default")
             # One reconcile each confirms the deletion, deletes the objects and removes the finalizer.
             for _ in range(3):
-                await reconciler.round("default", "demo")
+                await reconciler.reconcile("default", "demo")
             assert await kube.get("operator.curve.io/v1", "CurveCluster", "demo", "default") is None
         finally:
             await reconciler.close()
@@ -445,7 +451,7 @@ async def test_second_cluster_using_same_host_directory_is_rejected(
     etcd = {"volumeClaim": {"size": "1Gi"}}
     wanted = {"default": [{"path": "/d1"}], "other": [{"path": "/d1"}]}
     async with connect() as kube:
-        reconciler = Reconciler(kube, "curve:test", "test", lambda: True)
+        reconciler = ClusterReconciler(kube, "curve:test", "test", lambda: True)
         try:
             for namespace, directories in wanted.items():
                 document = json.loads(
@@ -454,7 +460,7 @@ async def test_second_cluster_using_same_host_directory_is_rejected(
                 document["metadata"]["namespace"] = namespace
                 done = await asyncio.to_thread(kubernetes.kubectl, "apply", "-f", "-", text=json.dumps(document))
                 assert done.returncode == 0, done.stderr
-                await reconciler.round(namespace, "twin")
+                await reconciler.reconcile(namespace, "twin")
             assert len(await kube.list("apps/v1", "StatefulSet", "default", "app.kubernetes.io/instance=twin")) == 6
             assert await kube.list("apps/v1", "StatefulSet", "other") == []
             found = await kube.get("operator.curve.io/v1", "CurveCluster", "twin", "other")
@@ -462,7 +468,7 @@ async def test_second_cluster_using_same_host_directory_is_rejected(
             assert "/d1 on n0, n1, n2 belongs to CurveCluster default/twin" in found["status"]["message"]
             spec = {"spec": {"storage": {"directories": [{"percentage": 5}]}}}
             await kube.patch("operator.curve.io/v1", "CurveCluster", "twin", "other", spec)
-            await reconciler.round("other", "twin")
+            await reconciler.reconcile("other", "twin")
             assert len(await kube.list("apps/v1", "StatefulSet", "other")) == 6
         finally:
             await reconciler.close()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.client import connect
 from tests.support.control_plane import ControlPlane, resource
 
@@ -34,15 +34,15 @@ async def test_backup_cronjobs_are_created_updated_and_deleted(
 
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     spec = {"storage": {"nodes": ["n0", "n1", "n2"], "directories": [{"path": "/saved"}]}}
-    kubernetes.make(resource("saved", {**spec, "etcd": {"backup": {"volumeClaim": "safe"}}}))
+    kubernetes.apply(resource("saved", {**spec, "etcd": {"backup": {"volumeClaim": "safe"}}}))
     run("create", "namespace", "restricted")
     run("label", "namespace", "restricted", "pod-security.kubernetes.io/warn=restricted")
     async with connect() as kube, asyncio.timeout(120):
-        operator = Reconciler(kube, "curve:test", "test", lambda: True)
+        operator = ClusterReconciler(kube, "curve:test", "test", lambda: True)
 
         async def jobs() -> dict[str, Any]:
             for _ in range(2):
-                await operator.round("default", "saved")
+                await operator.reconcile("default", "saved")
             return {each["metadata"]["name"]: each for each in await kube.list("batch/v1", "CronJob", "default")}
 
         try:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.disk_setup import main
 from curve_operator.model import daemon_config
 
@@ -31,15 +31,15 @@ SIZE = 16 << 20
 class Disk:
     """A disk image and the loop devices attached to it."""
 
-    def __init__(self, folder: Path) -> None:
-        self.image, self.owner, self.data = folder / "image", folder / "owner.json", folder / "data"
+    def __init__(self, directory: Path) -> None:
+        self.image, self.owner, self.data = directory / "image", directory / "owner.json", directory / "data"
         self.image.write_bytes(bytes(SIZE))
         self.devices: list[str] = []
         self.belongs_to("demo")
 
     def belongs_to(self, cluster: str, *, served: bool = False) -> None:
         resource = {"metadata": {"name": cluster, "namespace": "ns", "uid": f"u-{cluster}"}, "spec": {}}
-        self.owner.write_text(daemon_config.owner_json(interpret(resource, default_image=""), "c-1", served=served))
+        self.owner.write_text(daemon_config.owner_json(parse_cluster(resource, default_image=""), "c-1", served=served))
 
     def attach(self, *options: str) -> str:
         name = subprocess.check_output(["losetup", "--show", *options, "-f", self.image], text=True)
@@ -54,10 +54,10 @@ class Disk:
 
     def serve(self, device: str) -> str:
         """Run the `serve` command and return the disk's owner marker, or the error if it is refused."""
-        return said(self.serving(device, "cat", str(self.data / main.MARKER)))
+        return output_or_error(self.serving(device, "cat", str(self.data / main.MARKER)))
 
 
-def said(command: list[str]) -> str:
+def output_or_error(command: list[str]) -> str:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     return done.stdout if done.returncode == 0 else f"refused: {done.stderr}"
 
@@ -94,7 +94,7 @@ def test_device_of_another_cluster_is_refused(drive: Disk) -> None:
 def test_zero_size_device_is_not_treated_as_blank(drive: Disk) -> None:
     """A SAN device that is not yet connected looks like this, and may hold data a moment later."""
     drive.image.write_bytes(b"")
-    with pytest.raises(main.Refused, match="cannot be examined"):
+    with pytest.raises(main.DiskSetupError, match="cannot be examined"):
         main.probe(Path(drive.attach()))
 
 
@@ -110,7 +110,10 @@ def test_one_disk_is_not_mounted_through_two_devices(drive: Disk) -> None:
 def test_a_wiped_device_is_blank_for_the_next_cluster(drive: Disk) -> None:
     device = drive.attach()
     drive.serve(device)
-    assert said(drive.command("wipe", "--cluster=u-demo", f"--device={device}", f"--scratch={drive.data}")) == ""
+    assert (
+        output_or_error(drive.command("wipe", "--cluster=u-demo", f"--device={device}", f"--scratch={drive.data}"))
+        == ""
+    )
     drive.belongs_to("second")
     assert "ns/second" in drive.serve(device) and "refused" not in drive.serve(device)
 
@@ -123,7 +126,7 @@ def test_wipe_option_applies_only_to_device_name_that_never_served(drive: Disk, 
     command = drive.command(
         "prepare", "--cluster=u-demo", f"--mount={drive.data}", f"--device={drive.attach()}", "--wipe"
     )
-    assert ("holds other data" in said(command)) == served
+    assert ("holds other data" in output_or_error(command)) == served
 
 
 @pytest.mark.parametrize("content", [b"", b"photos"])

@@ -129,7 +129,7 @@ def test_helm_rollback_is_rejected_after_feature_level_is_raised(
     assert install("first", "filesystem.enabled=true") == ""
     rendered = helm("template", CHART.with_name("curve-operator"), "--show-only=templates/protection.yaml").stdout
     policy = [each for each in yaml.safe_load_all(rendered) if "way-back" in each["metadata"]["name"]]
-    kubernetes.make(*policy)
+    kubernetes.apply(*policy)
     try:
         rise_to(2)
         assert "no way back" in helm("rollback", "first", 1).stderr

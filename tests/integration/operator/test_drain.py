@@ -8,7 +8,7 @@ import json
 import pytest
 
 from curve_operator import names
-from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.client import connect
 from tests.support.control_plane import ControlPlane, kubelets, resource
 
@@ -31,13 +31,13 @@ async def test_disruption_budget_allows_draining_only_one_node_at_a_time(
         return not done.returncode
 
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
-    kubernetes.make(resource("drained", TWO_DISKS))
+    kubernetes.apply(resource("drained", TWO_DISKS))
     async with connect() as kube, asyncio.timeout(120):
-        operator = Reconciler(kube, "curve:test", "test", lambda: True)
+        operator = ClusterReconciler(kube, "curve:test", "test", lambda: True)
 
         async def until(**wanted: int) -> None:
             while True:
-                await operator.round("default", "drained")
+                await operator.reconcile("default", "drained")
                 found = await kube.get("policy/v1", "PodDisruptionBudget", "drained-chunkserver", "default")
                 seen = wanted | {"observedGeneration": found and found["metadata"]["generation"]}
                 if found and seen.items() <= found["status"].items():

@@ -19,19 +19,19 @@ from aetcd import rpc
 
 from curve_operator import names
 from curve_operator.clients import etcd
-from curve_operator.components.base import names_of
-from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.components.base import server_sans
+from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.etcd import next_change
-from curve_operator.kube.client import Kube, connect
+from curve_operator.kube.client import KubeClient, connect
 from curve_operator.kube.secrets import data
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_storage.config import EtcdConfig, TlsFiles
 from curve_storage.coordination.etcd import EtcdClient
 from curve_storage.errors import Unavailable
 from tests.support.control_plane import ControlPlane
-from tests.support.fake_kubelet import RunningPods
+from tests.support.fake_kubelet import FakeKubelet
 from tests.support.waiting import WaitTimeout
 
 GUARDED = ("operator/curve_operator/etcd", "operator/curve_operator/components/etcd.py")
@@ -39,12 +39,12 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.turns(3, *
 NAMESPACE, NODES = "members", ["e0", "e1", "e2"]
 
 
-class Site:
+class EtcdHarness:
     """A cluster whose pods run as local processes and whose reconciles are driven by the test."""
 
-    def __init__(self, kube: Kube, pods: RunningPods) -> None:
+    def __init__(self, kube: KubeClient, pods: FakeKubelet) -> None:
         self.kube, self.pods = kube, pods
-        self.operator = Reconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
+        self.operator = ClusterReconciler(kube, "curve:test", "test", lambda: True, kind=names.CURVEFS_KIND)
         self.status: Any = {}
 
     async def edit(self, **spec: Any) -> None:
@@ -62,7 +62,7 @@ class Site:
             async with asyncio.timeout(120):
                 while True:
                     await self.pods.sync()
-                    await self.operator.round(NAMESPACE, "demo")
+                    await self.operator.reconcile(NAMESPACE, "demo")
                     self.status = (await self.kube.get(names.API, names.CURVEFS_KIND, "demo", NAMESPACE) or {})[
                         "status"
                     ]
@@ -86,8 +86,8 @@ class Site:
 
     async def client(self, role: str) -> EtcdClient:
         """Return an etcd client that presents the role's certificate and trusts etcd's CA."""
-        folder = self.pods.folder / f"as-{role}"
-        folder.mkdir(exist_ok=True)
+        directory = self.pods.directory / f"as-{role}"
+        directory.mkdir(exist_ok=True)
         secrets = {each["metadata"]["name"]: each for each in await self.kube.list("v1", "Secret", NAMESPACE)}
         held = secrets.get(f"demo-{role}-tls")
         pair = tls.KeyPair(data(held, "tls.crt"), data(held, "tls.key"))
@@ -95,11 +95,11 @@ class Site:
         if not pair.key:
             authority = parse_authority(secrets["demo-ca"])
             assert authority is not None
-            pair = tls.issue(authority, f"demo-{role}", names_of([]), datetime.now(UTC))
-        (folder / "ca.crt").write_bytes(data(secrets["demo-etcd-tls"], "ca.crt"))
-        (folder / "tls.crt").write_bytes(pair.cert)
-        (folder / "tls.key").write_bytes(pair.key)
-        files = TlsFiles(ca=folder / "ca.crt", cert=folder / "tls.crt", key=folder / "tls.key")
+            pair = tls.issue(authority, f"demo-{role}", server_sans([]), datetime.now(UTC))
+        (directory / "ca.crt").write_bytes(data(secrets["demo-etcd-tls"], "ca.crt"))
+        (directory / "tls.crt").write_bytes(pair.cert)
+        (directory / "tls.key").write_bytes(pair.key)
+        files = TlsFiles(ca=directory / "ca.crt", cert=directory / "tls.crt", key=directory / "tls.key")
         deadline = 20 if role == names.ETCD_CLIENT else 1
         return EtcdClient(EtcdConfig(endpoints=self.status["endpoints"]["etcd"], tls=files), deadline=deadline)
 
@@ -113,14 +113,14 @@ class Site:
 
 
 @pytest.fixture
-async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[EtcdHarness]:
     spec = {
         "nodes": NODES,
         "etcd": {"count": 1, "replaceAfter": 10, "config": {"heartbeat-interval": "100", "election-timeout": "1000"}},
         "mds": {"count": 1},
         "metaserver": {"nodes": ["e1"], "pool": {"replicas": 1, "copysets": 1}, "config": {"reserve": "0"}},
     }
-    kubernetes.make(
+    kubernetes.apply(
         {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}},
         *({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}} for name in NODES),
         {
@@ -132,18 +132,18 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
     )
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     async with connect() as kube:
-        pods = RunningPods(kube, NAMESPACE, tmp_path)
+        pods = FakeKubelet(kube, NAMESPACE, tmp_path)
         # This mapping replaces cluster DNS.
         members: dict[str, str] = {}
 
-        def host(self: Settings, member: str) -> str:
+        def host(self: ClusterSettings, member: str) -> str:
             members[pods.address(f"{member}-0")] = member
             return pods.address(f"{member}-0")
 
-        monkeypatch.setattr(Settings, "etcd_host", host)
-        monkeypatch.setattr(etcd, "member_at", members.__getitem__)
-        monkeypatch.setattr(Settings, "mds_host", lambda self, index: pods.address(f"demo-mds-{index}"))
-        made = Site(kube, pods)
+        monkeypatch.setattr(ClusterSettings, "etcd_host", host)
+        monkeypatch.setattr(etcd, "member_name_from_host", members.__getitem__)
+        monkeypatch.setattr(ClusterSettings, "mds_host", lambda self, index: pods.address(f"demo-mds-{index}"))
+        made = EtcdHarness(kube, pods)
         try:
             for name in NODES:
                 await kube.patch("v1", "Node", name, "", {"spec": {"taints": None}})
@@ -157,13 +157,13 @@ async def site(kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: EtcdHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await site.whole(1)
     client = await site.client(names.ETCD_CLIENT)
     await client.put(b"witness", b"kept")
     await client.close()
-    log = site.pods.folder / "demo-etcd-a-0.log"
+    log = site.pods.directory / "demo-etcd-a-0.log"
     for role in ("client", "admin", "chunkserver", "metaserver", "mds"):
         before = log.read_text().count("signed by unknown authority")
         with pytest.raises(Unavailable):
@@ -176,7 +176,7 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
         assert set(site.members().values()) == set(NODES)
 
     # This is the only member that the MDS was configured with at startup.
-    site.pods.empty("demo-etcd-a")
+    site.pods.wipe_etcd_member("demo-etcd-a")
     await site.edit(etcd={"replaceAfter": 3600})
     await site.whole(3, without="demo-etcd-a")
 
@@ -192,12 +192,12 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
         found = await site.kube.get("apps/v1", "StatefulSet", name, NAMESPACE)
         assert found and found["metadata"]["generation"] == 1, f"{name} was restarted"
 
-    monkeypatch.setattr(next_change, "WASTE", 1 << 20)
-    monkeypatch.setattr(next_change, "DEFRAGMENT_PAUSE", timedelta(0))
+    monkeypatch.setattr(next_change, "MIN_DEFRAGMENT_BYTES", 1 << 20)
+    monkeypatch.setattr(next_change, "DEFRAGMENT_INTERVAL", timedelta(0))
     client = await site.client(names.ETCD_CLIENT)
     for size in (*[1 << 20] * 6, 1):
         revision = await client.put(b"ballast", bytes(size))
-    databases = [site.pods.folder / f"{name}-0-data/member/member/snap/db" for name in site.members()]
+    databases = [site.pods.directory / f"{name}-0-data/member/member/snap/db" for name in site.members()]
     await site.until(lambda: all(each.stat().st_size > 6 << 20 for each in databases))
     await client.call(lambda stubs: stubs.kv.Compact, rpc.CompactionRequest(revision=revision, physical=True))
     # Members compact independently, and count the pages of the last batch as free only after a later write.
@@ -208,9 +208,9 @@ async def test_etcd_members_are_scaled_replaced_defragmented_and_recreated(
 
     old = set(site.members())
     site.pods.dead.update(sorted(old)[:2])
-    await site.until(lambda: names.ANNOTATION_ETCD_ANEW in str(site.status["reasons"]))
-    word = re.findall(rf"{names.ANNOTATION_ETCD_ANEW}=(\w+)", str(site.status["reasons"]))[0]
-    confirmed = {"metadata": {"annotations": {names.ANNOTATION_ETCD_ANEW: word}}}
+    await site.until(lambda: names.ANNOTATION_RECREATE_ETCD in str(site.status["reasons"]))
+    word = re.findall(rf"{names.ANNOTATION_RECREATE_ETCD}=(\w+)", str(site.status["reasons"]))[0]
+    confirmed = {"metadata": {"annotations": {names.ANNOTATION_RECREATE_ETCD: word}}}
     await site.kube.patch(names.API, names.CURVEFS_KIND, "demo", NAMESPACE, confirmed)
     await site.until(lambda: site.status["daemons"]["etcd"]["ready"] == 3 and not old & set(site.members()))
     assert await site.read() is None

@@ -18,29 +18,29 @@ import pytest
 from curve_operator import names
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.components import replica_server
-from curve_operator.controllers.cluster.parse_spec import interpret
-from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
+from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.cluster.secrets import parse_authority
 from curve_operator.controllers.filesystem.observe import connect as connect_cluster
 from curve_operator.controllers.filesystem.reconcile import FilesystemReconciler
-from curve_operator.kube.client import Kube, connect
+from curve_operator.kube.client import KubeClient, connect
 from curve_operator.model.daemon_config import merge
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_operator.planning import scale_in
 from curve_storage.client import node_certificate
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import PermissionDenied, Unavailable
 from curve_storage.fs.admin import lifecycle, quotas
-from curve_storage.fs.client.meta.access_grant import FileGrant
-from curve_storage.fs.mount.mount import Mount
+from curve_storage.fs.client.meta.access_grant import AccessGrant
+from curve_storage.fs.mount.mount import FilesystemMount
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
 from curve_storage.units import GiB
 from tests.support.cluster_edits import FILESYSTEM_EDITS
 from tests.support.control_plane import ControlPlane, program
 from tests.support.etcd_cluster import EtcdCluster
-from tests.support.fake_kubelet import RunningPods
+from tests.support.fake_kubelet import FakeKubelet
 from tests.support.ports import free_ports
 from tests.support.waiting import WaitTimeout
 
@@ -49,12 +49,12 @@ FILESYSTEM, CURVEFS = names.FILESYSTEM_KIND, names.CURVEFS_KIND
 ON_CLAIM = {"clusterName": "files", "objectServer": {"storageClassName": "curve-block"}}
 
 
-class Site:
+class FilesystemHarness:
     """A namespace with the cluster `files`, whose reconciles are driven by the test."""
 
-    def __init__(self, kube: Kube, namespace: str, pods: RunningPods, kind: str) -> None:
+    def __init__(self, kube: KubeClient, namespace: str, pods: FakeKubelet, kind: str) -> None:
         self.kube, self.namespace, self.pods, self.kind = kube, namespace, pods, kind
-        self._clusters = Reconciler(kube, "curve:test", "test", lambda: True, kind=kind)
+        self._clusters = ClusterReconciler(kube, "curve:test", "test", lambda: True, kind=kind)
         self._filesystems = FilesystemReconciler(kube, "curve:test", "test", lambda: True)
         self._mds = MdsConnection()
 
@@ -77,9 +77,9 @@ class Site:
             async with asyncio.timeout(180):
                 while True:
                     await self.pods.sync()
-                    await self._clusters.round(self.namespace, "files")
-                    for item in await self.kube.list_known(FILESYSTEM, self.namespace):
-                        await self._filesystems.round(self.namespace, item["metadata"]["name"])
+                    await self._clusters.reconcile(self.namespace, "files")
+                    for item in await self.kube.list_custom(FILESYSTEM, self.namespace):
+                        await self._filesystems.reconcile(self.namespace, item["metadata"]["name"])
                     found = await self.kube.get(names.API, kind, name, self.namespace)
                     status = found and found["status"]
                     if done(status):
@@ -91,20 +91,23 @@ class Site:
     async def cluster(self) -> Cluster:
         found = await self.kube.get(names.API, self.kind, "files", self.namespace)
         assert found is not None
-        return await connect_cluster(self.kube, self._mds, interpret(found, default_image=""))
+        return await connect_cluster(self.kube, self._mds, parse_cluster(found, default_image=""))
 
     async def mount_as_node(self, administrator: Cluster, name: str, mount: pb.Mount) -> None:
         """Open a mount with a node certificate, before and after publishing to the node. The MDS keeps its record."""
         authority = parse_authority(await self.kube.get("v1", "Secret", "files-ca", self.namespace) or {})
         assert authority is not None and administrator.config.tls is not None
-        pair, folder = tls.issue(authority, "node", [f"curve:node:{mount.node}"], datetime.now(UTC)), self.pods.folder
-        node_certificate.store(folder / "node", pair.cert, pair.key)
-        own = node_certificate.in_place_of(administrator.config.tls, folder / "node")
+        pair, directory = (
+            tls.issue(authority, "node", [f"curve:node:{mount.node}"], datetime.now(UTC)),
+            self.pods.directory,
+        )
+        node_certificate.store(directory / "node", pair.cert, pair.key)
+        own = node_certificate.tls_files_with_fallback(administrator.config.tls, directory / "node")
         node = Cluster(administrator.config.model_copy(update={"tls": own}))
         with pytest.raises(PermissionDenied, match="not published"):
-            await Mount.open(node, name, mount, 1, again=False)
+            await FilesystemMount.open(node, name, mount, 1, again=False)
         await administrator.mds.filesystems.Publish(pb.PublishRequest(name=name, add=[mount.node]))
-        await (await Mount.open(node, name, mount, 1, again=False)).close()
+        await (await FilesystemMount.open(node, name, mount, 1, again=False)).close()
         await node.close()
 
     async def grow(self) -> None:
@@ -125,28 +128,28 @@ class Site:
 @pytest.fixture
 async def site(
     kubernetes: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> AsyncIterator[Site]:
+) -> AsyncIterator[FilesystemHarness]:
     """Create a cluster without block storage, unless the test passes `spec.storage` as the parameter."""
     storage = {"storage": request.param} if hasattr(request, "param") else {}
     namespace = f"site-{names.short_hash(str(tmp_path))}"
-    kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
+    kubernetes.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
     block = {"metadata": {"name": "curve-block"}, "provisioner": "block.csi.curve.io", "allowVolumeExpansion": True}
-    kubernetes.make({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", **block})
+    kubernetes.apply({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", **block})
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
     (tmp_path / "etcd").mkdir()
     with EtcdCluster(tmp_path / "etcd") as etcd:
         async with connect() as kube:
-            pods = RunningPods(kube, namespace, tmp_path)
+            pods = FakeKubelet(kube, namespace, tmp_path)
             # Replace cluster DNS. gRPC has its own resolver, so MDS host names are patched separately.
             resolve, suffix = socket.getaddrinfo, f".{namespace}.svc"
 
             def resolved(host: Any, *more: Any, **named: Any) -> Any:
                 service = isinstance(host, str) and host.endswith(suffix)
-                return resolve(pods.behind(host.removesuffix(suffix)) if service else host, *more, **named)
+                return resolve(pods.service_address(host.removesuffix(suffix)) if service else host, *more, **named)
 
             monkeypatch.setattr(socket, "getaddrinfo", resolved)
-            monkeypatch.setattr(Settings, "mds_host", lambda self, index: pods.address(f"files-mds-{index}"))
-            made = Site(kube, namespace, pods, names.KIND if storage else CURVEFS)
+            monkeypatch.setattr(ClusterSettings, "mds_host", lambda self, index: pods.address(f"files-mds-{index}"))
+            made = FilesystemHarness(kube, namespace, pods, names.KIND if storage else CURVEFS)
             try:
                 spec = {"nodes": ["n0"], "etcd": {"endpoints": list(etcd.endpoints)}, "mds": {"count": 1}}
                 metaserver = {"pool": {"copysets": 1}, "config": {"reserve": "0"}}
@@ -169,8 +172,10 @@ def gone(status: Any) -> bool:
 
 
 @pytest.mark.turns(3)
-async def test_metaserver_of_removed_node_is_drained_and_retired(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scale_in, "GRACE", timedelta(0))
+async def test_metaserver_of_removed_node_is_drained_and_retired(
+    site: FilesystemHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scale_in, "GRACE_PERIOD", timedelta(0))
 
     async def nodes(*wanted: str) -> None:
         spec = {"nodes": wanted, "metaserver": {"pool": {"replicas": 1, "copysets": 2}}}
@@ -224,13 +229,13 @@ DISKS = [{"path": f"/d{number}", "size": "128Mi"} for number in range(3)]
     ids=["three-directories"],
 )
 async def test_growing_from_one_node_to_three_spreads_replicas_across_nodes(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: FilesystemHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica_server, "CATCH_UP", timedelta(seconds=2))
+    monkeypatch.setattr(replica_server, "CATCH_UP_DELAY", timedelta(seconds=2))
     await site.apply(FILESYSTEM, "shared", spec=ON_CLAIM)
     await site.until(FILESYSTEM, "shared", ready)
     await site.until(site.kind, "files", lambda status: status["health"] == "Healthy")
-    await quotas.create(await site.cluster(), "shared", "before", most_bytes=GiB)
+    await quotas.create(await site.cluster(), "shared", "before", max_bytes=GiB)
     before = await lifecycle.usage(await site.cluster(), "shared")
     await site.kube.patch(
         names.API, site.kind, "files", site.namespace, {"spec": {"storage": {"nodes": ["n0", "n1", "n2"]}}}
@@ -247,9 +252,11 @@ async def test_growing_from_one_node_to_three_spreads_replicas_across_nodes(
 
 
 @pytest.mark.turns(3, "operator/curve_operator/controllers/filesystem")
-async def test_file_system_becomes_ready_after_every_accepted_spec_edit(site: Site, kubernetes: ControlPlane) -> None:
+async def test_file_system_becomes_ready_after_every_accepted_spec_edit(
+    site: FilesystemHarness, kubernetes: ControlPlane
+) -> None:
     """Applies all edits together, then reverts them. Edits of `s3` are covered by the S3 credentials test."""
-    kubernetes.make(
+    kubernetes.apply(
         {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "high"}, "value": 1}
     )
     edited: dict[str, Any] = {}
@@ -261,7 +268,7 @@ async def test_file_system_becomes_ready_after_every_accepted_spec_edit(site: Si
         status = await site.until(FILESYSTEM, "shared", partial(_has_ended, generation))
         assert condition(status, "Reconciled")["status"] == "True", status
         usage = await lifecycle.usage(await site.cluster(), "shared")
-        assert bool(usage.most_bytes) == bool(spec)
+        assert bool(usage.max_bytes) == bool(spec)
         claim = ("v1", "PersistentVolumeClaim", "curve-objects-shared", site.namespace)
         await site.kube.patch(*claim, {"status": {"phase": "Bound"}}, subresource="status")
 
@@ -274,7 +281,7 @@ def _has_ended(generation: int, status: Any) -> bool:
     )
 
 
-async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: Site) -> None:
+async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: FilesystemHarness) -> None:
     await site.apply(FILESYSTEM, "shared", spec={**ON_CLAIM, "quota": {"size": "2Gi"}})
     await site.apply(FILESYSTEM, "empty", spec=ON_CLAIM)
     status = await site.until(CURVEFS, "files", lambda status: status["health"] == "Healthy")
@@ -284,12 +291,12 @@ async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: Si
     await site.until(FILESYSTEM, "shared", lambda status: ready(status) and not status["inUse"])
     cluster = await site.cluster()
     await site.until(FILESYSTEM, "shared", ready)
-    assert (await lifecycle.usage(cluster, "shared")).most_bytes == 2 * GiB
-    assert list((site.pods.folder / "curve-objects-shared").rglob("filesystem")), "its mark is not on the claim"
+    assert (await lifecycle.usage(cluster, "shared")).max_bytes == 2 * GiB
+    assert list((site.pods.directory / "curve-objects-shared").rglob("filesystem")), "its mark is not on the claim"
 
     await site.grow()
 
-    await quotas.create(cluster, "shared", "claim", most_bytes=GiB)
+    await quotas.create(cluster, "shared", "claim", max_bytes=GiB)
     await site.mount_as_node(cluster, "shared", pb.Mount(id=7, node="n1", path="/mnt"))
     await lifecycle.create(cluster, "dedicated", store=f"curve://shared-objects.{site.namespace}.svc:6900", options={})
     await site.delete(FILESYSTEM, "shared")
@@ -307,7 +314,7 @@ async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: Si
     confirmed = {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: "shared"}}}
     await site.kube.patch(names.API, FILESYSTEM, "shared", site.namespace, confirmed)
     await site.until(CURVEFS, "files", gone)
-    assert await site.kube.list_known(FILESYSTEM, site.namespace) == []
+    assert await site.kube.list_custom(FILESYSTEM, site.namespace) == []
     for api, kind in (
         ("v1", "PersistentVolumeClaim"),
         ("v1", "Service"),
@@ -324,7 +331,7 @@ async def test_pvc_backed_file_system_is_created_used_and_fully_deleted(site: Si
     indirect=True,
     ids=["one-directory"],
 )
-async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(site: Site) -> None:
+async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(site: FilesystemHarness) -> None:
     reference = mds_pb2.VolumeRef(path="/object-stores/shared")
 
     async def sized(size: str) -> None:
@@ -364,7 +371,7 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
 
 @pytest.mark.turns(2, "operator/curve_operator/controllers/filesystem")
 async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_deleted(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: FilesystemHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     confirmed = {name: {"metadata": {"annotations": {names.ANNOTATION_CONFIRM: name}}} for name in ("lost", "stuck")}
     for name in confirmed:
@@ -382,7 +389,7 @@ async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_
     await site.kube.patch(names.API, FILESYSTEM, "lost", site.namespace, confirmed["lost"])
     await site.until(FILESYSTEM, "lost", gone)
 
-    monkeypatch.setattr(lifecycle, "_PATIENCE", 2.0)
+    monkeypatch.setattr(lifecycle, "_REQUEST_TIMEOUT", 2.0)
     paused = {"metadata": {"annotations": {names.ANNOTATION_PAUSE: "true"}}}
     await site.kube.patch(names.API, CURVEFS, "files", site.namespace, paused)
     for name in [name for name in await site.left("apps/v1", "StatefulSet") if "-ms-" in name][:2]:
@@ -398,9 +405,9 @@ async def test_file_system_without_mds_record_or_metaserver_quorum_can_be_force_
 
 
 @contextmanager
-def s3_server(folder: Path, port: int, secret: str) -> Iterator[None]:
+def s3_server(directory: Path, port: int, secret: str) -> Iterator[None]:
     command = [program("versitygw"), "--port", f"127.0.0.1:{port}", "--quiet", "--access", "me", "--secret", secret]
-    with subprocess.Popen([*command, "posix", folder], stdout=subprocess.DEVNULL) as server:
+    with subprocess.Popen([*command, "posix", directory], stdout=subprocess.DEVNULL) as server:
         try:
             yield
         finally:
@@ -408,7 +415,9 @@ def s3_server(folder: Path, port: int, secret: str) -> Iterator[None]:
 
 
 @pytest.mark.turns(2, "operator/curve_operator/controllers/filesystem")
-async def test_s3_credentials_are_read_from_secret_and_follow_its_updates(site: Site, tmp_path: Path) -> None:
+async def test_s3_credentials_are_read_from_secret_and_follow_its_updates(
+    site: FilesystemHarness, tmp_path: Path
+) -> None:
     (port,) = free_ports(1)
     bucket = tmp_path / "s3" / "bucket"
     bucket.mkdir(parents=True)
@@ -434,7 +443,7 @@ async def test_s3_credentials_are_read_from_secret_and_follow_its_updates(site: 
         request = pb.NameRequest(name="far")
         access = await cluster.mds.filesystems.Administer(request)
         await lifecycle.create(cluster, "dedicated", store="s3://bucket", options=access.store_options)
-        grant = FileGrant(access, lambda: cluster.mds.filesystems.Administer(request))
+        grant = AccessGrant(access, lambda: cluster.mds.filesystems.Administer(request))
         # Hold the object store open, as a mount does.
         opened = grant.store(cluster)
         await opened.put("object", b"data")

@@ -45,13 +45,13 @@ LIMITED = {
 @pytest.fixture(scope="module")
 def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
     """Run a separate control plane with a default operator release in the namespace `first`."""
-    folder = tmp_path_factory.mktemp("limited-plane")
+    directory = tmp_path_factory.mktemp("limited-plane")
     plugins = [{"name": "ResourceQuota", "configuration": LIMITED}]
     admission = {"apiVersion": LIMITED["apiVersion"], "kind": "AdmissionConfiguration", "plugins": plugins}
-    (folder / "admission.json").write_text(json.dumps(admission))
-    with ControlPlane(folder, flags=[f"--admission-control-config-file={folder}/admission.json"]) as plane:
-        plane.make(*map(namespace, ("first", "second", "team", "unserved")))
-        plane.make(*({"apiVersion": "v1", "kind": "Node", "metadata": {"name": f"n{index}"}} for index in range(3)))
+    (directory / "admission.json").write_text(json.dumps(admission))
+    with ControlPlane(directory, flags=[f"--admission-control-config-file={directory}/admission.json"]) as plane:
+        plane.apply(*map(namespace, ("first", "second", "team", "unserved")))
+        plane.apply(*({"apiVersion": "v1", "kind": "Node", "metadata": {"name": f"n{index}"}} for index in range(3)))
         assert release(plane, "first") == ""
         assert plane.kubectl("wait", "--for=condition=Established", "crd", "--all").returncode == 0
         yield plane
@@ -125,7 +125,7 @@ def test_cluster_in_unwatched_namespace_reports_it_and_helm_wait_times_out(kuber
 def test_operator_upgrade_that_would_orphan_a_cluster_is_rejected(kubernetes: ControlPlane) -> None:
     # This was the behavior of release 0.1.0.
     assert release(kubernetes, "second", "currentNamespaceOnly=false") == ""
-    kubernetes.make(cluster("team", "older"))
+    kubernetes.apply(cluster("team", "older"))
     refusal = release(kubernetes, "second")
     assert "leave CurveCluster team/older without an operator. Add --set 'watchNamespaces={team}'" in refusal
     assert release(kubernetes, "second", "watchNamespaces={team}") == ""
@@ -137,15 +137,15 @@ def test_operator_upgrade_that_would_orphan_a_cluster_is_rejected(kubernetes: Co
 
 
 @contextmanager
-def operator(plane: ControlPlane, place: str, folder: Path) -> Iterator[None]:
+def operator(plane: ControlPlane, place: str, directory: Path) -> Iterator[None]:
     """Run the operator with its Deployment's service account and arguments, and the daemon image `curve:<place>`."""
     pod = json.loads(run(plane, "get", "deployment", "curve-operator", "-n", place, "-o", "json"))["spec"]["template"]
     config = yaml.safe_load(plane.kubeconfig.read_text())
     config["users"][0]["user"] = {"token": run(plane, "create", "token", "curve-operator", "-n", place).strip()}
-    (folder / place).write_text(json.dumps(config))
+    (directory / place).write_text(json.dumps(config))
     options = [each.replace("$(POD_NAMESPACE)", place) for each in pod["spec"]["containers"][0]["args"]]
     command = [sys.executable, "-m", "curve_operator.main", *options, "--http=127.0.0.1:0", f"--image=curve:{place}"]
-    with subprocess.Popen(command, env={**os.environ, "KUBECONFIG": str(folder / place)}) as process:
+    with subprocess.Popen(command, env={**os.environ, "KUBECONFIG": str(directory / place)}) as process:
         try:
             yield
             assert process.poll() is None
@@ -155,13 +155,13 @@ def operator(plane: ControlPlane, place: str, folder: Path) -> Iterator[None]:
 
 def test_only_one_of_two_operators_manages_a_cluster_until_handover(kubernetes: ControlPlane, tmp_path: Path) -> None:
     """The second operator has also lost its permissions in one namespace, and no longer watches one of its clusters."""
-    kubernetes.make(namespace("gone"))
+    kubernetes.apply(namespace("gone"))
     assert release(kubernetes, "first", "watchNamespaces={team}") == ""
     assert release(kubernetes, "second", "watchNamespaces={team,gone}") == ""
     run(kubernetes, "delete", "rolebinding", "second-curve-operator", "-n", "gone")
     marks = {"annotations": {names.ANNOTATION_OPERATOR: "second/curve-operator"}, "finalizers": [names.FINALIZER]}
     elsewhere = {"storage": {"nodes": ["n0"], "directories": [{"path": "/elsewhere"}]}}
-    kubernetes.make(cluster("team", "wanted"), cluster("unserved", "forgotten", spec=elsewhere, **marks))
+    kubernetes.apply(cluster("team", "wanted"), cluster("unserved", "forgotten", spec=elsewhere, **marks))
 
     def chunkservers() -> set[str]:
         """Return the chunkservers' images and generations. None is running, so updates apply immediately."""
@@ -205,7 +205,7 @@ def test_deleting_namespace_with_data_requires_confirmation(kubernetes: ControlP
         part = ["--subresource=status"] if "status" in body else []
         run(kubernetes, "patch", kind, "full", "-n", place, "--type=merge", f"--patch={json.dumps(body)}", *part)
 
-    kubernetes.make(*policies, *(cluster(place, name, kind, {"nodes": ["n0"]}) for name in ("empty", "full")))
+    kubernetes.apply(*policies, *(cluster(place, name, kind, {"nodes": ["n0"]}) for name in ("empty", "full")))
     assert refusal() == ""
     change({"status": {count: 2}})
     until("it is refused", refusal)
@@ -236,15 +236,15 @@ def test_pods_without_host_access_meet_restricted_policy_and_quota_admits_their_
 
     gke = "--kube-version=1.33.5-gke.1"
     charts = rendered("curve-operator", "strict", {"crds": {"enabled": False}}, gke) + rendered("curve-csi", "strict")
-    kubernetes.make(namespace("strict"), *(each for each in charts if each["kind"] == "ServiceAccount"))
+    kubernetes.apply(namespace("strict"), *(each for each in charts if each["kind"] == "ServiceAccount"))
     until("it has its account", lambda: "default" in run(kubernetes, "get", "serviceaccounts", "-n", "strict"))
     on_claims = pods({**BASE, "metaserver": {}, "etcd": {"volumeClaim": {}}})
     assert refused(kubernetes, on_claims, "insufficient quota") == set(map(role_of, on_claims)) - {"wipe", "backup"}
     for chart in (charts, rendered("curve-cluster", "strict", None, gke)):
         run(kubernetes, "delete", "resourcequotas", "--all", "-n", "strict")
-        kubernetes.make(*(each for each in chart if each["kind"] == "ResourceQuota"))
+        kubernetes.apply(*(each for each in chart if each["kind"] == "ResourceQuota"))
         until("the quota lets them in", lambda: not refused(kubernetes, on_claims, "insufficient quota"))
-    kubernetes.make(namespace("strict", **{"pod-security.kubernetes.io/enforce": "restricted"}))
+    kubernetes.apply(namespace("strict", **{"pod-security.kubernetes.io/enforce": "restricted"}))
     until("the label counts", lambda: refused(kubernetes, on_claims, "violates PodSecurity"))
     on_nodes = {"chunkserver", "metaserver", "wipe", "node", "volumehost", "keeper"}
     assert refused(kubernetes, on_claims, "violates PodSecurity") == on_nodes
@@ -260,7 +260,7 @@ def test_api_server_accepts_objects_rendered_for_every_chart_value(kubernetes: C
         for item in chart_values.objects(text)
         if item["kind"] not in ("PodMonitor", "CustomResourceDefinition")
     }
-    kubernetes.make(*map(namespace, {item["metadata"].get("namespace", "default") for item in found.values()}))
+    kubernetes.apply(*map(namespace, {item["metadata"].get("namespace", "default") for item in found.values()}))
     done = kubernetes.kubectl("create", "--dry-run=server", "--validate=strict", "-f", "-", text="\n".join(found))
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.count("created") == len(found)

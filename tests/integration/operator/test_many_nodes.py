@@ -19,11 +19,11 @@ from curve_operator.codegen import crd
 from curve_operator.kube.client import connect
 from curve_storage.units import MiB, parse_size
 from tests.support.control_plane import ControlPlane
-from tests.support.fake_cluster import Operator, pretended, settled
+from tests.support.fake_cluster import Operator, fake_cluster, settled
 
 NODES = int(os.environ.get("CURVE_TEST_NODES") or (1000 if os.environ.get("ALL") else 200))
 VALUES = Path(__file__).resolve().parents[3] / "charts" / "curve-operator" / "values.yaml"
-MOST_IN_ETCD = 1.5 * MiB
+MAX_ETCD_OBJECT_BYTES = 1.5 * MiB
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(1800),
@@ -45,7 +45,7 @@ def node(index: int) -> dict[str, Any]:
     return {"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": status}
 
 
-async def figures(operator: Operator) -> dict[str, float]:
+async def read_metrics(operator: Operator) -> dict[str, float]:
     async with aiohttp.request("GET", f"http://127.0.0.1:{operator.port}/metrics") as answer:
         found = dict(re.findall(r"(?m)^curve_operator_(\w+) (\S+)$", await answer.text()))
     process = Path(f"/proc/{operator.process.pid}")
@@ -58,18 +58,18 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with ControlPlane(tmp_path) as plane:
-        plane.make(*map(crd.render, kinds.ALL))
+        plane.apply(*map(crd.render, kinds.ALL))
         assert plane.kubectl("wait", "--for=condition=Established", "crd", "--all").returncode == 0
         monkeypatch.setenv("KUBECONFIG", str(plane.kubeconfig))
-        async with connect() as kube, pretended(plane, kube, tmp_path) as cluster:
+        async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
             for index in range(NODES):
                 await kube.create(node(index))
             await cluster.apply({"storage": {"useAllNodes": True, "devices": [{"name": "nvme1n1"}]}})
             began = time.monotonic()
             async with cluster.operator("first", "curve:1") as first:
-                status = await cluster.until(settled, first.goes_on, seconds=1200)
+                status = await cluster.until(settled, first.assert_still_running, seconds=1200)
                 assert status["ready"] == f"{NODES + 6}/{NODES + 6}"
-                made, most = time.monotonic() - began, (await figures(first))["memory"]
+                made, limit = time.monotonic() - began, (await read_metrics(first))["memory"]
             # An operator that takes over an existing cluster reads all of its objects at once.
             async with cluster.operator("second", "curve:1") as second:
 
@@ -77,9 +77,9 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
                     """Wait until the operator has completed this many reconciles and is idle, and return its metrics."""
                     last: dict[str, float] = {}
                     while True:
-                        await second.goes_on()
+                        await second.assert_still_running()
                         try:
-                            now = await figures(second)
+                            now = await read_metrics(second)
                         except aiohttp.ClientError:
                             continue
                         if now["rounds_total"] >= rounds and now["cpu"] - last.get("cpu", -1) < 0.05:
@@ -93,13 +93,15 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
             resource = await cluster.resource()
     rounds = idle["rounds_total"] - before["rounds_total"]
     each = {name: (idle[name] - before[name]) / rounds for name in ("round_seconds_sum", "cpu", "api_requests_total")}
-    most, size = max(most, idle["memory"]), len(json.dumps(resource, separators=(",", ":")))
+    limit, size = max(limit, idle["memory"]), len(json.dumps(resource, separators=(",", ":")))
     print(
         f"\n{NODES} nodes: healthy after {made:.0f} s; an idle round takes {each['round_seconds_sum']:.1f} s, "
-        f"{each['cpu']:.1f} s of CPU and {each['api_requests_total']:.0f} requests; at most {most / MiB:.0f} MiB of "
+        f"{each['cpu']:.1f} s of CPU and {each['api_requests_total']:.0f} requests; at most {limit / MiB:.0f} MiB of "
         f"memory; the resource has {size / 1024:.0f} KiB"
     )
     assert resource["metadata"]["resourceVersion"] == woken["metadata"]["resourceVersion"], "an idle round writes"
     assert each["api_requests_total"] < 25 + NODES / 20
-    assert most < parse_size(yaml.safe_load(VALUES.read_text())["resources"]["limits"]["memory"]) * (0.3 + NODES / 2000)
-    assert size / NODES * 1000 < MOST_IN_ETCD / 4
+    assert limit < parse_size(yaml.safe_load(VALUES.read_text())["resources"]["limits"]["memory"]) * (
+        0.3 + NODES / 2000
+    )
+    assert size / NODES * 1000 < MAX_ETCD_OBJECT_BYTES / 4

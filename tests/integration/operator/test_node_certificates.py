@@ -19,15 +19,15 @@ from cryptography import x509
 
 from curve_csi.fs import mount_access
 from curve_csi.kube import credentials
-from curve_csi.kube.client import Api
-from curve_csi.kube.credentials import of_account
+from curve_csi.kube.client import KubeApi
+from curve_csi.kube.credentials import from_service_account
 from curve_csi.kube.node_certificate import NodeCertificate
 from curve_csi.main import Driver
 from curve_csi.options import parse
 from curve_operator import names
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.secrets import authority_data
-from curve_operator.kube.client import Kube, connect
+from curve_operator.kube.client import KubeClient, connect
 from curve_operator.kube.secrets import encode
 from curve_operator.pki import authority
 from curve_storage.client import node_certificate
@@ -51,27 +51,27 @@ def pod(name: str, node: str, account: str = "default", **spec: Any) -> dict[str
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec}
 
 
-class Site:
+class CertificateHarness:
     """A namespace with the charts' RBAC objects, CA Secrets and pods to which tokens can be bound."""
 
-    def __init__(self, plane: ControlPlane, folder: Path) -> None:
-        self.plane, self.folder = plane, folder
+    def __init__(self, plane: ControlPlane, directory: Path) -> None:
+        self.plane, self.folder = plane, directory
         self.config = yaml.safe_load(plane.kubeconfig.read_text())
         self.authority = authority.new_authority("curve", datetime.now(UTC))
-        plane.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
+        plane.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}})
         self.objects = [each for chart in ("curve-operator", "curve-csi") for each in self._rendered(chart)]
-        plane.make(*(each for each in self.objects if "Role" in each["kind"] or each["kind"] == "ServiceAccount"))
+        plane.apply(*(each for each in self.objects if "Role" in each["kind"] or each["kind"] == "ServiceAccount"))
         metadata = {"namespace": NAMESPACE, "labels": names.labels("curve", "ca")}
         secret = {"apiVersion": "v1", "kind": "Secret", "data": encode(authority_data(self.authority))}
-        plane.make(
+        plane.apply(
             *({**secret, "metadata": {**metadata, "name": name}} for name in ("curve-ca", "curve-etcd-ca")),
             pod("plugin-0", "n0", "curve-csi-node"),
             pod("plugin-1", "n1", "curve-csi-node"),
             pod("controller", "n0", "curve-csi-controller"),
         )
-        (folder / "ca.crt").write_bytes(self.authority.bundle())
-        files = {"ca": str(folder / "ca.crt"), "cert": str(folder / "tls.crt"), "key": str(folder / "tls.key")}
-        (folder / "client.yaml").write_text(json.dumps({"mds": ["mds:1"], "tls": files}))
+        (directory / "ca.crt").write_bytes(self.authority.bundle())
+        files = {"ca": str(directory / "ca.crt"), "cert": str(directory / "tls.crt"), "key": str(directory / "tls.key")}
+        (directory / "client.yaml").write_text(json.dumps({"mds": ["mds:1"], "tls": files}))
 
     def _rendered(self, chart: str) -> list[dict[str, Any]]:
         command = [program("helm"), "template", chart, CHARTS / chart, f"--namespace={NAMESPACE}"]
@@ -83,25 +83,25 @@ class Site:
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
-    def api(self, account: str, bound_to: str = "") -> Api:
-        cluster, folder = self.config["clusters"][0]["cluster"], self.folder / f"{account}-{bound_to}"
-        folder.mkdir(exist_ok=True)
-        (folder / "ca.crt").write_bytes(base64.b64decode(cluster["certificate-authority-data"]))
-        (folder / "token").write_text(self.token(account, bound_to))
-        return Api(of_account(cluster["server"], folder), seldom=True)
+    def api(self, account: str, bound_to: str = "") -> KubeApi:
+        cluster, directory = self.config["clusters"][0]["cluster"], self.folder / f"{account}-{bound_to}"
+        directory.mkdir(exist_ok=True)
+        (directory / "ca.crt").write_bytes(base64.b64decode(cluster["certificate-authority-data"]))
+        (directory / "token").write_text(self.token(account, bound_to))
+        return KubeApi(from_service_account(cluster["server"], directory), short_lived=True)
 
-    def plugin(self, api: Api, node: str, signer: str = SIGNER, days: int = 0) -> NodeCertificate:
+    def plugin(self, api: KubeApi, node: str, signer: str = SIGNER, days: int = 0) -> NodeCertificate:
         now = datetime.now(UTC) + timedelta(days=days)
         return NodeCertificate(api, node, signer, self.folder / "client.yaml", self.folder / node, lambda: now)
 
 
 @pytest.fixture(scope="module")
-def site(kubernetes: ControlPlane, tmp_path_factory: pytest.TempPathFactory) -> Site:
-    return Site(kubernetes, tmp_path_factory.mktemp("certified"))
+def site(kubernetes: ControlPlane, tmp_path_factory: pytest.TempPathFactory) -> CertificateHarness:
+    return CertificateHarness(kubernetes, tmp_path_factory.mktemp("certified"))
 
 
 @pytest.fixture
-async def operator(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Kube]:
+async def operator(site: CertificateHarness, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[KubeClient]:
     user = {**site.config["users"][0], "user": {"token": site.token("curve-operator")}}
     (site.folder / "operator").write_text(yaml.safe_dump({**site.config, "users": [user]}))
     monkeypatch.setenv("KUBECONFIG", str(site.folder / "operator"))
@@ -115,7 +115,7 @@ async def until(done: Callable[[], Any]) -> None:
             await asyncio.sleep(0.05)
 
 
-async def asked(site: Site, *signers: str) -> list[Any]:
+async def wait_for_csrs(site: CertificateHarness, *signers: str) -> list[Any]:
     """Wait until each signer has a CertificateSigningRequest, and return the requests."""
     async with asyncio.timeout(60):
         while True:
@@ -126,15 +126,15 @@ async def asked(site: Site, *signers: str) -> list[Any]:
             await asyncio.sleep(0.1)
 
 
-async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator: Kube) -> None:
+async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHarness, operator: KubeClient) -> None:
     (node,) = (
         each for each in site.objects if (each["kind"], each["metadata"]["name"]) == ("DaemonSet", "curve-csi-node")
     )
     assert f"--certificate-signer={SIGNER}" in node["spec"]["template"]["spec"]["containers"][0]["args"]
     first = site.api("curve-csi-node", "plugin-0")
     plugin = site.plugin(first, "n0")
-    asking = asyncio.create_task(plugin.look())
-    await asked(site, SIGNER)
+    asking = asyncio.create_task(plugin.renew_if_needed())
+    await wait_for_csrs(site, SIGNER)
     assert not asking.done() and plugin.problem and "there is no certificate" in plugin.problem, "no operator runs yet"
     serving = asyncio.create_task(node_certificates.serve(operator, [NAMESPACE]))
     try:
@@ -161,10 +161,10 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
         second = site.api("curve-csi-node", "plugin-1")
         of_etcd = asyncio.create_task(site.plugin(second, "n1", f"{SIGNER}-etcd").look())
         foreign = asyncio.create_task(site.plugin(second, "n1", "example.com/other").look())
-        await asked(site, f"{SIGNER}-etcd", "example.com/other")
+        await wait_for_csrs(site, f"{SIGNER}-etcd", "example.com/other")
         # The operator handles requests in order, so by the time it signs this one it has skipped the two above.
         await asyncio.wait_for(site.plugin(first, "n0", days=31).look(), 60)
-        assert not any(each.get("status") for each in await asked(site, f"{SIGNER}-etcd", "example.com/other"))
+        assert not any(each.get("status") for each in await wait_for_csrs(site, f"{SIGNER}-etcd", "example.com/other"))
         assert node_certificate.read(site.folder / "n0") not in (held, (b"", b"")), "it was due"
         assert not of_etcd.done() and not foreign.done()
         assert node_certificate.read(site.folder / "n1") == (b"", b"")
@@ -173,7 +173,7 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
     finally:
         serving.cancel()
 
-    nowhere = Api(of_account("https://127.0.0.1:1", site.folder), seldom=True)
+    nowhere = KubeApi(from_service_account("https://127.0.0.1:1", site.folder), short_lived=True)
     # A restarted plugin with a valid certificate does not need the API server.
     await site.plugin(nowhere, "n0").look()
     late = site.plugin(nowhere, "n0", days=85)
@@ -192,11 +192,11 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: Site, operator
 
 
 async def test_node_plugin_with_chart_arguments_becomes_ready_once_it_has_certificate(
-    site: Site, operator: Kube, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    site: CertificateHarness, operator: KubeClient, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (node,) = (each for each in site.objects if each["kind"] == "DaemonSet" and "csi-node" in each["metadata"]["name"])
     site.api("curve-csi-node", "plugin-1")
-    monkeypatch.setattr(credentials, "_ACCOUNT", site.folder / "curve-csi-node-plugin-1")
+    monkeypatch.setattr(credentials, "_SERVICE_ACCOUNT_DIRECTORY", site.folder / "curve-csi-node-plugin-1")
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setenv("KUBERNETES_SERVICE_PORT", site.config["clusters"][0]["cluster"]["server"].rpartition(":")[2])
     (port,) = free_ports(1)
@@ -231,9 +231,9 @@ async def test_node_plugin_with_chart_arguments_becomes_ready_once_it_has_certif
 
 
 async def test_file_systems_are_published_to_the_nodes_of_their_pods(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: CertificateHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mount_access, "LOOK_EVERY", 0.3)
+    monkeypatch.setattr(mount_access, "REVOKE_CHECK_INTERVAL", 0.3)
     nodes: dict[str, set[str]] = {"shared": {"n2"}, "other": set()}
     looks: list[Any] = []
 
@@ -246,7 +246,9 @@ async def test_file_systems_are_published_to_the_nodes_of_their_pods(
 
     mds = cast(Any, SimpleNamespace(filesystems=SimpleNamespace(List=listing, Publish=publish)))
     blind = asyncio.create_task(
-        mount_access.Publisher(Api(of_account("https://127.0.0.1:1", site.folder), seldom=True), mds, "fs").run()
+        mount_access.MountAccessPublisher(
+            KubeApi(from_service_account("https://127.0.0.1:1", site.folder), short_lived=True), mds, "fs"
+        ).run()
     )
     # By the second poll, the publisher would have revoked the access.
     await until(lambda: len(looks) >= 3)
@@ -260,14 +262,14 @@ async def test_file_systems_are_published_to_the_nodes_of_their_pods(
             "csi": {"driver": "fs", "volumeHandle": f"1.c/{name}/tree"},
             "claimRef": {"namespace": NAMESPACE, "name": claim},
         }
-        site.plane.make({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
+        site.plane.apply({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec})
         site.plane.kubectl("patch", "pv", name, "--subresource=status", '--patch={"status":{"phase":"Bound"}}')
     volumes = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]
-    site.plane.make(pod("early", "n0", "curve-csi-node", volumes=volumes))
-    running = asyncio.create_task(mount_access.Publisher(site.api("curve-csi-controller"), mds, "fs").run())
+    site.plane.apply(pod("early", "n0", "curve-csi-node", volumes=volumes))
+    running = asyncio.create_task(mount_access.MountAccessPublisher(site.api("curve-csi-controller"), mds, "fs").run())
     try:
         await until(lambda: nodes["shared"] == {"n0"})
-        site.plane.make(pod("late", "n1", "curve-csi-node", volumes=volumes))
+        site.plane.apply(pod("late", "n1", "curve-csi-node", volumes=volumes))
         await until(lambda: nodes["shared"] == {"n0", "n1"})
         site.plane.kubectl("delete", "pod", "early", "-n", NAMESPACE, "--force")
         await until(lambda: nodes == {"shared": {"n1"}, "other": set()})

@@ -21,7 +21,7 @@ WRITING = ("create", "update", "patch", "delete")
 def test_only_storage_administrators_change_clusters(kubernetes: ControlPlane) -> None:
     command = [program("helm"), "template", "operator", CHART, "--namespace=team", "--show-only=templates/rbac.yaml"]
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "team"}}
-    kubernetes.make(namespace, subprocess.check_output(command, text=True))
+    kubernetes.apply(namespace, subprocess.check_output(command, text=True))
     # Each user is named after its role.
     for role in ("admin", "edit", "team-curve-admin"):
         done = kubernetes.kubectl(

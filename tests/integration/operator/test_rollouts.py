@@ -12,15 +12,15 @@ import pytest
 from cryptography import x509
 
 from curve_operator import names
-from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.kube.client import connect
 from curve_operator.kube.secrets import data
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import scale_in
 from tests.releases.kept import releases, source
 from tests.support.cluster_edits import BASE, EDITS, PROBLEM, Edit
 from tests.support.control_plane import ControlPlane
-from tests.support.fake_cluster import PretendedCluster, pretended, settled
+from tests.support.fake_cluster import FakeCluster, fake_cluster, settled
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(600)]
 TWO_DISKS = {"storage": {"nodes": ["n0", "n1", "n2"], "directories": [{"path": "/d0"}, {"path": "/d1"}]}}
@@ -31,19 +31,19 @@ PARTS = 6
 @pytest.fixture
 def plane(kubernetes: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> ControlPlane:
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
-    kubernetes.make(
+    kubernetes.apply(
         {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": "high"}, "value": 1}
     )
     return kubernetes
 
 
-def one_at_a_time(cluster: PretendedCluster) -> list[tuple[str, str]]:
+def one_at_a_time(cluster: FakeCluster) -> list[tuple[str, str]]:
     """Assert that the groups of daemons restarted one at a time, and return them in order."""
     assert all(len(away) == 1 for away in cluster.restarts), f"away together: {cluster.restarts}"
     return [each for each, _ in groupby(min(away) for away in cluster.restarts)]
 
 
-async def images(cluster: PretendedCluster) -> set[str]:
+async def images(cluster: FakeCluster) -> set[str]:
     pods = await cluster.kube.list("v1", "Pod", cluster.namespace, f"{names.LABEL_COMPONENT}!=etcd")
     return {pod["spec"]["containers"][0]["image"] for pod in pods}
 
@@ -55,7 +55,7 @@ async def test_rollout_waits_for_health_and_continues_after_operator_failover(
     """The leading operator replica is killed while one node's chunkservers are down."""
     async with (
         connect() as kube,
-        pretended(plane, kube, tmp_path) as cluster,
+        fake_cluster(plane, kube, tmp_path) as cluster,
         cluster.operator("first", "curve:1") as first,
     ):
         spec = {**TWO_DISKS, "metaserver": {}}
@@ -77,7 +77,7 @@ async def test_rollout_waits_for_health_and_continues_after_operator_failover(
 
 @pytest.mark.turns(3, "operator/curve_operator/templates")
 async def test_cluster_of_previous_release_is_upgraded_and_rolled_back(plane: ControlPlane, tmp_path: Path) -> None:
-    async with connect() as kube, pretended(plane, kube, tmp_path) as cluster:
+    async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
         cluster.mds.level = 1
         await cluster.apply(TWO_DISKS)
         async with cluster.operator("old", "curve:1", source(releases()[-1])):
@@ -92,20 +92,20 @@ async def test_cluster_of_previous_release_is_upgraded_and_rolled_back(plane: Co
         budgets = await kube.list("policy/v1", "PodDisruptionBudget", cluster.namespace)
         assert [item["metadata"]["name"] for item in budgets] == ["curve-chunkserver", "curve-mds"]
         assert any("etcd accepts every certificate" in each for each in after["notes"])
-        started_with = await of_etcd(cluster)
+        started_with = await etcd_issuer_and_trusted_cas(cluster)
         cluster.restarts.clear()
         async with cluster.operator("old", "curve:1", source(releases()[-1])):
             await cluster.until(lambda status: status["phase"] == "Updating")
             await cluster.until(settled)
         assert len(one_at_a_time(cluster)) == 9 and await images(cluster) == {"curve:1"}
-        now = await of_etcd(cluster)
+        now = await etcd_issuer_and_trusted_cas(cluster)
         assert now[0] in started_with[1] and started_with[0] in now[1], "old and new members do not trust each other"
         budgets = await kube.list("policy/v1", "PodDisruptionBudget", cluster.namespace)
         selected = [item["spec"]["selector"] for item in budgets]
         assert selected == [{"matchLabels": names.labels("curve", role)} for role in ("chunkserver", "etcd", "mds")]
 
 
-async def of_etcd(cluster: PretendedCluster) -> tuple[x509.Name, list[x509.Name]]:
+async def etcd_issuer_and_trusted_cas(cluster: FakeCluster) -> tuple[x509.Name, list[x509.Name]]:
     """Return the issuer of the etcd members' certificate and the CAs that they trust."""
     secret = await cluster.kube.get("v1", "Secret", "curve-etcd-tls", cluster.namespace)
     trusted = x509.load_pem_x509_certificates(data(secret, "ca.crt"))
@@ -122,14 +122,14 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
     test_validation.py covers edits that the API server rejects. test_etcd.py covers `etcd.count`, which needs running
     members.
     """
-    monkeypatch.setattr(scale_in, "GRACE", timedelta(0))
-    async with connect() as kube, pretended(plane, kube, tmp_path) as cluster:
-        monkeypatch.setattr(Settings, "mds_host", lambda self, index: cluster.host)
-        operator = Reconciler(kube, "curve:test", "test", lambda: True, namespaces=[cluster.namespace])
+    monkeypatch.setattr(scale_in, "GRACE_PERIOD", timedelta(0))
+    async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
+        monkeypatch.setattr(ClusterSettings, "mds_host", lambda self, index: cluster.host)
+        operator = ClusterReconciler(kube, "curve:test", "test", lambda: True, namespaces=[cluster.namespace])
 
         async def round_() -> None:
             await asyncio.sleep(0.1)
-            await operator.round(cluster.namespace, "curve")
+            await operator.reconcile(cluster.namespace, "curve")
 
         async def ends_well(edit: Edit) -> None:
             print(edit.field)
@@ -144,7 +144,7 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
 
         room = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
         for_backups = {"name": "safe", "namespace": cluster.namespace}
-        plane.make({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": for_backups, "spec": room})
+        plane.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": for_backups, "spec": room})
         try:
             await cluster.apply({**BASE, "metaserver": {}})
             await cluster.until(lambda status: settled(status) and status["metaPoolCreated"], round_)

@@ -49,7 +49,7 @@ def test_invalid_cluster_is_rejected_with_actionable_message(
 
 def healthy(plane: ControlPlane, specs: dict[str, Any], *, pool: bool = True) -> None:
     """Create the clusters, with a status that says whether their pools exist."""
-    plane.make(*(resource(name, spec) for name, spec in specs.items()))
+    plane.apply(*(resource(name, spec) for name, spec in specs.items()))
     made = {"poolCreated": pool, "metaPoolCreated": pool}
     status = [json.loads(resource(name, spec)) | {"status": made} for name, spec in specs.items()]
     done = plane.kubectl("replace", "--subresource=status", "-f", "-", text="\n---\n".join(map(json.dumps, status)))
@@ -116,7 +116,7 @@ def test_metaservers_can_be_added_but_not_removed_once_pool_exists(kubernetes: C
 
 def test_file_system_edits_that_would_orphan_data_are_rejected(kubernetes: ControlPlane) -> None:
     edits = {names.slug(field): edit for field, edit in FILESYSTEM_EDITS.items()}
-    kubernetes.make(*(resource(name, edit[0], names.FILESYSTEM_KIND) for name, edit in edits.items()))
+    kubernetes.apply(*(resource(name, edit[0], names.FILESYSTEM_KIND) for name, edit in edits.items()))
     found = refusals(kubernetes, {name: edit[1] for name, edit in edits.items()}, names.FILESYSTEM_KIND)
     assert set(found) == {name for name, edit in edits.items() if edit[2]}
     assert all(edits[name][2] in said for name, said in found.items()), found

@@ -20,7 +20,7 @@ async def test_watches_receive_only_secrets_and_configmaps_with_operator_labels(
 ) -> None:
     """This holds for both list and watch. Helm's Secrets alone can exceed the operator's memory limit."""
     monkeypatch.setenv("KUBECONFIG", str(kubernetes.kubeconfig))
-    kubernetes.make({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "watched"}})
+    kubernetes.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "watched"}})
     sent: set[tuple[str, str]] = set()
     woken: set[str] = set()
     kinds = ("Secret", "ConfigMap")
@@ -34,7 +34,7 @@ async def test_watches_receive_only_secrets_and_configmaps_with_operator_labels(
     def make(ours: str) -> None:
         for name, labels in ((f"not-{ours}", {}), (ours, names.labels(ours, "mds"))):
             metadata = {"name": name, "namespace": "watched", "labels": labels}
-            kubernetes.make(*({"apiVersion": "v1", "kind": kind, "metadata": metadata} for kind in kinds))
+            kubernetes.apply(*({"apiVersion": "v1", "kind": kind, "metadata": metadata} for kind in kinds))
 
     async def arrival(name: str) -> None:
         async with asyncio.timeout(60):

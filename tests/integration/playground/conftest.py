@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from curve_storage.playground import Playground, PlaygroundOptions, cleanup
-from curve_storage.playground.processes import alive
+from curve_storage.playground.processes import is_alive
 from curve_storage.units import GiB
 
 UP_TIMEOUT = 180.0
@@ -58,7 +58,7 @@ def playground(tmp_path_factory: pytest.TempPathFactory, request: pytest.Fixture
         print(log_tails(directory))
         problems = asyncio.run(shared.down(delete=True))
         assert not problems
-        assert not [known for known in processes if alive(known)]
+        assert not [known for known in processes if is_alive(known)]
         assert not cleanup.loops_under(directory) and not cleanup.fuse_mounts(directory)
         shutil.rmtree(directory, ignore_errors=True)
 

@@ -11,9 +11,9 @@ from curve_storage.block.chunkserver.copyset import checkpoint
 from curve_storage.block.chunkserver.copyset.chunk_directory import PREFIX
 from curve_storage.block.chunkserver.disk import chunk_file
 from curve_storage.consensus.wal import record as log_record
-from curve_storage.consensus.wal.record import HEADER_SIZE, Record, unpack_header
+from curve_storage.consensus.wal.record import HEADER_SIZE, RecordHeader, unpack_header
 from curve_storage.replica_server.disk import identity
-from curve_storage.system.mirrored_file import copy_of
+from curve_storage.system.mirrored_file import mirror_path
 from curve_storage.units import BLOCK_SIZE
 
 
@@ -35,13 +35,13 @@ def flip(kind: str, path: Path, offset: int, rng: random.Random) -> Flip:
     return Flip(kind, path, offset)
 
 
-class Rot:
+class CorruptionInjector:
     """Corrupts the chunkserver directory `data`. Each flip method changes one bit and returns its location."""
 
     def __init__(self, data: Path, rng: random.Random) -> None:
         self.data = data
         self.rng = rng
-        self._records: list[tuple[Path, int, Record]] = []
+        self._records: list[tuple[Path, int, RecordHeader]] = []
 
     def look(self) -> None:
         """Locate the log records before a round of flips, because corrupt headers would hide them."""
@@ -58,7 +58,7 @@ class Rot:
             table = memoryview(file.read(chunk_file.TABLE_SIZE)).cast("I")
         return [number for number, entry in enumerate(table) if entry]
 
-    def records(self) -> list[tuple[Path, int, Record]]:
+    def records(self) -> list[tuple[Path, int, RecordHeader]]:
         """Return all log records, including those behind a header that an earlier round corrupted."""
         found = []
         earlier = {(file, offset): record for file, offset, record in self._records}
@@ -70,7 +70,7 @@ class Rot:
                 offset += record.length
         return found
 
-    def _record(self, kind: int) -> tuple[Path, int, Record]:
+    def _record(self, kind: int) -> tuple[Path, int, RecordHeader]:
         found = [one for one in self._records if one[2].type == kind]
         return found[len(found) // 2]
 
@@ -123,7 +123,7 @@ class Rot:
         return flip("identity", path, self.rng.randrange(path.stat().st_size), self.rng)
 
     def identity_copy(self) -> Flip:
-        path = copy_of(self.data / identity.FILE)
+        path = mirror_path(self.data / identity.FILE)
         return flip("identity, copy", path, self.rng.randrange(path.stat().st_size), self.rng)
 
     def incarnation(self) -> Flip:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from curve_storage.playground import Playground, PlaygroundOptions, cleanup
-from curve_storage.playground.processes import alive, send
+from curve_storage.playground.processes import is_alive, send
 from curve_storage.units import GiB
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(400)]
@@ -179,7 +179,7 @@ def test_playground_down_cleans_up_after_crash(playground: Playground, curve: An
     started = time.monotonic()
     asyncio.run(playground.down())
     print(f"down after kill -9 of everything: {time.monotonic() - started:.1f} s")
-    assert not any(alive(known) for known in processes)
+    assert not any(is_alive(known) for known in processes)
     assert not os.path.ismount(mounted)
     assert not cleanup.loops_under(playground.directory) and not cleanup.fuse_mounts(playground.directory)
     assert not (playground.directory / "client.yaml").exists()

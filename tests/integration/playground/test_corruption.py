@@ -14,18 +14,18 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import CurveError
 from curve_storage.playground import Playground, PlaygroundOptions
-from curve_storage.playground.processes import alive, send
+from curve_storage.playground.processes import is_alive, send
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from tests.integration.playground.checker import Checker
-from tests.integration.playground.corruption import Flip, Rot
+from tests.integration.playground.corruption import CorruptionInjector, Flip
 from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.turns(4), pytest.mark.timeout(900)]
 
 POOL_SIZE = 2 * GiB
 VICTIM = "chunkserver2"
-LONGEST = 90.0
+STALL_TIMEOUT = 90.0
 # Seconds for which the cluster must stay healthy. Heartbeats are sent every second.
 STEADY = 3.5
 MET_AT_START = ("log", "hard", "checkpoint meta", "identity", "incarnation")
@@ -37,7 +37,7 @@ async def end(playground: Playground, name: str, number: signal.Signals) -> None
     known = playground.identity(name)
     assert known is not None and send(known, number)
     async with asyncio.timeout(30):
-        while alive(known):
+        while is_alive(known):
             await asyncio.sleep(0.05)
 
 
@@ -68,7 +68,7 @@ def named(told: str, found: Flip) -> bool:
     return (found.path.parent.name if found.kind == "checkpoint meta" else found.path.name) in told
 
 
-async def checkpointed(rot: Rot) -> None:
+async def checkpointed(rot: CorruptionInjector) -> None:
     async with asyncio.timeout(150):
         while not rot.checkpointed():
             await asyncio.sleep(0.5)
@@ -78,7 +78,7 @@ async def test_bit_flips_in_every_chunkserver_structure_are_repaired(playground:
     seed = random.randrange(1 << 30)
     print("seed", seed)
     rng = random.Random(seed)
-    rot = Rot(playground.layout().chunkserver_data(2), rng)
+    rot = CorruptionInjector(playground.layout().chunkserver_data(2), rng)
     log = playground.layout().logs / f"{VICTIM}.log"
     cluster = Cluster(load_client_config(playground.directory / "client.yaml"))
     try:
@@ -87,12 +87,12 @@ async def test_bit_flips_in_every_chunkserver_structure_are_repaired(playground:
         checker = Checker(AREAS, seed=seed)
         checker.start(volume)
         try:
-            await checker.progress(300, LONGEST)
+            await checker.progress(300, STALL_TIMEOUT)
             for number, flips in enumerate(rot.stopped()):
                 if flips[0] == rot.chunk_header:
                     await checkpointed(rot)
                 await end(playground, VICTIM, signal.SIGKILL if number == 0 else signal.SIGTERM)
-                await checker.stop(LONGEST)
+                await checker.stop(STALL_TIMEOUT)
                 rot.look()
                 done = [one() for one in flips]
                 before = log.stat().st_size
@@ -104,21 +104,21 @@ async def test_bit_flips_in_every_chunkserver_structure_are_repaired(playground:
                         assert named(told, one), f"{one} is not named in the log:\n{told}"
                 print(f"healthy after {seconds:.1f} s", flush=True)
                 checker.start(volume)
-                await checker.progress(200, LONGEST)
+                await checker.progress(200, STALL_TIMEOUT)
             # The replica may just have been rebuilt, so wait for a new checkpoint.
             await checkpointed(rot)
             rot.look()
             for one_more in rot.running():
                 found = one_more()
                 print(f"{found.kind}, while running: {found.path.relative_to(rot.data)} offset {found.offset}")
-            await checker.progress(200, LONGEST)
-            await checker.stop(LONGEST)
+            await checker.progress(200, STALL_TIMEOUT)
+            await checker.stop(STALL_TIMEOUT)
             await end(playground, VICTIM, signal.SIGKILL)
             seconds = await restart(playground, cluster, VICTIM)
             print(f"restarted on what rotted while it ran: healthy after {seconds:.1f} s")
             checker.start(volume)
-            await checker.progress(100, LONGEST)
-            await checker.stop(LONGEST)
+            await checker.progress(100, STALL_TIMEOUT)
+            await checker.stop(STALL_TIMEOUT)
             # With another chunkserver down, every quorum needs the repaired replica, so its data must be correct.
             await end(playground, "chunkserver1", signal.SIGKILL)
             await checker.verify(volume)

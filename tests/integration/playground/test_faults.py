@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.turns(3), pytest.mark.timeout(400)]
 
 UP_TIMEOUT = 180.0
 # Far above the latency target, because this is not a benchmark and the machine may be busy.
-LONGEST = 60.0
+STALL_TIMEOUT = 60.0
 PER_CHUNK = CHUNK_SIZE // BLOCK_SIZE
 AREAS = [(n * PER_CHUNK + 50, 128) for n in range(0, 60, 4)]
 
@@ -39,11 +39,11 @@ async def loaded(playground: Playground, path: str) -> AsyncIterator[tuple[Clust
         checker = Checker(AREAS, seed=7)
         checker.start(volume)
         try:
-            await checker.progress(300, LONGEST)
+            await checker.progress(300, STALL_TIMEOUT)
             checker.stalls.gap = checker.stalls.slowest = 0.0
             yield cluster, volume, checker
-            await checker.progress(300, LONGEST)
-            await checker.stop(LONGEST)
+            await checker.progress(300, STALL_TIMEOUT)
+            await checker.stop(STALL_TIMEOUT)
             await checker.verify(volume)
         finally:
             await checker.abandon()
@@ -69,9 +69,9 @@ async def healthy(cluster: Cluster) -> None:
 async def busiest_chunkserver(cluster: Cluster, playground: Playground) -> str:
     """The playground's name of the chunkserver that leads the most copysets."""
     reply = await cluster.mds.topology.ListChunkServers(mds_pb2.ListChunkServersRequest(), timeout=10)
-    most = max(reply.chunkservers, key=lambda c: c.leaders)
-    assert most.leaders > 0
-    return f"chunkserver{most.server.removeprefix('server')}"
+    limit = max(reply.chunkservers, key=lambda c: c.leaders)
+    assert limit.leaders > 0
+    return f"chunkserver{limit.server.removeprefix('server')}"
 
 
 async def test_io_continues_after_leader_chunkserver_is_killed(playground: Playground) -> None:
@@ -79,7 +79,7 @@ async def test_io_continues_after_leader_chunkserver_is_killed(playground: Playg
         victim = await busiest_chunkserver(cluster, playground)
         known = playground.identity(victim)
         assert known is not None and send(known, signal.SIGKILL)
-        await checker.progress(300, LONGEST)
+        await checker.progress(300, STALL_TIMEOUT)
         print(f"kill -9 of {victim}: longest stall {checker.stalls.gap:.2f} s, slowest {checker.stalls.slowest:.2f} s")
         await playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT)
         await healthy(cluster)
@@ -92,11 +92,11 @@ async def test_io_continues_while_leader_chunkserver_is_paused(playground: Playg
         assert known is not None and send(known, signal.SIGSTOP)
         try:
             await asyncio.sleep(10)
-            print(f"10 s SIGSTOP of {victim}: longest stall {checker.stalls.gap:.2f} s, now {volume.stalled()}")
-            await checker.progress(100, LONGEST)
+            print(f"10 s SIGSTOP of {victim}: longest stall {checker.stalls.gap:.2f} s, now {volume.stall_reason()}")
+            await checker.progress(100, STALL_TIMEOUT)
         finally:
             os.kill(known.pid, signal.SIGCONT)
-        await checker.progress(300, LONGEST)
+        await checker.progress(300, STALL_TIMEOUT)
         print(f"all of it: longest stall {checker.stalls.gap:.2f} s, slowest {checker.stalls.slowest:.2f} s")
         await healthy(cluster)
 
@@ -107,12 +107,12 @@ async def test_io_continues_after_mds_leader_is_killed(playground: Playground) -
         known = playground.identity(leader)
         assert known is not None and send(known, signal.SIGKILL)
         # I/O to segments that the client already knows does not need the MDS.
-        await checker.progress(500, LONGEST)
+        await checker.progress(500, STALL_TIMEOUT)
         print(f"kill -9 of the leading MDS {leader}: longest stall of known segments {checker.stalls.gap:.2f} s")
         # Requests to the MDS succeed again after the election.
-        async with asyncio.timeout(LONGEST):
+        async with asyncio.timeout(STALL_TIMEOUT):
             await cluster.mds.namespace.GetVolume(
-                mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path="/kill-mds")), timeout=LONGEST
+                mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(path="/kill-mds")), timeout=STALL_TIMEOUT
             )
         await playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT)
         await healthy(cluster)
@@ -123,8 +123,8 @@ async def test_io_to_allocated_segments_continues_without_mds_and_etcd(playgroun
         for name in ("etcd", "mds1", "mds2", "mds3"):
             known = playground.identity(name)
             assert known is not None and send(known, signal.SIGKILL)
-        await checker.progress(1000, LONGEST)
+        await checker.progress(1000, STALL_TIMEOUT)
         print(f"without MDS and etcd: longest stall of known segments {checker.stalls.gap:.2f} s")
-        assert volume.stalled() is None
+        assert volume.stall_reason() is None
         await playground.up(PlaygroundOptions(), timeout=UP_TIMEOUT)
         await healthy(cluster)

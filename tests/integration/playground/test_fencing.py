@@ -18,7 +18,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(300)]
 OLD, NEW, LATE = (bytes([value]) * BLOCK_SIZE for value in (1, 2, 3))
 CHUNKS = 8
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ async def test_late_writes_of_the_old_node_are_refused(cluster: Cluster) -> None
     assert await attach(cluster, path, "node-a") == first
     with pytest.raises(InUse, match="node-a"):
         await attach(cluster, path, "node-b")
-    old = await BlockVolume.open(cluster, path=path, epoch=first, patience=PATIENCE)
+    old = await BlockVolume.open(cluster, path=path, epoch=first, timeout=TIMEOUT)
     await everywhere(old, OLD)
 
     # Control case: without a new epoch, the same late write succeeds.
@@ -61,7 +61,7 @@ async def test_late_writes_of_the_old_node_are_refused(cluster: Cluster) -> None
 
     second = await attach(cluster, path, "node-b", force=True)
     assert second > first
-    new = await BlockVolume.open(cluster, path=path, epoch=second, patience=PATIENCE)
+    new = await BlockVolume.open(cluster, path=path, epoch=second, timeout=TIMEOUT)
     assert await held(new) == {OLD}
 
     fenced = asyncio.Event()
@@ -74,7 +74,7 @@ async def test_late_writes_of_the_old_node_are_refused(cluster: Cluster) -> None
     await everywhere(new, NEW)
     assert await held(new) == {NEW}
     with pytest.raises(Fenced):
-        await BlockVolume.open(cluster, path=path, epoch=first, patience=PATIENCE)
+        await BlockVolume.open(cluster, path=path, epoch=first, timeout=TIMEOUT)
     await new.close()
     await old.close()
     await cluster.mds.namespace.ReleaseVolume(
@@ -87,9 +87,9 @@ async def test_fenced_node_cannot_write_to_segment_it_has_not_used_before(cluste
     path = "/moved-empty"
     await cluster.mds.namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=path, size=GiB), timeout=30)
     first = await attach(cluster, path, "node-a")
-    old = await BlockVolume.open(cluster, path=path, epoch=first, patience=PATIENCE)
+    old = await BlockVolume.open(cluster, path=path, epoch=first, timeout=TIMEOUT)
     second = await attach(cluster, path, "node-b", force=True)
-    new = await BlockVolume.open(cluster, path=path, epoch=second, patience=PATIENCE)
+    new = await BlockVolume.open(cluster, path=path, epoch=second, timeout=TIMEOUT)
     await everywhere(new, NEW)
     with pytest.raises(Fenced):
         await old.write(0, LATE)

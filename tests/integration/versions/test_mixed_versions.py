@@ -37,7 +37,7 @@ from tests.support.waiting import WaitTimeout
 OLD = releases()[-1]
 NEW = ""
 CHUNKS = 2
-LONGEST = 20.0
+MAX_REQUEST_SECONDS = 20.0
 """Seconds that one request may take during a rolling restart, on a busy machine."""
 
 
@@ -62,9 +62,9 @@ class Daemon:
                 env=os.environ | path, stdout=output, stderr=output,
             )  # fmt: skip
 
-    def ready(self, patience: float = 60.0) -> None:
+    def ready(self, timeout: float = 60.0) -> None:
         """Wait until the readiness probe succeeds."""
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         while True:
             try:
                 with urllib.request.urlopen(f"http://{self._http}/readyz", timeout=5):
@@ -119,7 +119,7 @@ class Load:
         return result
 
 
-class Versions:
+class MixedVersionCluster:
     """Two MDS processes and three chunkservers, each of which may run a different release."""
 
     def __init__(self, root: Path, etcd: EtcdCluster) -> None:
@@ -153,9 +153,9 @@ class Versions:
     async def status(self) -> pb.StatusReply:
         return await self.cluster.mds.admin.GetStatus(pb.Empty(), timeout=5)
 
-    async def whole(self, patience: float = 60.0) -> pb.StatusReply:
+    async def whole(self, timeout: float = 60.0) -> pb.StatusReply:
         """Wait until the cluster is healthy, with all members and a leader in every copyset."""
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         found: Any = None
         while time.monotonic() < deadline:
             try:
@@ -165,7 +165,7 @@ class Versions:
             except CurveError as error:
                 found = error
             await asyncio.sleep(0.2)
-        raise WaitTimeout(f"not healthy after {patience:.0f} s: {found}")
+        raise WaitTimeout(f"not healthy after {timeout:.0f} s: {found}")
 
     async def exchange(self, release: str, *daemons: Daemon) -> pb.StatusReply:
         """Restart the daemons with the given release, one at a time as in a rollout."""
@@ -178,8 +178,8 @@ class Versions:
 
 
 @pytest.fixture
-async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[Versions]:
-    made = Versions(tmp_path, etcd)
+async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[MixedVersionCluster]:
+    made = MixedVersionCluster(tmp_path, etcd)
     yield made
     await made.cluster.close()
     for daemon in (*made.mds, *made.disks):
@@ -195,7 +195,7 @@ async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[Versions]
     "storage_daemon/curve_storage/consensus/wal/record.py", "storage_daemon/curve_storage/consensus/host/codec.py",
 )  # fmt: skip
 @pytest.mark.timeout(400)
-async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions: Versions) -> None:
+async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions: MixedVersionCluster) -> None:
     mds, disks = versions.mds, versions.disks
     for daemon in (*mds, *disks):
         daemon.start(OLD)
@@ -229,7 +229,7 @@ async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions
     print(f"longest wait of I/O during {load.requests} requests: {load.longest:.1f} s")
     for offset in load.content:
         await load.check(offset)
-    if load.longest >= LONGEST:
+    if load.longest >= MAX_REQUEST_SECONDS:
         raise WaitTimeout(f"a request waited {load.longest:.1f} s")
     await volume.close()
 
@@ -247,8 +247,8 @@ async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions
     assert (await versions.whole()).feature_level.level == LEVEL
 
 
-async def _until(work: Any, patience: float = 60.0) -> Any:
-    deadline = time.monotonic() + patience
+async def _until(work: Any, timeout: float = 60.0) -> Any:
+    deadline = time.monotonic() + timeout
     while True:
         try:
             return await work()
@@ -261,8 +261,8 @@ async def _until(work: Any, patience: float = 60.0) -> Any:
         await asyncio.sleep(0.3)
 
 
-async def _until_text(path: Path, text: str, patience: float = 30.0) -> None:
-    deadline = time.monotonic() + patience
+async def _until_text(path: Path, text: str, timeout: float = 30.0) -> None:
+    deadline = time.monotonic() + timeout
     while text not in path.read_text():
         if time.monotonic() >= deadline:
             raise WaitTimeout(path.read_text()[-2000:])

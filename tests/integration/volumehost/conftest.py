@@ -29,17 +29,17 @@ from tests.support import file_volume_process
 from tests.support.waiting import WaitTimeout
 
 MiB = 1 << 20
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
-def until(check: Callable[[], Any], what: str, patience: float = PATIENCE) -> Any:
-    deadline = time.monotonic() + patience
+def until(check: Callable[[], Any], what: str, timeout: float = TIMEOUT) -> Any:
+    deadline = time.monotonic() + timeout
     while True:
         found = check()
         if found:
             return found
         if time.monotonic() > deadline:
-            raise WaitTimeout(f"not within {patience} s: {what}")
+            raise WaitTimeout(f"not within {timeout} s: {what}")
         time.sleep(0.05)
 
 
@@ -161,7 +161,7 @@ class Node:
 
     # -- calls
 
-    def call(self, method: str, request: Any, timeout: float = PATIENCE) -> Any:
+    def call(self, method: str, request: Any, timeout: float = TIMEOUT) -> Any:
         """Call a gRPC method of the volume host, raising its error as a CurveError."""
         if self._channel is None:
             self._channel = grpc.insecure_channel(
@@ -187,7 +187,7 @@ class Node:
         assert self.host is not None
         # The volume host may be in its own mount namespace.
         table = mountinfo.mounts(self.host.pid)
-        mounted = mountinfo.visible(self.root / "volumes" / str(volume_id) / "mount", table)
+        mounted = mountinfo.find_topmost(self.root / "volumes" / str(volume_id) / "mount", table)
         for device in loop.bound_devices():
             if mounted is not None and str(device.path) == attachment.device:
                 self.connections[device] = mounted.device[1]
@@ -235,9 +235,9 @@ class Node:
         until(lambda: self.call("Stats", pb.StatsRequest(volume_id=1)).writes > before + 500, "fio writes")
         return process
 
-    def fio_result(self, process: subprocess.Popen[str], patience: float = 120) -> float:
+    def fio_result(self, process: subprocess.Popen[str], timeout: float = 120) -> float:
         """Wait for fio, assert that it saw no error and return its slowest request in seconds."""
-        out, err = process.communicate(timeout=patience)
+        out, err = process.communicate(timeout=timeout)
         assert process.returncode == 0, out[-3000:] + err[-3000:]
         job = json.loads(out[out.index("{") :])["jobs"][0]
         assert job["error"] == 0
@@ -266,7 +266,7 @@ class Node:
                 os.kill(pid, signal.SIGKILL)
         # Abort the FUSE connections before waiting: a device without a server blocks these processes and every sync(2).
         for device, connection in self.connections.items():
-            if loop.known(device.number, device.sequence) is not None:
+            if loop.find_binding(device.number, device.sequence) is not None:
                 fuse_abort.abort(connection)
         for process in daemons:
             process.wait(20)

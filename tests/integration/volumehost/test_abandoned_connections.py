@@ -45,12 +45,12 @@ def contained(
     attachment = node.attach(1)
     node.run("mkfs.ext4", "-q", "-F", attachment.device)
     # This directory is outside the shared mount, so mounts on it do not propagate.
-    folder = tmp_path_factory.mktemp("inside")
+    directory = tmp_path_factory.mktemp("inside")
     inside = ("nsenter", f"--mount=/proc/{node.host.pid}/ns/mnt")
-    node.run(*inside, "mount", "-o", "commit=600", attachment.device, folder)
+    node.run(*inside, "mount", "-o", "commit=600", attachment.device, directory)
     (node.logs / "data").write_bytes(DATA)
-    node.run(*inside, "cp", node.logs / "data", folder / "file")
-    assert not any(entry.target == folder for entry in mountinfo.mounts()), "it is mounted outside, too"
+    node.run(*inside, "cp", node.logs / "data", directory / "file")
+    assert not any(entry.target == directory for entry in mountinfo.mounts()), "it is mounted outside, too"
     node.kill_host()
     node.until(lambda: node.data_processes(spares=True) == [attachment.pid], "the data process is alone")
     return node, attachment
@@ -104,12 +104,12 @@ def test_new_data_process_completes_flush_of_deadlocked_predecessor(
     node.start_host()
     node.until(lambda: gone(attachment.pid), "the data process ends")
     assert node.healthy(1).device == attachment.device
-    folder = tmp_path / "fs"
-    folder.mkdir()
-    node.run("mount", attachment.device, folder)
-    node.mounted.append(folder)
-    assert (folder / "file").read_bytes() == DATA
-    node.run("sync", "-f", folder)
-    node.unmount(folder)
+    directory = tmp_path / "fs"
+    directory.mkdir()
+    node.run("mount", attachment.device, directory)
+    node.mounted.append(directory)
+    assert (directory / "file").read_bytes() == DATA
+    node.run("sync", "-f", directory)
+    node.unmount(directory)
     node.call("Detach", pb.DetachRequest(volume_id=1))
     assert not bound(attachment)

@@ -16,7 +16,7 @@ import pytest
 from curve_csi.block import filesystem
 from curve_csi.block.node import NodeService
 from curve_csi.host import mounts
-from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_storage.errors import FailedPrecondition, Internal, Unavailable
@@ -29,10 +29,10 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(240)]
 class Staging:
     """Stages the volumes of `node` below `folder` through the CSI node service."""
 
-    def __init__(self, node: Any, service: NodeService, folder: Path) -> None:
+    def __init__(self, node: Any, service: NodeService, directory: Path) -> None:
         self.node = node
         self.service = service
-        self.folder = folder
+        self.folder = directory
 
     def path(self, volume: int) -> Path:
         return self.folder / str(volume) / "globalmount"
@@ -77,7 +77,7 @@ async def staging(make_node: Callable[..., Any], tmp_path: Path) -> AsyncIterato
     node = make_node(delay=0)
     for volume in (1, 2):
         node.create(volume, 320 * MiB)
-    host = VolumeHost(str(node.root / "host.sock"))
+    host = VolumeHostClient(str(node.root / "host.sock"))
     made = Staging(node, NodeService(host, FixedNodes({"n1": ""}), "n1", "test"), tmp_path / "staging")
     made.folder.mkdir()
     yield made

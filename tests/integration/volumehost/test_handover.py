@@ -25,15 +25,15 @@ Host = subprocess.Popen[bytes]
 class Pods:
     """The volume hosts of one node, with a volume under a verifying fio workload."""
 
-    def __init__(self, node: Any, folder: Path, hand_over: float = 60.0) -> None:
+    def __init__(self, node: Any, directory: Path, hand_over: float = 60.0) -> None:
         self.node = node
         node.contain_host()
         node.start_keeper()
         self.first = self.start(hand_over)
         self.await_ready(self.first)
         node.create(1, 256 << 20)
-        node.format_and_mount(node.attach(1).device, folder / "fs")
-        self.fio = node.fio(folder / "fs", 600)
+        node.format_and_mount(node.attach(1).device, directory / "fs")
+        self.fio = node.fio(directory / "fs", 600)
 
     def start(self, hand_over: float = 60.0, devices: Path | None = None, **changed: Any) -> Host:
         node = self.node

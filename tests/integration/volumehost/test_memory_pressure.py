@@ -59,7 +59,7 @@ def make_group() -> Iterator[Callable[[int], Path]]:
             time.sleep(0.1)
 
 
-def held(pid: int, field: str) -> str:
+def status_field(pid: int, field: str) -> str:
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(line for line in lines if line.startswith(field)).split()[1]
 
@@ -68,7 +68,7 @@ def test_missing_capabilities_are_reported_in_log_and_status(make_node: Callable
     node = make_node()
     node.create(1, 64 * MiB)
     attachment = node.attach(1)
-    allowed = bool(int(held(attachment.pid, "CapEff"), 16) >> CAP_SYS_RESOURCE & 1)
+    allowed = bool(int(status_field(attachment.pid, "CapEff"), 16) >> CAP_SYS_RESOURCE & 1)
     protected = int(Path(f"/proc/{attachment.pid}/oom_score_adj").read_text()) == -1000
     said = [line for line in attachment.warnings if "I/O flusher" in line or "OOM killer" in line]
     assert len(said) == 2 * (not allowed), attachment.warnings
@@ -80,21 +80,21 @@ def test_missing_capabilities_are_reported_in_log_and_status(make_node: Callable
     assert attachment.health == pb.HEALTH_HEALTHY
 
 
-def attached(make_node: Callable[..., Any], folder: Path) -> tuple[Any, pb.Attachment]:
+def attached(make_node: Callable[..., Any], directory: Path) -> tuple[Any, pb.Attachment]:
     """Return a node whose volume 1 is mounted at `folder`, and the attachment."""
     node = make_node()
     node.create(1, 256 * MiB)
     attachment = node.attach(1)
-    node.format_and_mount(attachment.device, folder)
+    node.format_and_mount(attachment.device, directory)
     return node, attachment
 
 
-def write_from(group: Path, node: Any, folder: Path, source: Path) -> None:
+def write_from(group: Path, node: Any, directory: Path, source: Path) -> None:
     """Write and sync SIZE bytes (ten copies of `source`) from a process in the cgroup. Fail on any error."""
     source.write_bytes(os.urandom(SIZE // 10))
     script = (
         f"echo $$ > {group}/cgroup.procs && exec "
-        f"sh -c 'for i in 0 1 2 3 4 5 6 7 8 9; do cat {source}; done > {folder}/big && sync -f {folder}/big'"
+        f"sh -c 'for i in 0 1 2 3 4 5 6 7 8 9; do cat {source}; done > {directory}/big && sync -f {directory}/big'"
     )
     writer = subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     node.background.append(writer)
@@ -104,25 +104,25 @@ def write_from(group: Path, node: Any, folder: Path, source: Path) -> None:
     print(f"{SIZE // MiB} MiB through a group of {LIMIT // MiB} MiB in {time.monotonic() - started:.1f} s")
 
 
-def compare(node: Any, device: str, folder: Path, source: Path) -> None:
+def compare(node: Any, device: str, directory: Path, source: Path) -> None:
     """Remount to empty the page cache, and assert that the device holds what was written."""
-    assert (folder / "big").stat().st_size == SIZE
-    node.unmount(folder)
-    subprocess.run(["mount", device, str(folder)], check=True)
-    node.mounted.append(folder)
+    assert (directory / "big").stat().st_size == SIZE
+    node.unmount(directory)
+    subprocess.run(["mount", device, str(directory)], check=True)
+    node.mounted.append(directory)
     expected = hashlib.sha256(source.read_bytes() * 10).hexdigest()
-    assert hashlib.sha256((folder / "big").read_bytes()).hexdigest() == expected
-    node.unmount(folder)
+    assert hashlib.sha256((directory / "big").read_bytes()).hexdigest() == expected
+    node.unmount(directory)
 
 
 def test_dirty_pages_of_small_cgroup_are_written_back(
     make_node: Callable[..., Any], tmp_path: Path, make_group: Callable[[int], Path]
 ) -> None:
-    folder = tmp_path / "fs"
-    node, attachment = attached(make_node, folder)
-    assert int(held(attachment.pid, "VmLck")) * 1024 > 32 * MiB, "the data process has not locked its memory"
-    write_from(make_group(LIMIT), node, folder, tmp_path / "source")
-    compare(node, attachment.device, folder, tmp_path / "source")
+    directory = tmp_path / "fs"
+    node, attachment = attached(make_node, directory)
+    assert int(status_field(attachment.pid, "VmLck")) * 1024 > 32 * MiB, "the data process has not locked its memory"
+    write_from(make_group(LIMIT), node, directory, tmp_path / "source")
+    compare(node, attachment.device, directory, tmp_path / "source")
     after = node.healthy(1)
     assert (after.takeovers, after.pid) == (0, attachment.pid), "it was killed on the way"
 
@@ -131,11 +131,11 @@ def test_dirty_pages_are_written_back_when_data_process_is_memory_limited(
     make_node: Callable[..., Any], tmp_path: Path, make_group: Callable[[int], Path]
 ) -> None:
     """The data process may be OOM-killed repeatedly. Its in-flight requests then pass to its successor."""
-    folder = tmp_path / "fs"
-    node, attachment = attached(make_node, folder)
+    directory = tmp_path / "fs"
+    node, attachment = attached(make_node, directory)
     # The limit applies only to new allocations; existing memory stays charged to the previous cgroup.
     tight = make_group(TIGHT)
     (tight / "cgroup.procs").write_text(str(attachment.pid))
-    write_from(make_group(LIMIT), node, folder, tmp_path / "source")
-    compare(node, attachment.device, folder, tmp_path / "source")
+    write_from(make_group(LIMIT), node, directory, tmp_path / "source")
+    compare(node, attachment.device, directory, tmp_path / "source")
     print(f"takeovers: {node.healthy(1).takeovers}")

@@ -165,7 +165,7 @@ def test_device_recovers_after_second_writer_opens_volume_at_same_epoch(node: No
 
     async def steal() -> None:
         cluster = Cluster(load_client_config(node.client))
-        thief = await BlockVolume.open(cluster, volume_id=attachment.volume_id, patience=60.0)
+        thief = await BlockVolume.open(cluster, volume_id=attachment.volume_id, timeout=60.0)
         await thief.write(0, b"\2" * 4096)
         await thief.close()
         await cluster.close()
@@ -226,7 +226,7 @@ def test_volume_is_fenced_by_another_machine_with_same_node_name(node: Node) -> 
 
     async def clone() -> None:
         cluster = Cluster(load_client_config(node.client), host="a clone")
-        opened = await BlockVolume.open(cluster, volume_id=attachment.volume_id, epoch=granted.epoch, patience=60.0)
+        opened = await BlockVolume.open(cluster, volume_id=attachment.volume_id, epoch=granted.epoch, timeout=60.0)
         await opened.write(0, b"\2" * 4096)
         await opened.close()
         await cluster.close()

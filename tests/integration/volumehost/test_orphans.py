@@ -57,7 +57,7 @@ def assert_readable(node: Any) -> None:
     node.run("dd", f"if={node.healthy(1).device}", "of=/dev/null", "bs=4k", "count=1", "iflag=direct")
 
 
-def attach_anew(node: Any) -> pb.Attachment:
+def reattach(node: Any) -> pb.Attachment:
     node.call("Detach", pb.DetachRequest(volume_id=1))
     return node.attach(1)
 
@@ -67,7 +67,7 @@ def test_orphaned_data_process_waits_for_late_volume_host(make_node: Callable[..
     kill_host_and_keeper(node)
     orphan.wake()
     node.start_keeper()
-    time.sleep(lifecycle._ORPHAN + 2)
+    time.sleep(lifecycle._ORPHAN_TIMEOUT + 2)
     node.start_host()
     assert_readable(node)
 
@@ -105,7 +105,7 @@ def test_obsolete_orphan_does_not_remove_socket_of_later_attachment(make_node: C
     node.healthy(1)
     orphan.wake()
     orphan.signal(signal.SIGSTOP)
-    attach_anew(node)
+    reattach(node)
     (upgraded,) = node.call("Upgrade", pb.UpgradeRequest()).upgraded
     node.kill_host()
     orphan.signal(signal.SIGCONT)
@@ -119,7 +119,7 @@ def test_obsolete_orphan_does_not_pass_dead_connection_to_descriptor_keeper(make
     node.kill_host()
     node.start_host()
     node.healthy(1)
-    pid = attach_anew(node).pid
+    pid = reattach(node).pid
     orphan.wake()
     kill_host_and_keeper(node)
     node.start_keeper()

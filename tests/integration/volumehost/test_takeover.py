@@ -23,16 +23,16 @@ MiB = 1 << 20
 def prepare(node: Any, tmp_path: Path) -> tuple[pb.Attachment, Path]:
     node.create(1, 256 * MiB)
     attachment = node.attach(1)
-    folder = tmp_path / "fs"
-    node.format_and_mount(attachment.device, folder)
-    return attachment, folder
+    directory = tmp_path / "fs"
+    node.format_and_mount(attachment.device, directory)
+    return attachment, directory
 
 
-def finish(node: Any, attachment: pb.Attachment, folder: Path) -> None:
+def finish(node: Any, attachment: pb.Attachment, directory: Path) -> None:
     """Unmount, check the file system on the device and, after the detach, in the backing file."""
     from subprocess import run
 
-    node.unmount(folder)
+    node.unmount(directory)
     checked = run(["e2fsck", "-fn", attachment.device], capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout
     node.call("Detach", pb.DetachRequest(volume_id=1))
@@ -53,8 +53,8 @@ def replaced(node: Any, old: int) -> pb.Attachment:
 
 def test_io_continues_when_data_process_is_killed(make_node: Callable[..., Any], tmp_path: Path) -> None:
     node = make_node()
-    attachment, folder = prepare(node, tmp_path)
-    fio = node.fio(folder, 12)
+    attachment, directory = prepare(node, tmp_path)
+    fio = node.fio(directory, 12)
     pid = attachment.pid
     for _ in range(4):
         time.sleep(1.5)
@@ -64,14 +64,14 @@ def test_io_continues_when_data_process_is_killed(make_node: Callable[..., Any],
     print(f"longest stall with the data process killed 4 times: {stall * 1e3:.0f} ms")
     found = node.one(1)
     assert found.takeovers >= 4
-    finish(node, attachment, folder)
+    finish(node, attachment, directory)
 
 
 def test_restarted_volume_host_adopts_running_data_process(make_node: Callable[..., Any], tmp_path: Path) -> None:
     """Outside a container, the data process outlives its volume host."""
     node = make_node()
-    attachment, folder = prepare(node, tmp_path)
-    fio = node.fio(folder, 8)
+    attachment, directory = prepare(node, tmp_path)
+    fio = node.fio(directory, 8)
     for _ in range(2):
         time.sleep(1)
         node.kill_host()
@@ -82,7 +82,7 @@ def test_restarted_volume_host_adopts_running_data_process(make_node: Callable[.
         assert (found.pid, found.takeovers, found.device) == (attachment.pid, 0, attachment.device)
     stall = node.fio_result(fio)
     print(f"longest stall with the host killed twice: {stall * 1e3:.0f} ms")
-    finish(node, attachment, folder)
+    finish(node, attachment, directory)
 
 
 def test_io_continues_when_volume_host_and_data_process_are_killed(
@@ -90,8 +90,8 @@ def test_io_continues_when_volume_host_and_data_process_are_killed(
 ) -> None:
     """In a container, the data processes die with the volume host, and the next volume host replaces them."""
     node = make_node()
-    attachment, folder = prepare(node, tmp_path)
-    fio = node.fio(folder, 10)
+    attachment, directory = prepare(node, tmp_path)
+    fio = node.fio(directory, 10)
     pid = attachment.pid
     for _ in range(2):
         time.sleep(1)
@@ -101,13 +101,13 @@ def test_io_continues_when_volume_host_and_data_process_are_killed(
         pid = replaced(node, pid).pid
     stall = node.fio_result(fio)
     print(f"longest stall with host and data process killed twice: {stall * 1e3:.0f} ms")
-    finish(node, attachment, folder)
+    finish(node, attachment, directory)
 
 
 def test_io_continues_during_live_upgrade_of_data_process(make_node: Callable[..., Any], tmp_path: Path) -> None:
     node = make_node()
-    attachment, folder = prepare(node, tmp_path)
-    fio = node.fio(folder, 8)
+    attachment, directory = prepare(node, tmp_path)
+    fio = node.fio(directory, 8)
     pid, stalls = attachment.pid, []
     for _ in range(3):
         time.sleep(0.5)
@@ -121,7 +121,7 @@ def test_io_continues_during_live_upgrade_of_data_process(make_node: Callable[..
     print(f"upgrade stalls {stalls} ms, longest write {longest * 1e3:.0f} ms")
     assert node.one(1).takeovers == 0
     assert node.data_processes() == [pid]
-    finish(node, attachment, folder)
+    finish(node, attachment, directory)
 
 
 def test_volume_host_killed_during_upgrade_leaves_one_data_process(
@@ -129,8 +129,8 @@ def test_volume_host_killed_during_upgrade_leaves_one_data_process(
 ) -> None:
     """The next volume host finds two data processes and keeps the one that is serving."""
     node = make_node()
-    attachment, folder = prepare(node, tmp_path)
-    fio = node.fio(folder, 6)
+    attachment, directory = prepare(node, tmp_path)
+    fio = node.fio(directory, 6)
     with ThreadPoolExecutor(1) as caller:
         caller.submit(node.call, "Upgrade", pb.UpgradeRequest())
         node.until(lambda: len(node.data_processes()) == 2, "the successor is started")
@@ -138,7 +138,7 @@ def test_volume_host_killed_during_upgrade_leaves_one_data_process(
     node.start_host()
     node.until(lambda: node.data_processes() == [node.healthy(1).pid], "one data process is left")
     node.fio_result(fio)
-    finish(node, attachment, folder)
+    finish(node, attachment, directory)
 
 
 def starting_successor(node: Any) -> int:
@@ -182,8 +182,8 @@ def test_starting_data_process_keeps_volume_alive_when_host_and_keeper_die(make_
 def test_restarted_keeper_regains_descriptor_from_data_process(make_node: Callable[..., Any], tmp_path: Path) -> None:
     """The volume then survives the next crash of its data process."""
     node = make_node()
-    attachment, folder = prepare(node, tmp_path)
-    fio = node.fio(folder, 8)
+    attachment, directory = prepare(node, tmp_path)
+    fio = node.fio(directory, 8)
     node.keeper.kill()
     node.keeper.wait(10)
     node.start_keeper()
@@ -207,20 +207,20 @@ def test_restarted_keeper_regains_descriptor_from_data_process(make_node: Callab
     replaced(node, attachment.pid)
     stall = node.fio_result(fio)
     print(f"longest stall with the keeper replaced, then the data process killed: {stall * 1e3:.0f} ms")
-    finish(node, attachment, folder)
+    finish(node, attachment, directory)
 
 
 def test_stopped_data_process_is_replaced(make_node: Callable[..., Any], tmp_path: Path) -> None:
     node = make_node()
-    attachment, folder = prepare(node, tmp_path)
-    fio = node.fio(folder, 8)
+    attachment, directory = prepare(node, tmp_path)
+    fio = node.fio(directory, 8)
     os.kill(attachment.pid, signal.SIGSTOP)
     found = replaced(node, attachment.pid)
     assert found.takeovers == 1
     stall = node.fio_result(fio)
     assert stall > 2, "the process was not stopped under I/O"
     print(f"longest stall with the data process stopped (watchdog 3 s): {stall * 1e3:.0f} ms")
-    finish(node, attachment, folder)
+    finish(node, attachment, directory)
 
 
 def test_loop_device_is_kept_when_volume_host_container_is_replaced(
@@ -233,8 +233,8 @@ def test_loop_device_is_kept_when_volume_host_container_is_replaced(
     node.contain_host()
     node.start_keeper()
     node.start_host()
-    attachment, folder = prepare(node, tmp_path)
-    fio = node.fio(folder, 8)
+    attachment, directory = prepare(node, tmp_path)
+    fio = node.fio(directory, 8)
     node.kill_host()
     os.kill(attachment.pid, signal.SIGKILL)
     node.start_host()
@@ -246,4 +246,4 @@ def test_loop_device_is_kept_when_volume_host_container_is_replaced(
     assert node.attach(1).device == attachment.device
     stall = node.fio_result(fio)
     print(f"longest stall with the host's container replaced: {stall * 1e3:.0f} ms")
-    finish(node, attachment, folder)
+    finish(node, attachment, directory)

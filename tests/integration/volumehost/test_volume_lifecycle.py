@@ -92,13 +92,13 @@ def test_attach_with_newer_epoch_replaces_attachment_unless_mounted(node: Any, t
 def test_detach_refuses_while_in_use(node: Any, tmp_path: Path) -> None:
     node.create(1, 64 * MiB)
     device = node.attach(1).device
-    folder = tmp_path / "fs"
-    node.format_and_mount(device, folder)
+    directory = tmp_path / "fs"
+    node.format_and_mount(device, directory)
     with pytest.raises(InUse, match="mounted or held open"):
         node.call("Detach", pb.DetachRequest(volume_id=1))
-    (folder / "still").write_text("works")
-    command("sync", "-f", folder)
-    node.unmount(folder)
+    (directory / "still").write_text("works")
+    command("sync", "-f", directory)
+    node.unmount(directory)
     # Hold the device open, like a pod with a raw block volume.
     holder = os.open(device, os.O_RDWR)
     try:
@@ -134,27 +134,27 @@ def test_mounted_volume_can_be_resized_online(node: Any, tmp_path: Path) -> None
     """Uses XFS, because growing ext4 online needs CAP_SYS_RESOURCE, which some containers lack."""
     path = node.create(1, 320 * MiB)
     device = node.attach(1).device
-    folder = tmp_path / "fs"
+    directory = tmp_path / "fs"
     command("mkfs.xfs", "-q", device)
-    folder.mkdir()
-    command("mount", device, folder)
-    node.mounted.append(folder)
-    (folder / "before").write_bytes(os.urandom(MiB))
+    directory.mkdir()
+    command("mount", device, directory)
+    node.mounted.append(directory)
+    (directory / "before").write_bytes(os.urandom(MiB))
     with pytest.raises(OutOfRange):
         node.call("Resize", pb.ResizeRequest(volume_id=1, size=640 * MiB))
     os.truncate(path, 640 * MiB)
     resized = node.call("Resize", pb.ResizeRequest(volume_id=1, size=640 * MiB)).attachment
     assert resized.size == 640 * MiB and resized.device == device
     assert command("blockdev", "--getsize64", device).stdout.strip() == str(640 * MiB)
-    command("xfs_growfs", folder)
-    assert node.call("FilesystemStats", pb.FilesystemStatsRequest(path=str(folder))).total_bytes > 500 * MiB
+    command("xfs_growfs", directory)
+    assert node.call("FilesystemStats", pb.FilesystemStatsRequest(path=str(directory))).total_bytes > 500 * MiB
     data = os.urandom(MiB)
-    with open(folder / "after", "wb") as file:
+    with open(directory / "after", "wb") as file:
         # Write more than the volume could hold before.
         for _ in range(330):
             file.write(data)
         os.fsync(file.fileno())
-    node.unmount(folder)
+    node.unmount(directory)
     command("xfs_repair", "-n", device)
     node.call("Detach", pb.DetachRequest(volume_id=1))
 
@@ -237,8 +237,8 @@ def test_volume_host_start_removes_unused_orphaned_devices_and_reports_used_ones
     for volume_id in (1, 2):
         node.create(volume_id, 64 * MiB)
     unused, used = node.attach(1), node.attach(2)
-    folder = tmp_path / "fs"
-    node.format_and_mount(used.device, folder)
+    directory = tmp_path / "fs"
+    node.format_and_mount(used.device, directory)
     node.kill_host()
     for volume_id in (1, 2):
         for name in ("state.json", "state.json.copy"):
@@ -253,9 +253,9 @@ def test_volume_host_start_removes_unused_orphaned_devices_and_reports_used_ones
     assert str(node.root / "volumes/1/mount") not in targets
     info = node.call("Info", pb.InfoRequest())
     assert "volume 2 is not attached, but its orphaned device" in info.message
-    (folder / "still").write_text("works")
-    command("sync", "-f", folder)
-    node.unmount(folder)
+    (directory / "still").write_text("works")
+    command("sync", "-f", directory)
+    node.unmount(directory)
     node.kill_host(signal.SIGTERM)
     node.start_host()
     assert remains(node) == []

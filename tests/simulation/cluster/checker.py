@@ -17,7 +17,7 @@ from typing import Any
 BLOCK = 4096
 SECTOR = 512
 _PATTERN = Struct("<QII")
-_MOST_ORDERS = 20_000
+_MAX_SEARCH_STATES = 20_000
 MAX_UNCHECKED_SHARE = 0.1
 """The share of units that may have too many possible orders to be checked to the end."""
 
@@ -48,7 +48,7 @@ def pattern(number: int, unit: Unit) -> bytes:
     return _PATTERN.pack(number, unit[1], unit[2] & 0xFFFF) * (size // _PATTERN.size)
 
 
-class Broken(Exception):
+class LinearizabilityError(Exception):
     """A history that is not linearizable. `upto` is the trace line at which this becomes apparent."""
 
     def __init__(self, what: str, upto: int) -> None:
@@ -165,7 +165,7 @@ class History:
         """
         unchecked = [unit for unit, events in sorted(self._events.items()) if not _check_unit(unit, events)]
         if len(unchecked) > MAX_UNCHECKED_SHARE * len(self._events):
-            raise Broken(
+            raise LinearizabilityError(
                 f"{len(unchecked)} of {len(self._events)} units have too many possible orders to be checked, for "
                 f"example {unchecked[0]}. Reduce the number of concurrent writes in the workload",
                 self._line(),
@@ -200,7 +200,7 @@ def _check_unit(unit: Unit, events: list[tuple[str, Any, int]]) -> bool:
             if config in visited:
                 continue
             visited.add(config)
-            if len(visited) > _MOST_ORDERS:
+            if len(visited) > _MAX_SEARCH_STATES:
                 raise OverflowError
             _, newest, taken = config
             if target is None:
@@ -237,7 +237,7 @@ def _check_unit(unit: Unit, events: list[tuple[str, Any, int]]) -> bool:
             return False
         del pending[op.number]
         if not configs:
-            raise Broken(
+            raise LinearizabilityError(
                 f"no order explains #{op.number} {op.what} in {unit} (value {op.values.get(unit)}):\n  "
                 + "\n  ".join(log[-25:]),
                 line,

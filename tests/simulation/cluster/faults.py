@@ -18,10 +18,10 @@ from tests.simulation.cluster.world import SMALL_FILES, StorageMachine, World
 from tests.simulation.runtime.disk import PAGE
 from tests.simulation.runtime.loop import Process
 
-_EXCHANGE = 1.0
+_ETCD_SWAP_SECONDS = 1.0
 """Seconds of etcd downtime while its data is swapped. The MDS's lease is longer, so it may remain the leader."""
 
-_MOST_OF_ALL = 15
+_MAX_TOTAL = 15
 
 
 class Faults:
@@ -66,7 +66,7 @@ class Faults:
             "lose a disk": (0 if self.rot else 3, self.lose_disk),
         }
         self.names = [name for name in everything if drawn(name)]
-        self.weights = [_MOST_OF_ALL if name == focus else everything[name][0] for name in self.names]
+        self.weights = [_MAX_TOTAL if name == focus else everything[name][0] for name in self.names]
         self.actions = {name: action for name, (_, action) in everything.items()}
 
     def start(self) -> None:
@@ -194,7 +194,7 @@ class Faults:
         world.note("fault", "etcd is set back to the backup")
         world.counts["etcd set back"] += 1
         self.heal()
-        self.lull_until = world.scheduler.time + 6.0 + _EXCHANGE
+        self.lull_until = world.scheduler.time + 6.0 + _ETCD_SWAP_SECONDS
         newest, backup, self._backup = etcd.backup(), self._backup, None
         world.kill(etcd.process, power=False)
         etcd.restore(backup)
@@ -206,7 +206,7 @@ class Faults:
                 world.fail("a volume was made, attached or changed by an MDS on older metadata")
             world.kill(etcd.process, power=False)
             etcd.restore(newest)
-            world.scheduler.later(_EXCHANGE, put_back)
+            world.scheduler.later(_ETCD_SWAP_SECONDS, put_back)
 
         def put_back() -> None:
             world.note("fault", "etcd has its newest data again")
@@ -377,7 +377,7 @@ class Faults:
         counts = world.copysets()
         machine: StorageMachine = self.rng.choice(world.chunkservers)
         whole = counts is not None and counts.total and counts.healthy == counts.total
-        if not whole or self.director.restoring or not machine.process.alive or not replicas_are_whole(world):
+        if not whole or self.director.restoring or not machine.process.alive or not has_full_redundancy(world):
             scheduler.later(0.1, self._lose_when_whole)
             return
         self.lull_until = 0.0
@@ -388,9 +388,9 @@ class Faults:
         scheduler.later(self.rng.uniform(1.0, 12.0), lambda: self.restart(machine.process))
 
 
-def replicas_are_whole(world: World) -> bool:
+def has_full_redundancy(world: World) -> bool:
     """Return whether every group has all its voters running and up to date."""
-    hosts = {machine.host.node_id: machine.host for machine in world.chunkservers if machine.serving}
+    hosts = {machine.host.member_id: machine.host for machine in world.chunkservers if machine.serving}
     groups = {group for host in hosts.values() for group in host.engine.groups}
     counts = world.copysets()
     if counts is None or len(groups) < counts.total:

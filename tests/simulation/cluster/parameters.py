@@ -24,7 +24,7 @@ def drawn(kind: str) -> bool:
     return kind not in NOT_DRAWN
 
 
-class Draw:
+class RunParameters:
     """The parameters of one run, determined by its seed and focus.
 
     Attributes:
@@ -55,7 +55,7 @@ class Draw:
             self.servers, self.log_segments, self.bulk = 5, (4,), 0.3
         if focus == "full file system":
             self.log_segments, self.bulk = (4,), 0.3
-        self.load_while_mending = drawn("load while mending") and rng.random() < 0.4
+        self.load_during_repair = drawn("load while mending") and rng.random() < 0.4
         """Whether clients keep running while the replicas recover."""
         mixed = drawn("releases") and not self.lasting and (rng.random() < 0.15 or focus == "releases")
         self.releases = RELEASES if mixed else ()

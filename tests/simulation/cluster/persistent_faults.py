@@ -11,17 +11,17 @@ from tests.simulation.cluster.parameters import LASTING, drawn
 from tests.simulation.cluster.workload import PER_CHUNK, Director
 from tests.simulation.cluster.world import SMALL_FILES, StorageMachine, World
 
-LONGEST = 10.0
+MAX_IO_WAIT = 10.0
 """Seconds that a read or write may wait."""
-LONGEST_ATTACHMENT = 20.0
+MAX_ATTACH_WAIT = 20.0
 """Seconds until a volume has moved to another node."""
-AT_LEAST, AT_MOST = 30.0, 45.0
+MIN_SECONDS, AT_MOST = 30.0, 45.0
 """The minimum and maximum duration of the fault, in seconds."""
 MINUTES = (130.0, 200.0)
 """The fault's duration in one of twenty runs, in seconds: longer than daemons and clients cache peer state."""
 
 
-class LastingFault:
+class PersistentFault:
     """One persistent fault. Call `begin` when the cluster is ready, and `judge` before repairing anything."""
 
     def __init__(self, world: World, director: Director, history: History, events: int) -> None:
@@ -37,7 +37,7 @@ class LastingFault:
         self.kinds = dict(zip(LASTING, actions, strict=True))
         if len(world.chunkservers) < 5:
             del self.kinds["lost majority"]
-        self.least = self.rng.uniform(*MINUTES) if self.rng.random() < 0.05 else AT_LEAST
+        self.least = self.rng.uniform(*MINUTES) if self.rng.random() < 0.05 else MIN_SECONDS
         self.name = ""
         self.began = float("inf")
         self.over = False
@@ -63,18 +63,18 @@ class LastingFault:
         self.over = True
         lost_majority = self.name == "lost majority"
         waited, operation = self.history.longest_wait(self.began, self._is_healthy if lost_majority else lambda _: True)
-        if waited > LONGEST:
+        if waited > MAX_IO_WAIT:
             self.world.fail(f"{self.name}: {operation} waited {waited:.1f} s")
         if lost_majority:  # an attachment fences every copyset of its volume, so it may wait
             return
         director, now = self.director, self.world.scheduler.time
         attached = max(director.longest_attachment, now - (now if director.attaching is None else director.attaching))
-        if attached > LONGEST_ATTACHMENT:
+        if attached > MAX_ATTACH_WAIT:
             self.world.fail(f"{self.name}: a volume was attached after {attached:.1f} s")
 
     def _is_healthy(self, operation: Operation) -> bool:
         """Return whether the operation is from the volume's current writer and needs only copysets that can commit."""
-        tables = self.world.term().core.tables
+        tables = self.world.term().context.tables
         name = operation.units[0][0]
         entry = next((entry for entry in tables.entries.values() if tables.path(entry) == name), None)
         if entry is None or entry.epoch != operation.writer[0]:
@@ -93,7 +93,7 @@ class LastingFault:
         the product. `_watch_logs` limits how long a log may be full in all other cases.
         """
         hosts = [each.host for each in self.world.chunkservers if each.serving]
-        unable = self._lost | {host.node_id for host in hosts if host.engine.log.stalled and self._disks_full}
+        unable = self._lost | {host.member_id for host in hosts if host.engine.log.stalled and self._disks_full}
         for host in hosts:
             for status in host.statuses():
                 for voters in (status.membership.voters, status.membership.outgoing):
@@ -164,7 +164,7 @@ class LastingFault:
             return
         for machine in awaited or self.rng.sample(self.world.chunkservers, 2):
             self._note(f"{machine.process.name} is away")
-            self._lost.add(machine.host.node_id)
+            self._lost.add(machine.host.member_id)
             self.world.kill(machine.process, power=True)
         if self.rng.random() < 0.5:
             self._disks_full = True
@@ -175,7 +175,7 @@ class LastingFault:
 
     def _awaited(self) -> list[StorageMachine]:
         """Return two followers that both lack their leader's last entry, which cannot commit without them."""
-        machines = {each.host.node_id: each for each in self.world.chunkservers if each.serving}
+        machines = {each.host.member_id: each for each in self.world.chunkservers if each.serving}
         for machine in machines.values():
             for status in machine.host.statuses():
                 if status.match and status.commit < status.last_index:
@@ -193,7 +193,7 @@ class LastingFault:
         full = [each.process.name for each in self.world.chunkservers if each.log_is_stuck()]
         full_since = {name: full_since.get(name, now) for name in full}
         for name, since in full_since.items():
-            if now - since > LONGEST:
+            if now - since > MAX_IO_WAIT:
                 self.world.fail(f"the log of {name} has been full for {now - since:.1f} s")
         self.world.scheduler.later(0.1, lambda: self._watch_logs(full_since))
 

@@ -14,7 +14,15 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client import metadata_backup
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Fenced
-from curve_storage.mds.state.records import PREFIX, ChunkServerRecord, Counter, Entry, Record, Segment, decode
+from curve_storage.mds.state.records import (
+    PREFIX,
+    ChunkServerRecord,
+    CounterRecord,
+    EntryRecord,
+    EtcdRecord,
+    SegmentRecord,
+    decode,
+)
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import metadata_pb2
 from curve_storage.units import GiB
@@ -55,7 +63,7 @@ class Restore:
         if later is not None:
             await later
         await session.handle.close()
-        handle = await BlockVolume.open(cluster, volume_id=identity, patience=None)
+        handle = await BlockVolume.open(cluster, volume_id=identity, timeout=None)
         assert RUNNING.process is not None
         reader = WriterSession(world, director.history, RUNNING.process, volume, handle)
         for chunk in volume.chunks:
@@ -65,7 +73,9 @@ class Restore:
 
     async def _write_on(self, session: WriterSession, chunk: int) -> None:
         """After the restore has queried the copysets, write to a new chunk of a segment that the backup lacks."""
-        while not ((term := self._world.term()) and term.recovery._surveyed.is_set()) and self._director.restoring:
+        while (
+            not ((term := self._world.term()) and term.restore._inventory_ready.is_set()) and self._director.restoring
+        ):
             await asyncio.sleep(0.1)
         try:
             await session.write(chunk * PER_CHUNK, 1)
@@ -105,18 +115,26 @@ class Restore:
     async def _state(self, cluster: Cluster) -> metadata_pb2.State:
         return await self._director.persist(lambda: cluster.mds.metadata.GetState(metadata_pb2.Empty(), timeout=5))
 
-    def _judge(self, lost: list[Record], state: metadata_pb2.State, late: int) -> None:
+    def _judge(self, lost: list[EtcdRecord], state: metadata_pb2.State, late: int) -> None:
         world = self._world
         now = [decode(key, value) for key, value in records(world.etcd.backup()).items()]
-        counters = {each.name: each.reserved for each in now if isinstance(each, Counter)}
-        epochs = {each.id: each.epoch for each in now if isinstance(each, Entry)}
-        places = {(each.volume, each.index): each.first_chunk for each in now if isinstance(each, Segment)}
+        counters = {each.name: each.reserved for each in now if isinstance(each, CounterRecord)}
+        epochs = {each.id: each.epoch for each in now if isinstance(each, EntryRecord)}
+        places = {(each.volume, each.index): each.first_chunk for each in now if isinstance(each, SegmentRecord)}
         for each in lost:
-            if isinstance(each, Counter) and each.name in ("entry", "segment") and counters[each.name] < each.reserved:
+            if (
+                isinstance(each, CounterRecord)
+                and each.name in ("entry", "segment")
+                and counters[each.name] < each.reserved
+            ):
                 world.fail(f"after the restore ids of {each.name} would be given again")
             if isinstance(each, ChunkServerRecord) and counters["chunkserver"] <= each.id:
                 world.fail(f"after the restore the id of chunkserver {each.id} would be given again")
-            if isinstance(each, Segment) and each.volume == late and places.get((late, each.index)) != each.first_chunk:
+            if (
+                isinstance(each, SegmentRecord)
+                and each.volume == late
+                and places.get((late, each.index)) != each.first_chunk
+            ):
                 world.fail(f"segment {each.index} of a volume that the backup lacks was not found")
         if late not in epochs or ("volume_found", late) not in {(each.kind, each.id) for each in state.findings}:
             world.fail("a volume that the backup lacks is not reported")

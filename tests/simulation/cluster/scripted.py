@@ -11,7 +11,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, GiB, KiB
-from tests.simulation.cluster.steady_load import patiently
+from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import ClientMachine, StorageMachine, World
 from tests.simulation.runtime.patches import simulated
 
@@ -34,9 +34,11 @@ class Script(ClientMachine):
     async def work(self, cluster: Cluster) -> None:
         mds = cluster.mds
         pool = pb.CreatePoolRequest(name="pool", replicas=self._replicas, copysets=self._copysets)
-        await patiently(lambda: mds.topology.CreatePool(pool, timeout=10))
-        await patiently(lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/v", size=GiB), timeout=5))
-        device = await BlockVolume.open(cluster, path="/v", patience=None)
+        await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
+        await retry_until_ready(
+            lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/v", size=GiB), timeout=5)
+        )
+        device = await BlockVolume.open(cluster, path="/v", timeout=None)
         written = [bytes(WRITE)] * CHUNKS
         for chunk in itertools.cycle(range(CHUNKS)):
             if bytes(await device.read(chunk * CHUNK_SIZE, WRITE)) != written[chunk]:
@@ -66,10 +68,10 @@ class Script(ClientMachine):
 
     def members(self) -> set[int]:
         """Return the members of all copysets, according to the MDS."""
-        return {member for record in self.world.term().core.tables.copysets.values() for member in record.members}
+        return {member for record in self.world.term().context.tables.copysets.values() for member in record.members}
 
     def machine(self, node: int) -> StorageMachine:
-        return next(each for each in self.world.chunkservers if each.host is not None and each.host.node_id == node)
+        return next(each for each in self.world.chunkservers if each.host is not None and each.host.member_id == node)
 
 
 def drain(script: Script, node: int) -> None:

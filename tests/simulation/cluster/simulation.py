@@ -16,10 +16,10 @@ from crc32c import crc32c
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import BLOCKS, DATA_START
-from tests.simulation.cluster.checker import Broken, History
+from tests.simulation.cluster.checker import History, LinearizabilityError
 from tests.simulation.cluster.faults import Faults
-from tests.simulation.cluster.parameters import Draw
-from tests.simulation.cluster.persistent_faults import LastingFault
+from tests.simulation.cluster.parameters import RunParameters
+from tests.simulation.cluster.persistent_faults import PersistentFault
 from tests.simulation.cluster.workload import Director
 from tests.simulation.cluster.world import StorageMachine, Violation, World
 from tests.simulation.runtime.disk import SimPath
@@ -31,19 +31,19 @@ EVENTS = 400
 _READY_WITHIN = 60.0
 _CALM_WITHIN = 120.0
 _LOAD_WITHIN = 400.0
-_lives = itertools.count()
-LifeT = TypeVar("LifeT", bound="Life")
+_run_counter = itertools.count()
+RunT = TypeVar("RunT", bound="ClusterRun")
 
-__all__ = ["EVENTS", "Life", "Violation", "lived", "run"]
+__all__ = ["EVENTS", "ClusterRun", "Violation", "execute_run", "run"]
 
 
-class Life:
+class ClusterRun:
     """One simulation run of a whole cluster."""
 
     def __init__(self, seed: int, events: int, focus: str = "") -> None:
         self.seed = seed
         self.events = events
-        self.draw = draw = Draw(seed, focus)
+        self.draw = draw = RunParameters(seed, focus)
         self.world = world = World(seed)
         draw.apply(world)
         world.note("-", str(draw))
@@ -55,7 +55,7 @@ class Life:
         self.history = History(world)
         self.director = Director(world, self.history, floods=0.4 if draw.crowded else 0.0)
         self.faults = Faults(world, self.director, focus)
-        self.lasting = LastingFault(world, self.director, self.history, events) if draw.lasting else None
+        self.lasting = PersistentFault(world, self.director, self.history, events) if draw.lasting else None
 
     @property
     def digest(self) -> int:
@@ -91,7 +91,7 @@ class Life:
         self._settle()
         try:
             world.counts["units"] = self.history.check()
-        except Broken as broken:
+        except LinearizabilityError as broken:
             world.fail(str(broken), broken.upto)
             assert world.violation is not None
             raise world.violation from None
@@ -133,7 +133,7 @@ class Life:
         world = self.world
         self._end_faults()
         world.scheduler.later(_CALM_WITHIN / 2, self._make_room_for_a_majority)
-        if self.draw.load_while_mending:
+        if self.draw.load_during_repair:
             self._until(self._healthy, _CALM_WITHIN, "the copysets do not become healthy under load")
         world.note("-", "calm")
         world.calm = True
@@ -152,7 +152,7 @@ class Life:
         damaged = {group for machine in serving for group in machine.server.copysets.damaged}
         for machine in serving:
             copysets = machine.server.copysets.by_group
-            if any(_waits_for_room(copysets[group], serving) for group in damaged & set(copysets)):
+            if any(_waits_for_space(copysets[group], serving) for group in damaged & set(copysets)):
                 machine.enlarge(self.world.pool_files)
                 return
 
@@ -195,9 +195,9 @@ class Life:
         if term is None:
             return "no MDS leads"
         running = [machine for machine in self.world.chunkservers if machine.host is not None]
-        machines = {machine.host.node_id: machine for machine in running}
-        for key, record in sorted(term.core.tables.copysets.items()):
-            if len(record.members) != term.core.tables.pools[record.pool].replicas:
+        machines = {machine.host.member_id: machine for machine in running}
+        for key, record in sorted(term.context.tables.copysets.items()):
+            if len(record.members) != term.context.tables.pools[record.pool].replicas:
                 return f"copyset {key} has members {record.members}"
             states = {}
             for member in record.members:
@@ -215,12 +215,12 @@ class Life:
         return _replica(machine, group)
 
 
-def _waits_for_room(copyset: Copyset, machines: list[StorageMachine]) -> bool:
+def _waits_for_space(copyset: Copyset, machines: list[StorageMachine]) -> bool:
     """Return whether the replica needs a Raft snapshot with more new chunks than its file pool can hold."""
     return any(
         (other := machine.server.copysets.by_group.get(copyset.group)) is not None
         and machine.host.engine.group(copyset.group).log.base_index > copyset.applied
-        and len({*other.chunks.ids()} - {*copyset.chunks.ids()}) > copyset.around.pool.free
+        and len({*other.chunks.ids()} - {*copyset.chunks.ids()}) > copyset.context.pool.free
         for machine in machines
     )
 
@@ -245,13 +245,13 @@ def _replica(machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
         return f"there is none ({server.copysets.damaged.get(group, '')})"
     if copyset.chunks.removed:
         return "a copy is taking its place"
-    if copyset.chunks.hollow:
-        return f"chunks without a file: {sorted(copyset.chunks.hollow)}"
+    if copyset.chunks.missing_chunks:
+        return f"chunks without a file: {sorted(copyset.chunks.missing_chunks)}"
     chunks: list[tuple[int, int]] = []
     with _inside(machine.process):
         for number in copyset.chunks.ids():
             chunk = copyset.chunks.get(number)
-            if chunk is None or chunk.blank:
+            if chunk is None or chunk.is_blank:
                 continue
             if chunk.bad:
                 return f"chunk {number} has bad blocks {sorted(chunk.bad)[:5]}"
@@ -269,7 +269,7 @@ def _replica(machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
 @contextmanager
 def _rare_collections() -> Iterator[None]:
     """Make garbage collection rare during a run, and exclude objects that already exist."""
-    if next(_lives) % 16 == 0:
+    if next(_run_counter) % 16 == 0:
         # Free the garbage of earlier runs, which would otherwise be frozen permanently.
         gc.collect()
     gc.freeze()
@@ -282,22 +282,22 @@ def _rare_collections() -> Iterator[None]:
         gc.unfreeze()
 
 
-def run(seed: int, events: int = EVENTS, focus: str = "") -> Life:
+def run(seed: int, events: int = EVENTS, focus: str = "") -> ClusterRun:
     """Run the simulation for one seed. `focus` names the kind of fault to inject most often.
 
     Raises:
         Violation: A check failed. The error includes the seed and the last 100 events.
     """
-    return lived(lambda: Life(seed, events, focus), simulated)
+    return execute_run(lambda: ClusterRun(seed, events, focus), simulated)
 
 
-def lived(make: Callable[[], LifeT], patches: Callable[[Any], Any]) -> LifeT:
+def execute_run(make: Callable[[], RunT], patches: Callable[[Any], Any]) -> RunT:
     """Create and execute a run inside the context that `patches` returns for its world. Raises like `run`."""
     with _rare_collections():
         return _live(make(), patches)
 
 
-def _live(life: LifeT, patches: Callable[[Any], Any]) -> LifeT:
+def _live(life: RunT, patches: Callable[[Any], Any]) -> RunT:
     seed = life.seed
     with patches(life.world):
         try:

@@ -23,7 +23,7 @@ GROWS_EVERY = 2.0
 T = TypeVar("T")
 
 
-async def patiently(request: Callable[[], Awaitable[T]]) -> T:
+async def retry_until_ready(request: Callable[[], Awaitable[T]]) -> T:
     """Retry a request until it succeeds, because the cluster may still be starting."""
     while True:
         try:
@@ -47,10 +47,10 @@ class Writer(ClientMachine):
         mds, loop = cluster.mds, asyncio.get_running_loop()
         await asyncio.sleep(1)
         pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=COPYSETS, zones=3)
-        await patiently(lambda: mds.topology.CreatePool(pool, timeout=10))
+        await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
         volume = pb.CreateVolumeRequest(path=self._path, size=64 * GiB)
-        await patiently(lambda: mds.namespace.CreateVolume(volume, timeout=5))
-        device = await BlockVolume.open(cluster, path=self._path, patience=None)
+        await retry_until_ready(lambda: mds.namespace.CreateVolume(volume, timeout=5))
+        device = await BlockVolume.open(cluster, path=self._path, timeout=None)
         for chunk in range(CHUNKS):
             await device.write(chunk * CHUNK_SIZE, b"first..." * 512)
         await asyncio.sleep(5)

@@ -31,8 +31,8 @@ HOT = (0, 1, 2, 3, BULK)
 
 Block 3 is written in sectors, and large writes start at BULK.
 """
-_MOST_LATE = 30
-_PACE_OF_MENDING = 0.2
+_MAX_BACKGROUND_OPERATIONS = 30
+_RECOVERY_INTERVAL = 0.2
 """Seconds between operations while replicas recover, which may take long."""
 T = TypeVar("T")
 
@@ -91,7 +91,7 @@ class WriterSession:
                 return
             except OutOfRange:
                 await self.handle.refresh()
-            pace = self.pace if self.world.storm else max(self.pace, _PACE_OF_MENDING)
+            pace = self.pace if self.world.storm else max(self.pace, _RECOVERY_INTERVAL)
             await asyncio.sleep(rng.expovariate(1 / pace))
 
     async def _one_of_many(self) -> None:
@@ -103,7 +103,7 @@ class WriterSession:
             return
         self._late.add(task)
         task.add_done_callback(self._late_done)
-        if len(self._late) >= _MOST_LATE:
+        if len(self._late) >= _MAX_BACKGROUND_OPERATIONS:
             await asyncio.wait(self._late, return_when=asyncio.FIRST_COMPLETED)
 
     def _late_done(self, task: asyncio.Task[None]) -> None:
@@ -150,7 +150,7 @@ class WriterSession:
 
         Reads and discards of an unallocated segment reach no chunkserver, so nothing can reject a stale writer.
         """
-        absent = self.handle._segments.known_absent(block * BLOCK // SEGMENT_SIZE)
+        absent = self.handle._segments.is_known_unallocated(block * BLOCK // SEGMENT_SIZE)
         if not absent or self.history.fences.get(self.volume.name, 0) <= self.handle.epoch:
             return False
         self.world.note(self.name, f"#{operation.number} is not judged")
@@ -190,7 +190,7 @@ class WriterSession:
         if not begun:
             return None
         # Batch this request with others started in the same iteration of the event loop.
-        asyncio.get_running_loop().call_soon(self.handle.push)
+        asyncio.get_running_loop().call_soon(self.handle.submit)
         return await future
 
     async def write_sectors(self, block: int) -> None:
@@ -254,7 +254,7 @@ class Node(ClientMachine):
         process = RUNNING.process
         assert process is not None
         try:
-            handle = await BlockVolume.open(cluster, path=volume.path, epoch=epoch, patience=None)
+            handle = await BlockVolume.open(cluster, path=volume.path, epoch=epoch, timeout=None)
         except Fenced:
             return
         await WriterSession(self.world, self.history, process, volume, handle).run()
@@ -444,7 +444,7 @@ class Director(ClientMachine):
     async def make(self, cluster: Cluster, volume: Volume, size: int = GiB) -> tuple[int, WriterSession]:
         create = pb.CreateVolumeRequest(path=volume.path, size=size)
         made = await self.persist(lambda: cluster.mds.namespace.CreateVolume(create, timeout=5))
-        handle = await BlockVolume.open(cluster, volume_id=made.volume.id, patience=None)
+        handle = await BlockVolume.open(cluster, volume_id=made.volume.id, timeout=None)
         assert RUNNING.process is not None
         return made.volume.id, WriterSession(self.world, self.history, RUNNING.process, volume, handle)
 
@@ -473,7 +473,7 @@ class Director(ClientMachine):
                 lambda request=request: cluster.mds.namespace.AttachVolume(request, timeout=10)
             )  # type: ignore[misc]
             self.history.fence(volume.name, reply.epoch)
-            handle = await BlockVolume.open(cluster, path=volume.path, epoch=reply.epoch, patience=None)
+            handle = await BlockVolume.open(cluster, path=volume.path, epoch=reply.epoch, timeout=None)
             assert RUNNING.process is not None
             session = WriterSession(self.world, self.history, RUNNING.process, volume, handle)
             for block in volume.blocks():

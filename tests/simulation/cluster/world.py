@@ -17,12 +17,12 @@ from curve_storage.block.chunkserver.daemon import ChunkServer
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.consensus.host.raft_host import Host
+from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import Corruption, CurveError, DiskFailed
 from curve_storage.feature_level import Feature
-from curve_storage.mds.daemon import Daemon
+from curve_storage.mds.daemon import MdsDaemon
 from curve_storage.mds.health import CopysetCounts
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import CHUNKS_PER_SEGMENT, KiB, MiB
 from tests.releases.kept import counterpart
@@ -110,7 +110,7 @@ class World:
         """Restart a daemon that exited with an expected error. Any other exit fails the run."""
         self.note(process.name, f"ends: {type(error).__name__}: {error}")
         if isinstance(error, (DiskFailed, OSError)) and process.name in MOUNTS and MOUNTS[process.name].errors:
-            next(each for each in self.chunkservers if each.process is process).say_last_word(error)
+            next(each for each in self.chunkservers if each.process is process).report_disk_failure(error)
             self.ended_by_its_disk(process)
             return
         if (
@@ -185,7 +185,7 @@ class World:
         for machine in self.chunkservers:
             if machine.process.alive and machine.server is not None and hasattr(machine.server, "copysets"):
                 for group, copyset in machine.server.copysets.by_group.items():
-                    replicas.setdefault(group, {})[machine.host.node_id] = copyset
+                    replicas.setdefault(group, {})[machine.host.member_id] = copyset
         found = set()
         for group, copysets in replicas.items():
             known = [copyset.membership for copyset in copysets.values()]
@@ -194,7 +194,9 @@ class World:
                 left: Counter[int] = Counter()
                 for node in members & set(copysets):
                     chunks = copysets[node].chunks
-                    left.update(chunk for chunk in chunks.hollow if chunks.since_of([chunk]) != [0])
+                    left.update(
+                        chunk for chunk in chunks.missing_chunks if chunks.unchanged_since_indexes([chunk]) != [0]
+                    )
                 found |= {(group, chunk) for chunk, count in left.items() if count > 1}
         return found
 
@@ -203,9 +205,9 @@ class World:
         term = self.term()
         if term is None:
             return None
-        return import_module(f"{type(term).__module__.partition('.')[0]}.mds.health").counts(term.core)
+        return import_module(f"{type(term).__module__.partition('.')[0]}.mds.health").count_copysets(term.context)
 
-    def term(self) -> Term | None:
+    def term(self) -> LeaderTerm | None:
         """Return the MDS leader's term object, or None if there is no leader."""
         for machine in self.mds:
             daemon = machine.daemon
@@ -218,7 +220,7 @@ class World:
 class MdsMachine:
     def __init__(self, world: World, address: str) -> None:
         self.process = Process(world, address.partition(":")[0], self._boot)
-        self.daemon: Daemon | None = None
+        self.daemon: MdsDaemon | None = None
         """The MDS daemon, of whichever release is running."""
         self.release = ""
         """The release to run from the next start. Empty means the current code."""
@@ -243,7 +245,7 @@ class MdsMachine:
         )
         if not self.release:
             config = config.model_copy(update={"feature_level_delay": self.process.world.feature_level_delay})
-        self.daemon = counterpart(self.release, "mds.daemon").Daemon(config, process)
+        self.daemon = counterpart(self.release, "mds.daemon").MdsDaemon(config, process)
         return self.daemon.run()  # type: ignore[no-any-return]
 
 
@@ -310,17 +312,17 @@ class StorageMachine:
             self.world.fail(f"{self.process.name} gives up: {error}")
             return
         self.world.note(self.process.name, f"gives up: {error}")
-        self.say_last_word(error)
+        self.report_disk_failure(error)
         self.world.ended_by_its_disk(self.process)
         raise Killed
 
-    def say_last_word(self, error: BaseException) -> None:
+    def report_disk_failure(self, error: BaseException) -> None:
         daemon = getattr(self.server, "daemon", None)
-        if hasattr(daemon, "say_last_word"):  # not in 0.1.0
-            daemon.say_last_word(error if isinstance(error, CurveError) else disk_failed(error, Path("/data")))
+        if hasattr(daemon, "report_disk_failure"):  # not in 0.1.0
+            daemon.report_disk_failure(error if isinstance(error, CurveError) else disk_failed(error, Path("/data")))
 
     @property
-    def host(self) -> Host:
+    def host(self) -> RaftHost:
         """The Raft host, or None if the process is not running."""
         if not self.process.alive or self.server is None:
             return None
@@ -335,7 +337,7 @@ class StorageMachine:
     @property
     def mark(self) -> int:
         """The newest metadata version that this disk has recorded."""
-        return int(getattr(self.server, "daemon", self.server).mark.shown.stamp)
+        return int(getattr(self.server, "daemon", self.server).mark.stored.stamp)
 
     def _log_bytes(self) -> int:
         log = self.disk.find(SimPath(f"/{self.process.name}/data/log"))
@@ -368,7 +370,7 @@ class StorageMachine:
 
     def _held_by_much(self) -> bool:
         engine = self.host.engine
-        oldest = [engine.groups[number] for number in engine.log.needed()[1] if number in engine.groups]
+        oldest = [engine.groups[number] for number in engine.log.needed_segments()[1] if number in engine.groups]
         return any(
             group.log.needed_bytes() > SEGMENT * 2 // 3 and group.log.releasable() >= group.raft.log.applied
             for group in oldest

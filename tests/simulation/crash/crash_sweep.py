@@ -23,8 +23,8 @@ from curve_storage.block.chunkserver.copyset import state_machine
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
-from curve_storage.consensus.api import Piece
-from curve_storage.consensus.entry import COMMAND, Entry
+from curve_storage.consensus.api import SnapshotPiece
+from curve_storage.consensus.entry import COMMAND, LogEntry
 from curve_storage.consensus.raft.messages import APPEND, Message
 from curve_storage.errors import Fenced, NoSpace
 from curve_storage.units import BLOCK_SIZE
@@ -33,7 +33,7 @@ from tests.simulation.crash.model import SPAN, Clients, State, content
 from tests.simulation.runtime.disk import MOUNTS, Disk, File
 from tests.simulation.runtime.loop import RUNNING
 
-FATES = 3
+CRASH_VARIANTS = 3
 
 
 @dataclass
@@ -54,7 +54,7 @@ class Workload:
         self.points: list[Point] = []
         self.states: dict[tuple[int, int], State] = {(0, 0): State()}
         self.verdicts: dict[tuple[int, int], str] = {}
-        self.entries: list[Entry] = []  # of the leader's log, from index 1
+        self.entries: list[LogEntry] = []  # of the leader's log, from index 1
         self.commit = 0
         self.sent = 0
         self.term = 1
@@ -115,7 +115,7 @@ class Workload:
             before = self.states[self.position(index - 1)]
             command = self.clients.command()
             state, verdict = before.after(command)
-            self.entries.append(Entry(index, self.term, COMMAND, command.header, command.payload))
+            self.entries.append(LogEntry(index, self.term, COMMAND, command.header, command.payload))
             self.states[index, self.term], self.verdicts[index, self.term] = state, verdict
 
     def position(self, index: int) -> tuple[int, int]:
@@ -163,7 +163,7 @@ class Workload:
 
     def release(self) -> None:
         """Recycle released WAL segments, as the Raft host does after every checkpoint."""
-        for file in self.member.engine.collect():
+        for file in self.member.engine.reclaim_segments():
             self.member.log.pool.recycle(file)
 
     async def install(self) -> None:
@@ -180,11 +180,11 @@ class Workload:
             source = self.source.machine
             for entry in self.entries[source.applied :]:
                 source.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
-                source.settle()
+                source.flush_applied()
             snapshot_ = await source.snapshot()
             if len(self.entries) % 4:  # else as if the sender were of an earlier version
-                snapshot_.leave_out(sink.held)
-            pieces = [Piece(each.name, each.offset, bytes(each.data)) async for each in snapshot_.pieces()]
+                snapshot_.exclude_existing(sink.held)
+            pieces = [SnapshotPiece(each.name, each.offset, bytes(each.data)) async for each in snapshot_.pieces()]
         engine, group = member.engine, member.engine.groups[GROUP]
         for piece in pieces:
             try:
@@ -233,18 +233,18 @@ async def recover(point: Point, workload: Workload, rng: random.Random, all_kept
         if first <= log.last_index:
             for entry in log.read(first, log.last_index, 1 << 40):
                 result = copyset_.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
-                copyset_.settle()
+                copyset_.flush_applied()
                 expect(workload.verdicts[entry.index, entry.term], result, entry.index)
         state = workload.states[log.last_index, log.last_term]
         compare(copyset_, state)
         await copyset_.checkpoint()
         compare(copyset_, state)
-        rot(disk, copyset_, state, rng)
+        check_corruption_is_detected(disk, copyset_, state, rng)
 
 
 def compare(copyset_: Copyset, state: State) -> None:
-    if copyset_.chunks.hollow:
-        raise Loss(f"chunks {sorted(copyset_.chunks.hollow)} have no file")
+    if copyset_.chunks.missing_chunks:
+        raise Loss(f"chunks {sorted(copyset_.chunks.missing_chunks)} have no file")
     for chunk in sorted({*copyset_.chunks.ids(), *(chunk for chunk, _ in state.blocks)}):
         bad = differing(copyset_, state, chunk)
         if bad:
@@ -262,7 +262,7 @@ def differing(copyset_: Copyset, state: State, chunk: int, *, may_be_bad: bool =
     data, bad = bytearray(SPAN * BLOCK_SIZE), []
     if file is not None:
         data = file.read_blocking(0, SPAN * BLOCK_SIZE)
-        bad = file.check(0, data)
+        bad = file.verify(0, data)
     # A torn header proves nothing about blocks that were never written: those may have to be fetched from a peer.
     lost = [block for block in bad if (chunk, block) in state.blocks]
     if lost and not may_be_bad:
@@ -274,7 +274,7 @@ def differing(copyset_: Copyset, state: State, chunk: int, *, may_be_bad: bool =
     return ""
 
 
-def rot(disk: Disk, copyset_: Copyset, state: State, rng: random.Random) -> None:
+def check_corruption_is_detected(disk: Disk, copyset_: Copyset, state: State, rng: random.Random) -> None:
     """Corrupt a bit of a chunk or a sector of its checksum table. Reads must be correct or report the corruption."""
     if not state.blocks:
         return
@@ -322,7 +322,7 @@ def sweep(seed: int, steps: int = 60, every: int = 1) -> int:
         workload = Workload(rng, os)
         await workload.run(steps)
         for number, point in itertools.islice(enumerate(workload.points), seed % every, None, every):
-            for fate in range(FATES):
+            for fate in range(CRASH_VARIANTS):
                 try:
                     await recover(point, workload, random.Random(seed << 32 | number << 4 | fate), fate == 0)
                 except Exception as error:

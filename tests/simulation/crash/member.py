@@ -10,11 +10,11 @@ from typing import Any
 from curve_storage.block.chunkserver.config import PoolConfig
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
-from curve_storage.block.chunkserver.copyset.state_machine import Copyset, Surroundings
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig, RaftConfig
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.raft.messages import APPEND_REPLY
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
@@ -112,7 +112,7 @@ class Member:
         self.pool = ChunkPool(
             data / "pool", PoolConfig(size=FILES * 17 * MiB, first_batch=FILES, ready=2, reserve=0), self.failed
         )
-        around = Surroundings(self.pool, OpenFiles(6), self.io, self, self.failed)  # type: ignore[arg-type]
+        around = CopysetContext(self.pool, OpenFiles(6), self.io, self, self.failed)  # type: ignore[arg-type]
         self.copysets = BlockCopysets(data, around, trash_retention=300)
         self.pool.scan(self.copysets.count_chunk_files())
         while self.pool.step():
@@ -121,7 +121,7 @@ class Member:
         self.log = SharedLog(RealDisk(data / "log"), LOG, lambda: salts.getrandbits(32))
         self.log.open()
         config = RaftConfig(hibernate_after=0.0)
-        self.engine = Engine(NODE, self.log, config, random.Random(seed), self)  # type: ignore[arg-type]
+        self.engine = MultiRaftEngine(NODE, self.log, config, random.Random(seed), self)  # type: ignore[arg-type]
 
     async def begin(self) -> None:
         if self.log.damage:
@@ -150,8 +150,8 @@ class Member:
     def failed(self, *error: Any) -> None:
         raise Loss(f"the disk failed: {error}")
 
-    def exhausted(self, what: str) -> Any:
-        raise Loss(what)
+    def exhausted(self, reason: str) -> Any:
+        raise Loss(reason)
 
     @property
     def machine(self) -> Copyset:
@@ -169,7 +169,7 @@ class Member:
                     if message.kind == APPEND_REPLY and not message.reject:
                         self.reported(message.index)
             self.engine.outgoing.clear()
-            if self.log.pool.wants_more():
+            if self.log.pool.needs_more_files():
                 self.log.pool.prepare()
             if self.log.stalled and not self.log.pool.free:  # as the host does where a checkpoint frees nothing
                 self.log.pool.prepare(beyond_limit=True)

@@ -7,12 +7,12 @@ import itertools
 from dataclasses import dataclass, field
 from struct import Struct
 
-from curve_storage.fs.protocol.model import CHUNK
+from curve_storage.fs.protocol.model import CHUNK_SIZE
 from curve_storage.fs.protocol.requests import SESSION_TTL
 from tests.simulation.fs.history import NEVER, Call, FileHistory
 from tests.simulation.fs.kernel import PAGE
 
-PLACES = (*range(0, 7 * PAGE, PAGE), CHUNK - PAGE, CHUNK)
+PLACES = (*range(0, 7 * PAGE, PAGE), CHUNK_SIZE - PAGE, CHUNK_SIZE)
 """Offsets of the pages in use: inline ones, those in objects, and both sides of a chunk's end."""
 _MARK = Struct("<II")
 
@@ -57,7 +57,7 @@ class Change:
 
 
 @dataclass(eq=False)
-class Look:
+class Observation:
     """An observation of a file, which must include all changes sent before `since`, the moment of its open or lock."""
 
     call: Call
@@ -93,7 +93,7 @@ class SharedFile:
         self.history = history
         empty = {(kind, place): 0 for kind in ("data", "within") for place in PLACES}
         self.changes = [Change(Call(0, "create", (), -1, 0), empty, sent=0)]
-        self.looks: list[Look] = []
+        self.looks: list[Observation] = []
         self.holds: list[Hold] = []
 
     def sent(self, by: Call, changes: list[Change]) -> None:
@@ -119,7 +119,7 @@ class SharedFile:
                 self._check_look(look, key, value)
         self._check_locks()
 
-    def _may_be_lost(self, change: Change, look: Look) -> bool:
+    def _may_be_lost(self, change: Change, look: Observation) -> bool:
         if change.seen < look.call.begun:
             return False
         # An unsent change is lost with its lock or lease, and close reports the loss.
@@ -127,7 +127,7 @@ class SharedFile:
             return any(each.start < look.call.done for each in self.history.silent(change.call.mount))
         return change.by.kind not in ("sync", "synced write") and bool(self.history.losses(change.by))
 
-    def _check_look(self, look: Look, key: tuple[str, int], value: int) -> None:
+    def _check_look(self, look: Observation, key: tuple[str, int], value: int) -> None:
         mount = look.call.mount
         changes = [each for each in self.changes if key in each.facts and each.call.begun < look.call.done]
         owed = [

@@ -125,9 +125,9 @@ class Database:
         os.fsync(file)
         os.close(file)
         os.rename(self._path / "NEXT", self._path / "CURRENT")
-        folder = os.open(self._path, os.O_RDONLY)
-        os.fsync(folder)
-        os.close(folder)
+        directory = os.open(self._path, os.O_RDONLY)
+        os.fsync(directory)
+        os.close(directory)
         self._dirty, self._size = False, len(data)
 
     def property_int_value(self, name: str) -> int:

@@ -9,7 +9,7 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-from tests.simulation.fs.contents import PLACES, Change, Facts, Hold, Look, SharedFile, marked, marks
+from tests.simulation.fs.contents import PLACES, Change, Facts, Hold, Observation, SharedFile, marked, marks
 from tests.simulation.fs.history import Call
 from tests.simulation.fs.kernel import PAGE, Handle
 
@@ -77,12 +77,12 @@ class Editor:
         facts: Facts = {}
         for place, number in itertools.zip_longest(places, call.result):
             facts["data", place], facts["within", place] = number or 0, number is not None
-        self.file.looks.append(Look(call, facts, call.begun if self.handle.flags & os.O_DIRECT else self._since))
+        self.file.looks.append(Observation(call, facts, call.begun if self.handle.flags & os.O_DIRECT else self._since))
 
     async def _size(self) -> None:
         call = self._call("size")
         if await self.program.must(call, self.kernel.stat(self.handle.node), lambda seen: seen.size):
-            self.file.looks.append(Look(call, {("within", at): at < call.result for at in PLACES}, self._since))
+            self.file.looks.append(Observation(call, {("within", at): at < call.result for at in PLACES}, self._since))
 
     async def _change(self, call: Call, facts: Facts, work: Awaitable[None], *, at_once: bool) -> None:
         change = Change(call, facts)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from curve_storage.fs.protocol.requests import LEASE_TTL
-from tests.simulation.cluster.checker import Broken
+from tests.simulation.cluster.checker import LinearizabilityError
 
 NEVER = math.inf
 LEASE = LEASE_TTL * 2 / 3
@@ -52,8 +52,8 @@ class Call:
         end = errno.errorcode[self.error] if self.error else "no answer" if self.done == NEVER else self.result
         return f"{self.kind}{self.arguments} of mount {self.mount} [{self.begun}, {self.done}]: {end}"
 
-    def broken(self, what: str) -> Broken:
-        return Broken(f"{what}: {self}", self.line)
+    def broken(self, what: str) -> LinearizabilityError:
+        return LinearizabilityError(f"{what}: {self}", self.line)
 
 
 @dataclass(frozen=True)

@@ -13,10 +13,10 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, Fenced, PermissionDenied
 from curve_storage.fs.admin import eviction, quotas
-from curve_storage.fs.client.meta.access_grant import FileGrant
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.access_grant import AccessGrant
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.token import Keyring
 from tests.simulation.cluster.world import KEYRING
@@ -41,7 +41,7 @@ class HostileClient:
 
     async def run(self, cluster: Cluster) -> None:
         world, mount = self._world, next(self._mounts)
-        await self._retry(lambda: quotas.create(cluster, FILESYSTEM, TREE, most_bytes=MAX_BYTES, most_files=MAX_FILES))
+        await self._retry(lambda: quotas.create(cluster, FILESYSTEM, TREE, max_bytes=MAX_BYTES, max_files=MAX_FILES))
         request = pb.MountRequest(name=FILESYSTEM, mount=pb.Mount(id=mount, node="hostile", path="/mnt"))
         access = await self._retry(lambda: cluster.mds.filesystems.OpenMount(request, timeout=10))
         await self._retry(lambda: eviction.release(cluster, FILESYSTEM, mount))
@@ -67,16 +67,16 @@ class HostileClient:
         async def keep_token() -> pb.Access:
             return access
 
-        grant = FileGrant(access, keep_token, self._rng.choice((1, 0xFFFF_FFFF)))
+        grant = AccessGrant(access, keep_token, self._rng.choice((1, 0xFFFF_FFFF)))
         monitor = StallMonitor(cluster.clock, grant.where)
-        partitions = Partitions(cluster, grant, monitor, session=session, patience=_TIMEOUT)
+        partitions = RemoteMetadataClient(cluster, grant, monitor, session=session, timeout=_TIMEOUT)
         try:
             if not change:
-                await partitions.ask(ROOT, r.GetUsage())
+                await partitions.query(ROOT_INO, r.GetUsage())
             elif session:
-                await partitions.change(ROOT, r.Make(ROOT, b"hostile", stat.S_IFREG, 0, 0, 0, 1))
+                await partitions.execute(ROOT_INO, r.CreateInode(ROOT_INO, b"hostile", stat.S_IFREG, 0, 0, 0, 1))
             else:
-                await partitions.change(ROOT, r.SetQuota(0, 0, TREE.encode()))
+                await partitions.execute(ROOT_INO, r.SetQuota(0, 0, TREE.encode()))
         except CurveError as error:
             self._world.counts["hostile requests refused"] += isinstance(error, (Fenced, PermissionDenied))
             return False

@@ -11,8 +11,16 @@ import msgspec
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import slices
 from curve_storage.fs.metadata.partition import Partition, decode_inode
-from curve_storage.fs.protocol.model import INLINE, LARGEST, ROOT, Entry, Inode, Record
-from curve_storage.fs.protocol.requests import HEAD, Head, LateWrite, Replay, Write, decode_command, decode_reply
+from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, ROOT_INO, DirEntry, Inode, Slice
+from curve_storage.fs.protocol.requests import (
+    REQUEST_HEADER,
+    LateWrite,
+    ReplayJournal,
+    RequestHeader,
+    Write,
+    decode_command,
+    decode_reply,
+)
 from tests.simulation.fs.history import FileHistory, Silence
 
 _NOTED = 5.0
@@ -48,27 +56,27 @@ class Ledger:
                 self.world.fail(f"replicas differ after command {index}")
             return
         self._results[index] = compared
-        head = Head._make(HEAD.unpack_from(header, _STAMP))
+        head = RequestHeader._make(REQUEST_HEADER.unpack_from(header, _STAMP))
         self.filesystem = head.filesystem
         partition = self.partition(machine)
         if head.session and isinstance(result, bytes):
             self._hear(head.session, partition.state.clock)
-            if isinstance(command := decode_command(payload), Replay):
+            if isinstance(command := decode_command(payload), ReplayJournal):
                 self.world.counts["changes behind"] += len(command.changes)
-                written = [one for each in command.changes if isinstance(each, Write) for one in each.records]
-                self.world.counts["cargo kept"] += sum(bool(one.data) and one.end > INLINE for one in written)
+                written = [one for each in command.changes if isinstance(each, Write) for one in each.slices]
+                self.world.counts["cargo kept"] += sum(bool(one.data) and one.end > INLINE_LIMIT for one in written)
                 self.world.counts["journals refused"] += bool(decode_reply(command, result).errno)
             elif isinstance(command, LateWrite):
                 self.world.counts["late writes refused" if decode_reply(command, result).errno else "late writes"] += 1
         self.after_command(partition)
-        if (records := partition.below(keys.RECORD)) != self._records:
+        if (records := partition.scan_prefix(keys.SLICE)) != self._records:
             self._records = records
-            self.named = {name for key, value in records for name in _objects(key, slices.decode_record(value))}
+            self.named = {name for key, value in records for name in _objects(key, slices.decode_slice(value))}
             if missing := self.named - self.world.store.objects.keys():
                 self.world.fail(f"after command {index} a record names {min(missing)}, which the store does not have")
 
     def partition(self, machine: Any) -> Partition:
-        return Partition(machine.engine, self.filesystem, 0)
+        return Partition(machine.kv_store, self.filesystem, 0)
 
     def _hear(self, mount: int, clock: int) -> None:
         history, now = self.history, self.history.now()
@@ -84,26 +92,26 @@ class Ledger:
             self.world.fail(f"the object {name} is deleted while a record names it")
 
 
-def _objects(key: bytes, record: Record) -> list[str]:
-    return [] if record.objects is None else record.objects.names(keys.numbers(key, 1)[0], record.length)
+def _objects(key: bytes, record: Slice) -> list[str]:
+    return [] if record.objects is None else record.objects.names(keys.unpack(key, 1)[0], record.length)
 
 
 def everything(machine: Any) -> list[tuple[bytes, bytes]]:
-    return machine.engine.scan(b"", b"\xff", LARGEST)
+    return machine.kv_store.scan(b"", b"\xff", MAX_INT64)
 
 
 def inconsistency(partition: Partition) -> str | None:
     """Recount a partition's contents, and return a description of any mismatch with its own records."""
-    inodes = {inode.node: inode for inode in (decode_inode(value) for _, value in partition.below(keys.INODE))}
+    inodes = {inode.ino: inode for inode in (decode_inode(value) for _, value in partition.scan_prefix(keys.INODE))}
     entries: dict[int, list[int]] = {}
     listed = set()
-    for key, value in partition.below(keys.ENTRY):
-        parent, entry = keys.numbers(key, 1)[0], msgspec.msgpack.decode(value, type=Entry)
-        entries.setdefault(parent, []).append(entry.node)
-        listed.add((keys.key(keys.POSITION, parent, entry.position), entry.node.to_bytes(8) + key[9:]))
-    if listed != set(partition.below(keys.POSITION)):
+    for key, value in partition.scan_prefix(keys.ENTRY):
+        parent, entry = keys.unpack(key, 1)[0], msgspec.msgpack.decode(value, type=DirEntry)
+        entries.setdefault(parent, []).append(entry.ino)
+        listed.add((keys.key(keys.POSITION, parent, entry.position), entry.ino.to_bytes(8) + key[9:]))
+    if listed != set(partition.scan_prefix(keys.POSITION)):
         return "listings and names differ"
-    reached, names = [ROOT], Counter([ROOT])
+    reached, names = [ROOT_INO], Counter([ROOT_INO])
     for node in reached:
         if node not in inodes:
             return f"node {node} has a name, but no inode"
@@ -112,15 +120,15 @@ def inconsistency(partition: Partition) -> str | None:
     if entries:
         return f"no path leads to the names in {sorted(entries)}"
     stored: Counter[int] = Counter()
-    for key, value in partition.below(keys.RECORD):
-        record = slices.decode_record(value)
-        stored[keys.numbers(key, 1)[0]] += 0 if record.is_hole else record.length
+    for key, value in partition.scan_prefix(keys.SLICE):
+        record = slices.decode_slice(value)
+        stored[keys.unpack(key, 1)[0]] += 0 if record.is_hole else record.length
     if stored.keys() - inodes.keys():
         return f"records of {sorted(stored.keys() - inodes.keys())}, which have no inodes"
-    nameless = {keys.numbers(key, 2)[1] for key, _ in partition.below(keys.NAMELESS)}
+    nameless = {keys.unpack(key, 2)[1] for key, _ in partition.scan_prefix(keys.UNLINKED)}
     for node, inode in inodes.items():
         counted = (_links(partition, inode, inodes, names[node]), stored[node], not names[node])
-        if (inode.links, inode.stored, node in nameless) != counted:
+        if (inode.links, inode.stored_bytes, node in nameless) != counted:
             return f"{inode} has (links, stored, to be removed) {counted}"
     charged = [inode for node, inode in inodes.items() if node in reached or inode.open_unlinked]
     usage, used = partition.state.usage, sum(inode.charged_bytes for inode in charged)
@@ -133,5 +141,7 @@ def inconsistency(partition: Partition) -> str | None:
 def _links(partition: Partition, inode: Inode, inodes: dict[int, Inode], names: int) -> int:
     if not inode.is_directory or not names:
         return names
-    children = [inodes[int.from_bytes(value[:8])] for _, value in partition.below(keys.key(keys.POSITION, inode.node))]
+    children = [
+        inodes[int.from_bytes(value[:8])] for _, value in partition.scan_prefix(keys.key(keys.POSITION, inode.ino))
+    ]
     return 1 + names + sum(child.is_directory for child in children)

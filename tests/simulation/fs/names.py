@@ -13,7 +13,7 @@ from errno import EEXIST, EINVAL, EIO, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY, ESTAL
 from typing import Any, NamedTuple
 
 from curve_storage.fuse.abi import RENAME_EXCHANGE, RENAME_NOREPLACE
-from tests.simulation.cluster.checker import Broken
+from tests.simulation.cluster.checker import LinearizabilityError
 from tests.simulation.fs.history import LEASE, NEVER, Call, FileHistory, Silence
 
 State = dict[tuple[Any, Any], int]
@@ -193,7 +193,7 @@ class Names:
             return
         call = search.stuck.call
         what = f"none of {_LONG_SEARCH} orders of the calls" if search.cut_short else "no order of the calls"
-        raise Broken(f"{what} explains {call}; the model has {search.state}", call.line)
+        raise LinearizabilityError(f"{what} explains {call}; the model has {search.state}", call.line)
 
     def _guess_again(self, search: _Search) -> _Search:
         """Return the search that gets furthest, among this one and those that flip the assumption about one change."""
@@ -204,11 +204,11 @@ class Names:
                 best = max(best, self._search(guess, _SHORT_SEARCH), key=lambda each: each.stuck_at)
         return best
 
-    def _search(self, steps: list[_Step], most: int) -> _Search:
+    def _search(self, steps: list[_Step], limit: int) -> _Search:
         everything, seen = (1 << len(steps)) - 1, set()
         furthest: tuple[int, State] = (-1, {})
         stack: list[Iterator[_Place]] = [iter([(0, {}, frozenset(), ())])]
-        while stack and len(seen) < most:
+        while stack and len(seen) < limit:
             if (place := next(stack[-1], None)) is None:
                 stack.pop()
                 continue

@@ -15,14 +15,14 @@ from curve_storage.fs.objectserver import daemon
 from curve_storage.fs.objectserver.config import ObjectServerConfig, VolumeConfig
 from curve_storage.fs.objectserver.daemon import ObjectServer
 from curve_storage.fs.protocol.requests import SCOPE
-from curve_storage.objectstore.api import MARK, VOLUME_LABEL
-from curve_storage.objectstore.objectserver_client import RemoteStore
+from curve_storage.objectstore.api import MARKER_NAME, VOLUME_LABEL
+from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.objectstore.protocol import address_of
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import metrics
 from curve_storage.units import GiB
 from curve_storage.wire.token import Keyring
-from tests.simulation.cluster.steady_load import patiently
+from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import KEYRING, MDS, ClientMachine, StorageMachine, World
 from tests.simulation.runtime.loop import Process
 from tests.simulation.runtime.patches import simulated
@@ -58,9 +58,9 @@ class ObjectServers:
     async def create(self, cluster: Cluster) -> None:
         """Creates the pool and the volume, and starts the servers."""
         pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=2)
-        await patiently(lambda: cluster.mds.topology.CreatePool(pool, timeout=10))
+        await retry_until_ready(lambda: cluster.mds.topology.CreatePool(pool, timeout=10))
         volume = pb.CreateVolumeRequest(path="/store", size=GiB, labels={VOLUME_LABEL: "x"})
-        await patiently(lambda: cluster.mds.namespace.CreateVolume(volume, timeout=5))
+        await retry_until_ready(lambda: cluster.mds.namespace.CreateVolume(volume, timeout=5))
         for process in self.machines.values():
             self.world.scheduler.later(0, process.start)
 
@@ -90,10 +90,10 @@ class Scenario(ClientMachine):
         self.cluster = cluster
         await self.pair.create(cluster)
         token = Keyring.load(KEYRING).sign(f"{SCOPE}:1", epoch=0, rights="rw", expires=cluster.clock.wall() + 3600)
-        self.connect = lambda: RemoteStore(SERVICE, 1, cluster.channels(lambda: token), lambda: asyncio.sleep(0))
+        self.connect = lambda: ObjectServerClient(SERVICE, 1, cluster.channels(lambda: token), lambda: asyncio.sleep(0))
         self.store = self.connect()
         await retry(self.store.prepare)
-        await retry(lambda: self.store.put(MARK, b"mark"))
+        await retry(lambda: self.store.put(MARKER_NAME, b"mark"))
         await self.longest_wait(1)
         try:
             await self.script(self)

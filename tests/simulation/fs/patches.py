@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.consensus.api import CheckpointPace
+from curve_storage.consensus.api import CheckpointPolicy
 from curve_storage.fs.client.cache import cached_file, disk_cache
 from curve_storage.fs.client.meta import access_grant
 from curve_storage.fs.client.write_behind import client, lease, lease_policy
@@ -120,14 +120,14 @@ def _disk_usage(path: SimPath) -> Any:
 def simulated_files(world: Any) -> Iterator[None]:
     """Metaservers and mounts on the simulated machines of `world`, whose `ledger` sees every command applied."""
     cached_file.CachedFile.__del__.__defaults__ = (close,)  # for good, as `os.close`
-    apply = state_machine.Machine.apply
+    apply = state_machine.MetadataStateMachine.apply
 
     def watched(self: Any, index: int, term: int, header: bytes, payload: memoryview) -> Any:
         result = apply(self, index, term, header, payload)
         world.ledger.applied(self, index, header, payload, result)
         return result
 
-    install = state_machine.Machine._install
+    install = state_machine.MetadataStateMachine._install
 
     async def counted(self: Any, incoming: SimPath) -> None:
         await install(self, incoming)
@@ -145,13 +145,13 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(kv_store, "WriteBatch", database.Batch)
         patch.setattr(kv_store, "ReadOptions", database.Bounds)
         patch.setattr(
-            state_machine, "_PACE", CheckpointPace(after_bytes=1 << 20, after_seconds=world.checkpoint_seconds)
+            state_machine, "_PACE", CheckpointPolicy(after_bytes=1 << 20, after_seconds=world.checkpoint_seconds)
         )
-        patch.setattr(state_machine.Machine, "apply", watched)
-        patch.setattr(state_machine.Machine, "_install", counted)
+        patch.setattr(state_machine.MetadataStateMachine, "apply", watched)
+        patch.setattr(state_machine.MetadataStateMachine, "_install", counted)
         patch.setattr(disk_cache, "ThreadPoolExecutor", OneThread)
         patch.setattr(access_grant, "open_store", lambda *_: world.store)
-        patch.setattr(access_grant, "RemoteStore", lambda *given: RecordedRemoteStore(world.store, *given))
+        patch.setattr(access_grant, "ObjectServerClient", lambda *given: RecordedRemoteStore(world.store, *given))
         patch_servers(patch)
         for module in (client, lease, lease_policy):
             for name in world.lease_settings.keys() & vars(module).keys():

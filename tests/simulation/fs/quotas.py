@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_tree
-from curve_storage.fs.protocol.model import ROOT, XATTR_OVERHEAD
+from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir
+from curve_storage.fs.protocol.model import ROOT_INO, XATTR_OVERHEAD
 from tests.simulation.fs.kernel import Handle
 from tests.simulation.fs.workload import KEEP, Workload
 from tests.simulation.fs.world import FileNode, FilesWorld
@@ -75,17 +75,17 @@ class QuotaWorkload(Workload):
 
     def _recount(self, partition: Partition) -> None:
         """Count the tree from its keys, without the counters for links and attributes that the inodes keep."""
-        names = Counter(int.from_bytes(value[:8]) for _, value in partition.below(keys.POSITION))
+        names = Counter(int.from_bytes(value[:8]) for _, value in partition.scan_prefix(keys.POSITION))
         xattrs: Counter[int] = Counter()
-        for key, value in partition.below(keys.XATTR):
-            xattrs[keys.numbers(key, 1)[0]] += len(key[9:]) + len(value) + XATTR_OVERHEAD
-        inodes = [decode_inode(value) for _, value in partition.below(keys.INODE)]
-        for _, value in partition.below(keys.TREE):
-            tree = decode_tree(value)
+        for key, value in partition.scan_prefix(keys.XATTR):
+            xattrs[keys.unpack(key, 1)[0]] += len(key[9:]) + len(value) + XATTR_OVERHEAD
+        inodes = [decode_inode(value) for _, value in partition.scan_prefix(keys.INODE)]
+        for _, value in partition.scan_prefix(keys.QUOTA_DIR):
+            tree = decode_quota_dir(value)
             sizes = {
-                inode.node: min(inode.stored, inode.size) + xattrs[inode.node]
+                inode.ino: min(inode.stored_bytes, inode.size) + xattrs[inode.ino]
                 for inode in inodes
-                if inode.tree == tree.node and (names[inode.node] or inode.open_unlinked)
+                if inode.quota_dir == tree.ino and (names[inode.ino] or inode.open_unlinked)
             }
             self.charged = set(sizes)
             found = sum(sizes.values()), sum(max(1, names[node]) for node in sizes)
@@ -117,7 +117,7 @@ class _Program:
         while not self._home:
             await asyncio.sleep(0.2)
             with suppress(OSError):
-                top = (await kernel.lookup(ROOT, TREE.encode())).node
+                top = (await kernel.lookup(ROOT_INO, TREE.encode())).node
                 if self._home_name not in await kernel.listing(top):
                     await kernel.mkdir(top, self._home_name, 0)
                 await kernel.sync_directory(top)

@@ -17,9 +17,9 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fuse.abi import Opcode
 from curve_storage.proto import mds_pb2 as pb
 from tests.simulation.cluster import simulation
-from tests.simulation.cluster.checker import Broken, History
+from tests.simulation.cluster.checker import History, LinearizabilityError
 from tests.simulation.cluster.faults import Faults
-from tests.simulation.cluster.simulation import Life
+from tests.simulation.cluster.simulation import ClusterRun
 from tests.simulation.cluster.workload import Director
 from tests.simulation.cluster.world import StorageMachine
 from tests.simulation.fs import store as files_store
@@ -39,7 +39,7 @@ OBJECT_SERVERS = "object servers"
 """The focus in which real object servers keep the data, and are killed and paused."""
 _WITHIN = 120.0
 _LOAD_WITHIN = 90.0
-_MOST_OF_ALL = 12
+_MAX_TOTAL = 12
 _OF_CLUSTERS = {
     "crash": 5, "crash in the middle": 6, "power": 1, "pause": 3, "partition": 3, "one-way": 3, "heal": 9, "reset": 4,
     "slow disk": 1, "wall clock": 1, "hang": 1, "lose a disk": 1,
@@ -72,7 +72,7 @@ class Administrator(Director):
         if self._object_servers is not None:
             await self._object_servers.create(cluster)
             store = f"curve://{SERVICE}"
-        await self.persist(lambda: lifecycle.create(cluster, FILESYSTEM, store=store, options={}, keep=KEEP))
+        await self.persist(lambda: lifecycle.create(cluster, FILESYSTEM, store=store, options={}, retention=KEEP))
         self.made = True
         if self.nodes:
             await super().work(cluster)
@@ -99,7 +99,7 @@ class FileFaults(Faults):
             weights = {name: weight / 6 if name in _OF_CLUSTERS else weight for name, weight in weights.items()}
             weights |= {"heal": 3, "store away": 0.3, "MDS away": 0.2}
         if focus:
-            weights[focus] = 4 if focus == OBJECT_SERVERS else _MOST_OF_ALL
+            weights[focus] = 4 if focus == OBJECT_SERVERS else _MAX_TOTAL
         self.names, self.weights = list(weights), list(weights.values())
         self._cut_off: set[tuple[str, str]] = set()
         self._flaky = self.rng.choice((0.0, 0.0, 0.2))
@@ -244,7 +244,7 @@ class FileFaults(Faults):
             self.world.scheduler.later(self.rng.uniform(1.0, 10.0), lambda each=machine.process: self.restart(each))
 
 
-class FilesLife(Life):
+class FilesLife(ClusterRun):
     world: FilesWorld
 
     def __init__(self, seed: int, events: int, focus: str = "") -> None:
@@ -311,7 +311,7 @@ class FilesLife(Life):
         try:
             self.history.check()
             self.load.check()
-        except Broken as broken:
+        except LinearizabilityError as broken:
             world.fail(str(broken), broken.upto)
             world.step()
 
@@ -355,7 +355,7 @@ class FilesLife(Life):
     def _swept(self) -> Any:
         if (partition := self._partition()) is None:
             return "no replica serves"
-        left = partition.below(keys.NAMELESS) + partition.below(keys.GARBAGE)
+        left = partition.scan_prefix(keys.UNLINKED) + partition.scan_prefix(keys.GARBAGE)
         return f"{len(left)} files and records" if left else True
 
     def _replica(self, machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
@@ -371,4 +371,4 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     """focus: a kind of fault that comes most, "locks", "open files" (some are held for long), "quotas" (a full
     tree and a hostile client) or "stale lease" (see `files_stale_lease`).
     Raises Violation with the seed and the last 100 events."""
-    return simulation.lived(lambda: FilesLife(seed, events, focus), simulated_files)
+    return simulation.execute_run(lambda: FilesLife(seed, events, focus), simulated_files)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fs.protocol.model import ROOT_INO
 from tests.simulation.fs.kernel import Seen
 from tests.simulation.fs.workload import Program, Workload
 from tests.simulation.fs.world import FileNode
@@ -26,7 +26,7 @@ class StaleLeaseWorkload(Workload):
         while len(self.prepared) < len(self.homes) - 1:
             await asyncio.sleep(0.05)
         await asyncio.sleep(1.0)
-        directory = await holder.kernel.mkdir(ROOT, b"leased", program._tag("directory"))
+        directory = await holder.kernel.mkdir(ROOT_INO, b"leased", program._tag("directory"))
         for name in (b"a", b"b", b"c"):
             leased: Seen = await holder.kernel.mkdir(directory.node, name, program._tag("directory"))
         await holder.kernel.sync_directory(directory.node)

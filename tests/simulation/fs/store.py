@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from curve_storage.errors import CurveError, NotFound, Unavailable
-from curve_storage.objectstore.objectserver_client import RemoteStore
+from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from tests.simulation.runtime.loop import RUNNING
 
 NAME = "store"
@@ -90,7 +90,7 @@ class Store:
         return result
 
 
-class RecordedRemoteStore(RemoteStore):
+class RecordedRemoteStore(ObjectServerClient):
     """The client of real object servers. It records their objects in `record`, where the ledger looks for them."""
 
     def __init__(self, record: Store, *arguments: Any) -> None:

@@ -14,7 +14,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fuse.abi import RENAME_EXCHANGE, RENAME_NOREPLACE
 from tests.simulation.fs.contents import Log, SharedFile, marked, marks
 from tests.simulation.fs.editor import Editor
@@ -110,8 +110,8 @@ class Program:
 
     async def prepare(self) -> None:
         kernel, model = self.kernel, self.load.names.model
-        model.tops.add((await kernel.mkdir(ROOT, b"names%d" % self.home, self._tag("directory"))).tag)
-        kept = await kernel.mkdir(ROOT, b"kept%d" % self.home, self._tag("directory"))
+        model.tops.add((await kernel.mkdir(ROOT_INO, b"names%d" % self.home, self._tag("directory"))).tag)
+        kept = await kernel.mkdir(ROOT_INO, b"kept%d" % self.home, self._tag("directory"))
         for name in (b"f", b"g", b"log"):
             _, handle = await kernel.create(kept.node, name, self._tag("file"), os.O_EXCL)
             await kernel.flush(handle)
@@ -120,8 +120,8 @@ class Program:
 
     async def find_homes(self) -> None:
         for home in self.load.homes:
-            self._tops.append(await self.kernel.lookup(ROOT, b"names%d" % home))
-            self._kept.append(await self.kernel.lookup(ROOT, b"kept%d" % home))
+            self._tops.append(await self.kernel.lookup(ROOT_INO, b"names%d" % home))
+            self._kept.append(await self.kernel.lookup(ROOT_INO, b"kept%d" % home))
 
     async def run(self) -> None:
         rng, load = self.rng, self.load

@@ -13,12 +13,12 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.errors import CurveError, NotFound
 from curve_storage.fs.client.cache import retained
-from curve_storage.fs.client.cache.disk_cache import Limits
+from curve_storage.fs.client.cache.disk_cache import CacheLimits
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.daemon import MetaServer
-from curve_storage.fs.mount.mount import Mount
-from curve_storage.fuse.handshake import SessionFacts
-from curve_storage.fuse.session import Session
+from curve_storage.fs.mount.mount import FilesystemMount
+from curve_storage.fuse.handshake import SessionParameters
+from curve_storage.fuse.session import FuseSession
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import KiB, MiB
 from tests.simulation.cluster.world import MDS, SEGMENT, StorageMachine, World
@@ -88,7 +88,7 @@ class FileNode:
         self.mounted = self.unmounted = False
         self.unsaved: dict[int, int] = {}
         self._work = work
-        self._cache = Limits(world.rng.choice((0, 300 * KiB, 256 * MiB)), 0.1)
+        self._cache = CacheLimits(world.rng.choice((0, 300 * KiB, 256 * MiB)), 0.1)
         self._write_behind = world.rng.random() >= 0.1
 
     def boot(self) -> None:
@@ -97,8 +97,8 @@ class FileNode:
         self.kernel = Kernel(self.process)
         self.mounted = False
         self._descriptor = FIRST_HANDLE - self.mount
-        self._facts: SessionFacts | None = None
-        self._session: Session | None = None
+        self._facts: SessionParameters | None = None
+        self._session: FuseSession | None = None
         self._generation = 0
         self.world.devices[self._descriptor] = self.kernel.device
         self.world.note(self.process.name, f"has mount {self.mount}")
@@ -124,15 +124,15 @@ class FileNode:
         await self._work(self)
 
     def _folder(self, mount: int) -> SimPath:
-        folder = SimPath(f"/{self.process.name}/mounts/{mount}")
-        folder.mkdir(parents=True, exist_ok=True)
-        return folder
+        directory = SimPath(f"/{self.process.name}/mounts/{mount}")
+        directory.mkdir(parents=True, exist_ok=True)
+        return directory
 
-    async def _open(self, cluster: Cluster, mount: int, generation: int, *, again: bool) -> Mount:
+    async def _open(self, cluster: Cluster, mount: int, generation: int, *, again: bool) -> FilesystemMount:
         wish = pb.Mount(id=mount, node=self.process.name, path="/mnt")
         while True:
             try:
-                return await Mount.open(cluster, FILESYSTEM, wish, generation, again=again)
+                return await FilesystemMount.open(cluster, FILESYSTEM, wish, generation, again=again)
             except CurveError as error:
                 if not error.retryable:
                     raise
@@ -142,7 +142,7 @@ class FileNode:
         self.unsaved[lost] += 1
         with suppress(NotFound):  # it was lost before the MDS knew of it
             mount = await self._open(cluster, lost, self.unsaved[lost], again=True)
-            await mount.salvage(self._folder(lost))
+            await mount.recover_after_crash(self._folder(lost))
             await mount.close()
         self.world.note(self.process.name, f"has saved what mount {lost} had left")
         self.world.counts["mounts saved"] += 1
@@ -152,7 +152,7 @@ class FileNode:
         cluster = Cluster(ClientConfig(mds=list(MDS)), clock=process, deadline=5.0)
         caches = SimPath(f"/{process.name}/caches")
         for lost in self.unsaved:
-            retained.put(caches, self._folder(lost) / retained.CACHE, lost, process.wall())
+            retained.retain(caches, self._folder(lost) / retained.CACHE_DIRECTORY, lost, process.wall())
         salvages = [asyncio.create_task(self._salvage(cluster, lost)) for lost in self.unsaved]
         await asyncio.gather(self._serve_mount(process, cluster, caches), *salvages)
 
@@ -160,17 +160,23 @@ class FileNode:
         self._generation += 1
         self._session = None
         self._served = mount = await self._open(cluster, self.mount, self._generation, again=self._facts is not None)
-        folder = self._folder(self.mount)
+        directory = self._folder(self.mount)
         requests = await mount.take_over(
-            folder, caches, self._descriptor, self._cache, "never", write_behind=self._write_behind
+            directory, caches, self._descriptor, self._cache, "never", write_behind=self._write_behind
         )
         ended = asyncio.Event()
 
-        def negotiated(facts: SessionFacts) -> None:
+        def negotiated(facts: SessionParameters) -> None:
             self._facts, requests.granted = facts, facts.flags
 
-        self._session = session = Session(
-            self._descriptor, requests, clock=process, facts=self._facts, on_facts=negotiated, on_end=ended.set, slabs=2
+        self._session = session = FuseSession(
+            self._descriptor,
+            requests,
+            clock=process,
+            parameters=self._facts,
+            on_negotiated=negotiated,
+            on_end=ended.set,
+            slabs=2,
         )
         session.start(takeover=self._generation > 1)
         if self._facts is not None:
@@ -180,7 +186,7 @@ class FileNode:
             if not ended.is_set():
                 self.world.fail(f"{process.name} is fenced by nobody: {error}")
 
-        mount.served_by(session, fenced)
+        mount.attach_session(session, fenced)
         await ended.wait()
         await mount.finish()
         self.unmounted = True
@@ -195,7 +201,7 @@ class FileNode:
         async def stop() -> None:
             session.stop_reading()
             await session.drain(0.5)
-            await self._served.give_back()
+            await self._served.release_leases()
             session.abandon()
             self._served.stop()
             await asyncio.sleep(0.05)

@@ -9,13 +9,13 @@ import pytest
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.pending_owners import PendingOwners
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.copyset.writer_table import Verdict, WriterTable
-from curve_storage.client.reachability import BrokenLinks
+from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
+from curve_storage.client.reachability import ReachabilityReporter
 from curve_storage.clock import ClusterClock
-from curve_storage.consensus.host.raft_host import Host
-from curve_storage.consensus.host.relocator import Relocation
+from curve_storage.consensus.host.raft_host import RaftHost
+from curve_storage.consensus.host.relocator import Relocator
 from curve_storage.consensus.raft.core import Raft
-from curve_storage.consensus.raft.slow_disk import OwnDisk
+from curve_storage.consensus.raft.slow_disk import SlowDiskDetector
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import CurveError, StoreReadOnly
 from curve_storage.mds.restore import inventory as survey
@@ -26,8 +26,8 @@ from tests.simulation.mutations.registry import CLUSTERS, FULL, HOSTILE, LASTING
 
 @mutation("A volume's old writer continues after a takeover, because no chunkserver checks epochs", CLUSTERS)
 def old_writers_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
-    apply_in_spite_of(patch, Verdict.FENCED)
-    patch.setattr(WriterTable, "fenced", lambda self, *request: False)
+    apply_in_spite_of(patch, WriteAdmission.FENCED)
+    patch.setattr(WriterTable, "is_fenced", lambda self, *request: False)
     patch.setattr(WriterTable, "epoch", lambda self, volume: 0)
 
 
@@ -63,53 +63,53 @@ def deposed_leaders_serve_reads(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A session's repeated and late writes are applied again", CLUSTERS)
 def sessions_are_not_deduplicated(patch: pytest.MonkeyPatch) -> None:
-    apply_in_spite_of(patch, Verdict.ALREADY_APPLIED, Verdict.STALE)
+    apply_in_spite_of(patch, WriteAdmission.ALREADY_APPLIED, WriteAdmission.STALE)
 
 
 @mutation(
     "Acknowledged data that find no space on a disk are left to the other replicas, whatever those have", CLUSTERS
 )
 def data_without_space_are_dropped(patch: pytest.MonkeyPatch) -> None:
-    original = Copyset._put
+    original = Copyset._try_write
 
     def put(self: Copyset, number: int, change: Any) -> bool:
         if not original(self, number, change) and not self.chunks.exists(number):
-            self.chunks.leave_to_others(number, self.applied, change.volume)
+            self.chunks.mark_held_by_peers(number, self.applied, change.volume)
         return True
 
-    patch.setattr(Copyset, "_put", put)
+    patch.setattr(Copyset, "_try_write", put)
 
 
 @mutation("Every machine checks token expiry against its own wall clock", CLUSTERS, "wrong clock")
 def each_machine_trusts_its_own_clock(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ClusterClock, "hear", lambda self, wall: None)
+    patch.setattr(ClusterClock, "update", lambda self, wall: None)
 
 
 @mutation("A chunkserver whose disk has failed hangs instead of exiting", LASTING, "disk error")
 def chunkserver_survives_disk_failure(patch: pytest.MonkeyPatch) -> None:
-    def fatal(self: Host, error: CurveError) -> None:
+    def fatal(self: RaftHost, error: CurveError) -> None:
         if self.fatal_error is None:
             self.fatal_error = error
             self._running = False
             self.engine.close(error)
 
-    patch.setattr(Host, "fatal", fatal)
+    patch.setattr(RaftHost, "fatal", fatal)
 
 
 @mutation("An MDS keeps serving after etcd was rolled back to a backup", CLUSTERS, "older metadata")
 def etcd_rollback_is_ignored(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(metadata_version, "missing", lambda *_: False)
+    patch.setattr(metadata_version, "is_from_lost_history", lambda *_: False)
 
 
 @mutation("A restore does not look for segments that the backup lacks", CLUSTERS, "restores")
 def restore_skips_segment_discovery(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(survey, "recorded", lambda records: lambda chunk: True)
+    patch.setattr(survey, "chunk_predicate", lambda records: lambda chunk: True)
 
 
 @mutation("A copyset without a majority pins the WAL that all other copysets share", CLUSTERS, "lost majority")
 def wal_entries_are_never_relocated(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SharedLog, "relocate", lambda self, log, entries: False)
-    patch.setattr(Relocation, "_pays", lambda self, slow, total: False)
+    patch.setattr(Relocator, "_is_copy_worthwhile", lambda self, slow, total: False)
 
 
 @mutation("A checkpoint that fails on a full file system counts as complete", FULL)
@@ -127,11 +127,11 @@ def checkpoint_ignores_enospc(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A client does not report that it cannot reach a leader", LASTING, "link")
 def unreachable_leader_is_not_reported(patch: pytest.MonkeyPatch) -> None:
-    async def tell(self: BrokenLinks, copyset: Any, reached: Any, pool: Any) -> None: ...
+    async def tell(self: ReachabilityReporter, copyset: Any, reached: Any, pool: Any) -> None: ...
 
-    patch.setattr(BrokenLinks, "_tell", tell)
+    patch.setattr(ReachabilityReporter, "_report", tell)
 
 
 @mutation("A leader whose disk hangs keeps its leadership", LASTING, "hung disk")
 def leaders_stay_on_hanging_disks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(OwnDisk, "loses", lambda self: False)
+    patch.setattr(SlowDiskDetector, "check_slow", lambda self: False)

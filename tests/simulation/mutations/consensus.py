@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from curve_storage.consensus.api import Membership, Role
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.election import Election
 from curve_storage.consensus.raft.follower import Follower
@@ -15,7 +15,7 @@ from curve_storage.consensus.raft.log import RaftLog
 from curve_storage.consensus.raft.membership import MembershipChange
 from curve_storage.consensus.raft.messages import APPEND_REPLY, Message
 from curve_storage.consensus.raft.quorum import quorum_value
-from curve_storage.consensus.raft.reads import Reads
+from curve_storage.consensus.raft.reads import LinearizableReads
 from curve_storage.consensus.raft.replication import Replication
 from curve_storage.consensus.wal.shared_log import SharedLog
 from tests.simulation.mutations.registry import GROUPS, mutation
@@ -26,7 +26,7 @@ def leader_counts_itself_before_its_disk(patch: pytest.MonkeyPatch) -> None:
     original = Replication.match_of
 
     def match_of(self: Replication, node: int) -> int:
-        return self.log.last if node == self.out.node else original(self, node)
+        return self.log.last if node == self.out.member_id else original(self, node)
 
     patch.setattr(Replication, "match_of", match_of)
 
@@ -94,13 +94,13 @@ def read_index_skips_the_quorum(patch: pytest.MonkeyPatch) -> None:
             self.confirmed.append((index, number))
         self.serve_applied()
 
-    original = Reads._await_quorum
+    original = LinearizableReads._await_quorum
 
-    def await_quorum(self: Reads, number: int) -> None:
+    def await_quorum(self: LinearizableReads, number: int) -> None:
         original(self, number)
         confirm(self)
 
-    patch.setattr(Reads, "_await_quorum", await_quorum)
+    patch.setattr(LinearizableReads, "_await_quorum", await_quorum)
 
 
 @mutation("A follower keeps entries that contradict the leader", GROUPS)
@@ -138,20 +138,20 @@ def membership_change_skips_joint_consensus(patch: pytest.MonkeyPatch) -> None:
         return membership
 
     patch.setattr(MembershipChange, "next_step", next_step)
-    patch.setattr(MembershipChange, "caught_up", lambda self, node: True)
+    patch.setattr(MembershipChange, "is_caught_up", lambda self, node: True)
 
 
 @mutation("A snapshot is installed without a record in the log beforehand", GROUPS)
 def snapshot_install_is_not_logged(patch: pytest.MonkeyPatch) -> None:
-    def begin(self: Engine, group: Any, index: int, term: int, membership: Any, done: Any) -> bool:
+    def begin(self: MultiRaftEngine, group: Any, index: int, term: int, membership: Any, done: Any) -> bool:
         raft = group.raft
-        if raft is None or group.installing or raft.role is Role.LEADER or not raft.lacks(index, term):
+        if raft is None or group.installing or raft.role is Role.LEADER or not raft.needs_snapshot(index, term):
             return False
         group.installing = raft.output.hold_apply = True
         done()
         return True
 
-    patch.setattr(Engine, "begin_install", begin)
+    patch.setattr(MultiRaftEngine, "begin_install", begin)
 
 
 @mutation("A leader serves reads by its lease after the lease has ended", GROUPS)

@@ -10,22 +10,22 @@ from msgspec.structs import replace
 from curve_storage.aio import eager
 from curve_storage.errors import Unavailable
 from curve_storage.fs.admin import eviction
-from curve_storage.fs.client.background import Chores
+from curve_storage.fs.client.background import BackgroundTasks
 from curve_storage.fs.client.data import staging
-from curve_storage.fs.client.data.object_io import RecordObjects, checksums_of
+from curve_storage.fs.client.data.object_io import SliceStore, checksums_of
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.client.locks import Locking
-from curve_storage.fs.client.write_behind.client import WriteBehind
+from curve_storage.fs.client.locks import LockManager
+from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.journal import Journal
-from curve_storage.fs.client.write_behind.lease import Lease
+from curve_storage.fs.client.write_behind.lease import HeldLease
 from curve_storage.fs.metadata import keys, partition, queries, sessions
 from curve_storage.fs.metadata.ops import attributes, leases, locks, slices
-from curve_storage.fs.metadata.partition import NOBODY, Occupied, Partition
-from curve_storage.fs.metaserver.kv_store import Frozen
+from curve_storage.fs.metadata.partition import BYPASS_NO_LEASES, LeaseConflictError, Partition
+from curve_storage.fs.metaserver.kv_store import FrozenView
 from curve_storage.fs.metaserver.service import MetaService
-from curve_storage.fs.metaserver.state_machine import Machine
-from curve_storage.fs.protocol.model import Objects, Record
-from curve_storage.fs.protocol.requests import HEAD, Evict, Head, Write
+from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
+from curve_storage.fs.protocol.model import Slice, SliceObjects
+from curve_storage.fs.protocol.requests import REQUEST_HEADER, EvictSession, RequestHeader, Write
 from tests.simulation.mutations.registry import FILES, mutation
 
 
@@ -35,19 +35,21 @@ async def _nothing(*_: Any, **__: Any) -> None:
 
 @mutation("A new data process executes FUSE requests again when the kernel resends them", FILES, "takeover")
 def resent_requests_are_executed_again(patch: pytest.MonkeyPatch) -> None:
-    original = sessions.Session.hear
-    patch.setattr(sessions.Session, "hear", lambda self, head, clock: original(self, head._replace(unique=0), clock))
+    original = sessions.MountSession.on_command
+    patch.setattr(
+        sessions.MountSession, "on_command", lambda self, head, clock: original(self, head._replace(unique=0), clock)
+    )
 
 
 @mutation("A delayed duplicate of a mount's command is applied", FILES)
 def late_commands_are_applied(patch: pytest.MonkeyPatch) -> None:
-    original = sessions.Session.refusal
-    patch.setattr(sessions.Session, "refusal", lambda self, head: original(self, head._replace(number=1 << 62)))
+    original = sessions.MountSession.rejection
+    patch.setattr(sessions.MountSession, "rejection", lambda self, head: original(self, head._replace(number=1 << 62)))
 
 
 @mutation("A new data process does not recover the writes that its predecessor staged", FILES, "takeover")
 def staged_writes_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
-    original = staging.left_in
+    original = staging.load_all
 
     def left_in(*given: Any) -> Any:
         for stages in original(*given).values():
@@ -55,7 +57,7 @@ def staged_writes_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
                 stage.remove()
         return {}
 
-    patch.setattr(staging, "left_in", left_in)
+    patch.setattr(staging, "load_all", left_in)
 
 
 @mutation("An open keeps the kernel's pages, whatever others have written", FILES)
@@ -71,14 +73,14 @@ def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A lock is released before the data written under it is stored", FILES, "locks")
 def unlock_does_not_flush(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Locking, "_store", _nothing)
+    patch.setattr(LockManager, "_flush", _nothing)
 
 
 @mutation("An object counts as stored before the object store has replied", FILES, "store away")
 def uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
-    original = RecordObjects._patiently
+    original = SliceStore._with_retries
 
-    async def patiently(self: RecordObjects, attempt: Any) -> Any:
+    async def patiently(self: SliceStore, attempt: Any) -> Any:
         if "_put" not in attempt.__code__.co_names:
             return await original(self, attempt)
         try:
@@ -86,17 +88,17 @@ def uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
         except Unavailable:
             return None
 
-    patch.setattr(RecordObjects, "_patiently", patiently)
+    patch.setattr(SliceStore, "_with_retries", patiently)
 
 
 @mutation("A mount does not report the unlinked files that it has open", FILES, "open files")
 def open_unlinked_files_are_collected(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Chores, "_hold", _nothing)
+    patch.setattr(BackgroundTasks, "_retain_unlinked", _nothing)
 
 
 @mutation("A lock is revoked from a mount that is still responsive", FILES)
 def living_mounts_lose_locks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(sessions, "alive", lambda *_: False)
+    patch.setattr(sessions, "is_alive", lambda *_: False)
 
 
 @mutation("A lock held by a mount on a lost node is never released", FILES, "node lost")
@@ -106,28 +108,28 @@ def lost_mounts_keep_locks(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A restarted metaserver overestimates its database's applied index", FILES, "crash")
 def restarts_skip_commands(patch: pytest.MonkeyPatch) -> None:
-    original = Machine._open
+    original = MetadataStateMachine._open
 
-    def open_(self: Machine) -> None:
+    def open_(self: MetadataStateMachine) -> None:
         original(self)
         self.applied = self._durable = self.applied and self.applied + 1
 
-    patch.setattr(Machine, "_open", open_)
+    patch.setattr(MetadataStateMachine, "_open", open_)
 
 
 @mutation("The dump for a new replica lacks the locks and the sessions", FILES, "lose a disk")
 def dumps_lack_sessions(patch: pytest.MonkeyPatch) -> None:
-    original = Frozen.take
+    original = FrozenView.next_batch
 
-    def take(self: Frozen, size: int) -> Any:
+    def take(self: FrozenView, size: int) -> Any:
         return [pair for pair in original(self, size) if pair[0][8:9] not in (keys.SESSION, keys.LOCKS)]
 
-    patch.setattr(Frozen, "take", take)
+    patch.setattr(FrozenView, "next_batch", take)
 
 
 @mutation("Followers serve queries from their possibly stale state", FILES, "partition")
 def followers_serve_queries(patch: pytest.MonkeyPatch) -> None:
-    original = MetaService._query
+    original = MetaService._handle_query
 
     def query(self: MetaService, request: Any) -> None:
         self._host.lease_valid = lambda group: True
@@ -136,17 +138,17 @@ def followers_serve_queries(patch: pytest.MonkeyPatch) -> None:
         finally:
             del self._host.lease_valid
 
-    patch.setattr(MetaService, "_query", query)
+    patch.setattr(MetaService, "_handle_query", query)
 
 
 @mutation("Deleted or truncated data still counts as used", FILES)
 def usage_never_falls(patch: pytest.MonkeyPatch) -> None:
-    original = Partition.count
+    original = Partition.charge_quota
 
     def count(self: Partition, inode: Any, size: int, files: int = 0, **how: bool) -> None:
         original(self, inode, max(0, size), max(0, files), **how)
 
-    patch.setattr(Partition, "count", count)
+    patch.setattr(Partition, "charge_quota", count)
 
 
 # --- write-behind ----------------------------------------------------------------------------------------------------
@@ -159,49 +161,49 @@ def journals_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A new data process executes journaled requests again when the kernel resends them", FILES, "takeover")
 def journaled_requests_are_executed_again(patch: pytest.MonkeyPatch) -> None:
-    original = Lease.recover
+    original = HeldLease.recover
 
-    async def recover(self: Lease) -> list[Any]:
+    async def recover(self: HeldLease) -> list[Any]:
         await original(self)
         return []
 
-    patch.setattr(Lease, "recover", recover)
+    patch.setattr(HeldLease, "recover", recover)
 
 
 @mutation("fsync does not wait for the journal", FILES, "node lost")
 def syncs_do_not_wait_for_the_journal(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(WriteBehind, "sync", _nothing)
+    patch.setattr(WriteBehindClient, "sync", _nothing)
 
 
 @mutation("A query for an inode that another mount has leased is served without a recall", FILES)
 def queries_do_not_recall_leases(patch: pytest.MonkeyPatch) -> None:
-    original = Partition._under_another
+    original = Partition._check_lease
 
     def under_another(self: Partition, inode: Any) -> None:
         try:
             original(self, inode)
-        except Occupied:
-            if self._passes == NOBODY:
+        except LeaseConflictError:
+            if self._bypass_session == BYPASS_NO_LEASES:
                 raise
             inode.lease = 0
 
-    patch.setattr(Partition, "_under_another", under_another)
+    patch.setattr(Partition, "_check_lease", under_another)
 
 
 @mutation("A recalled lease is released without sending the rest of its journal", FILES)
 def recalled_journals_are_dropped(patch: pytest.MonkeyPatch) -> None:
-    original = Lease.end
+    original = HeldLease.end
 
-    def end(self: Lease) -> None:
+    def end(self: HeldLease) -> None:
         self._unsent.clear()
         original(self)
 
-    patch.setattr(Lease, "end", end)
+    patch.setattr(HeldLease, "end", end)
 
 
 @mutation("A mount that is cut off trusts its lease for ever", FILES, "stale lease")
 def leases_are_trusted_for_ever(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Lease, "trusted", property(lambda self: not self.ending))
+    patch.setattr(HeldLease, "is_valid", property(lambda self: not self.ending))
 
 
 @mutation("A lease expires early, although its mount is responsive", FILES)
@@ -211,19 +213,19 @@ def leases_end_early(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A journal references a closed file's object before the object store has it", FILES)
 def small_file_uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
-    original = RecordObjects.store_data
+    original = SliceStore.upload_inline
 
-    async def store_data(self: RecordObjects, node: int, record: Record) -> Record:
-        objects = Objects(self._session, self._count + 1, checksums_of(record.data))
-        eager.begin(original(self, node, record))
-        return Record(record.offset, record.length, objects)
+    async def store_data(self: SliceStore, node: int, record: Slice) -> Slice:
+        objects = SliceObjects(self._session, self._count + 1, checksums_of(record.data))
+        eager.start(original(self, node, record))
+        return Slice(record.offset, record.length, objects)
 
-    patch.setattr(RecordObjects, "store_data", store_data)
+    patch.setattr(SliceStore, "upload_inline", store_data)
 
 
 @mutation("A rejected journal is discarded without an error", FILES, "stale lease")
 def rejected_journals_are_not_reported(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(WriteBehind, "_lose", lambda self, nodes: None)
+    patch.setattr(WriteBehindClient, "_record_loss", lambda self, nodes: None)
 
 
 # --- quotas and hostile clients ---------------------------------------------------------------------------------------
@@ -256,9 +258,9 @@ def fsync_hides_a_full_quota(patch: pytest.MonkeyPatch) -> None:
     original = slices.write
 
     def write(state: Partition, wanted: Write) -> Any:
-        tree = state.tree(state.inode(wanted.node).tree) if type(state) is Partition else None
-        if tree and tree.usage.bytes + sum(record.length for record in wanted.records) > tree.usage.most_bytes:
-            wanted = replace(wanted, records=[])
+        tree = state.get_quota_dir(state.inode(wanted.ino).quota_dir) if type(state) is Partition else None
+        if tree and tree.usage.bytes + sum(record.length for record in wanted.slices) > tree.usage.max_bytes:
+            wanted = replace(wanted, slices=[])
         return original(state, wanted)
 
     patch.setattr(slices, "write", write)
@@ -266,20 +268,22 @@ def fsync_hides_a_full_quota(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The release of a mount does not end its session at the metaservers", FILES, "quotas")
 def released_mounts_are_not_evicted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(eviction, "Evict", lambda mount: Evict(mount + 1_000_000))
+    patch.setattr(eviction, "EvictSession", lambda mount: EvictSession(mount + 1_000_000))
 
 
 @mutation("A metaserver answers the queries of a released mount", FILES, "quotas")
 def ended_sessions_may_read(patch: pytest.MonkeyPatch) -> None:
-    original = queries.answer
+    original = queries.execute
 
     def answer(stored: Any, head: Any, query: Any) -> Any:
-        ended = sessions.load(Partition(stored, head.filesystem, head.partition), head.session).left
+        ended = sessions.load(Partition(stored, head.filesystem, head.partition), head.session).ended
         return original(stored, head._replace(session=0) if ended else head, query)
 
-    patch.setattr(queries, "answer", answer)
+    patch.setattr(queries, "execute", answer)
 
 
 @mutation("A metaserver accepts a token for another file system or mount", FILES, "quotas")
 def metaservers_ignore_what_a_token_is_for(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(MetaService, "_head", lambda self, request, write: Head._make(HEAD.unpack(request.meta)))
+    patch.setattr(
+        MetaService, "_authorize", lambda self, request, write: RequestHeader._make(REQUEST_HEADER.unpack(request.meta))
+    )

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from curve_storage.fs.objectserver import daemon
-from curve_storage.fs.objectserver.failover import Holder
+from curve_storage.fs.objectserver.failover import FailoverBackend
 from curve_storage.fs.objectserver.reachability import WatchedVolume
-from curve_storage.fs.objectserver.volume_backend.page_journal import Pages
-from curve_storage.fs.objectserver.volume_backend.store import VolumeObjects
+from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.wire.token import TokenVerifier
 from tests.simulation.mutations.registry import OBJECTS, mutation
 
@@ -27,19 +27,19 @@ def stalled_holders_keep_the_volume(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A standby takes over without testing that it reaches the volume", OBJECTS, "both cut off")
 def standbys_take_over_untested(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Holder, "_can_do_better", lambda *_: asyncio.sleep(0, True))
+    patch.setattr(FailoverBackend, "_should_replace_holder", lambda *_: asyncio.sleep(0, True))
 
 
 @mutation("A standby does not forward the requests of a client that does not reach the holder", OBJECTS, "client")
 def standbys_do_not_forward(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Holder, "_route", lambda self, ask: self._find(doubt=ask.doubt))
+    patch.setattr(FailoverBackend, "_route", lambda self, ask: self._find(doubt=ask.suspect_holder))
 
 
 @mutation("An object is acknowledged before its index entry is in the journal", OBJECTS, "crashes")
 def puts_are_acknowledged_before_the_journal(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Pages, "settle", lambda self: asyncio.sleep(0))
+    patch.setattr(PageJournal, "sync", lambda self: asyncio.sleep(0))
 
 
 @mutation("The footer of a deleted object is not erased, so a rebuild brings the object back", OBJECTS, "damaged index")
 def footers_of_deleted_objects_stay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(VolumeObjects, "_erase_footers", lambda *_: asyncio.sleep(0))
+    patch.setattr(VolumeObjectStore, "_erase_footers", lambda *_: asyncio.sleep(0))

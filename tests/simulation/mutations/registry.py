@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset.writer_table import Verdict, WriterTable
+from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
 
-Plant = Callable[[pytest.MonkeyPatch], None]
+ApplyMutation = Callable[[pytest.MonkeyPatch], None]
 
 GROUPS = "simulated groups"
 LOG = "crash sweep of the log"
@@ -42,14 +42,14 @@ class Mutation:
         focus: The kind of fault that the simulation needs to expose the bug.
     """
 
-    what: str
+    description: str
     check: str
-    plant: Plant
+    apply: ApplyMutation
     focus: str = ""
 
     @property
     def name(self) -> str:
-        return self.plant.__name__
+        return self.apply.__name__
 
     def files(self) -> list[str]:
         """Return the product files that the mutation patches, relative to the repository root.
@@ -57,12 +57,12 @@ class Mutation:
         Raises:
             AttributeError: The patched attribute no longer exists.
         """
-        listed = _Listed()
-        self.plant(listed)  # type: ignore[arg-type]
+        listed = _PatchRecorder()
+        self.apply(listed)  # type: ignore[arg-type]
         return sorted(listed.files)
 
 
-class _Listed:
+class _PatchRecorder:
     """A stand-in for MonkeyPatch that records the patched files without changing anything."""
 
     def __init__(self) -> None:
@@ -77,21 +77,21 @@ class _Listed:
 MUTATIONS: list[Mutation] = []
 
 
-def mutation(what: str, check: str, focus: str = "") -> Callable[[Plant], Plant]:
-    def add(plant: Plant) -> Plant:
+def mutation(what: str, check: str, focus: str = "") -> Callable[[ApplyMutation], ApplyMutation]:
+    def add(plant: ApplyMutation) -> ApplyMutation:
         MUTATIONS.append(Mutation(what, check, plant, focus))
         return plant
 
     return add
 
 
-def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: Verdict) -> None:
+def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: WriteAdmission) -> None:
     """Make the writer table apply requests that it should have rejected with these decisions."""
     original = WriterTable.admit
 
-    def admit(self: WriterTable, *request: int) -> Verdict:
+    def admit(self: WriterTable, *request: int) -> WriteAdmission:
         verdict = original(self, *request)
-        return Verdict.APPLY if verdict in verdicts else verdict
+        return WriteAdmission.APPLY if verdict in verdicts else verdict
 
     patch.setattr(WriterTable, "admit", admit)
 

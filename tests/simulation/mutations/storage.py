@@ -8,11 +8,11 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset import raft_snapshot, state_machine
 from curve_storage.block.chunkserver.copyset.change_index import ChangedBlocks, ChangeIndex
-from curve_storage.block.chunkserver.copyset.writer_table import Verdict, WriterTable
+from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile
-from curve_storage.block.chunkserver.disk.released_files import LeftFiles
+from curve_storage.block.chunkserver.disk.released_files import ReleasedFiles
 from curve_storage.consensus.wal import recovery
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.record import STATE, TRUNCATE
 from curve_storage.consensus.wal.segment import release_copied
 from curve_storage.consensus.wal.shared_log import SharedLog
@@ -88,7 +88,7 @@ def changed_chunks_are_not_sent(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A member's second Raft snapshot omits blocks that changed after the first", COPYSET)
 def changed_blocks_are_not_sent(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ChangedBlocks, "note", lambda self, chunk, offset, length: None)
+    patch.setattr(ChangedBlocks, "record", lambda self, chunk, offset, length: None)
 
 
 @mutation("The chunks that a member keeps are not synced before a Raft snapshot replaces its log", COPYSET)
@@ -109,18 +109,18 @@ def retained_chunks_are_not_synced(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The log is written but not synced before the acknowledgement", COPYSET)
 def the_log_is_not_synced(patch: pytest.MonkeyPatch) -> None:
-    def write(self: Batch) -> None:
+    def write(self: WalBatch) -> None:
         for file, offset, buffers in self.parts:
             file.write(offset, buffers)
 
-    patch.setattr(Batch, "write", write)
+    patch.setattr(WalBatch, "write", write)
 
 
 @mutation("A log segment is released before the checkpoint has passed it", COPYSET)
 def segments_are_released_too_early(patch: pytest.MonkeyPatch) -> None:
-    original = SharedLog.collect
-    patch.setattr(SharedLog, "_needing", lambda self, segment: [])
-    patch.setattr(SharedLog, "collect", lambda self, keep=0: original(self))
+    original = SharedLog.reclaim_segments
+    patch.setattr(SharedLog, "_groups_needing", lambda self, segment: [])
+    patch.setattr(SharedLog, "reclaim_segments", lambda self, keep=0: original(self))
 
 
 @mutation("A checkpoint covers data that has not been synced", COPYSET)
@@ -134,7 +134,7 @@ def checkpoints_hold_newer_writers(patch: pytest.MonkeyPatch) -> None:
     original = state_machine.Copyset._save
 
     async def save(self: state_machine.Copyset, meta: Any, changes: bytes, dirty: Any) -> None:
-        ahead, self.around.io.ahead = self.around.io.ahead, None
+        ahead, self.context.io.ahead = self.context.io.ahead, None
         if ahead is not None:
             ahead()
         meta.writers = self.writers.dump()
@@ -175,7 +175,7 @@ def checkpoints_are_not_atomic(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A repeated write is applied again", COPYSET)
 def repeated_requests_are_applied_again(patch: pytest.MonkeyPatch) -> None:
-    apply_in_spite_of(patch, Verdict.ALREADY_APPLIED)
+    apply_in_spite_of(patch, WriteAdmission.ALREADY_APPLIED)
 
 
 @mutation("The writers' table is forgotten by a restart", COPYSET)
@@ -185,30 +185,30 @@ def restarts_forget_the_writers(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("The epoch of a writer is not compared", COPYSET)
 def epochs_are_not_compared(patch: pytest.MonkeyPatch) -> None:
-    apply_in_spite_of(patch, Verdict.FENCED)
+    apply_in_spite_of(patch, WriteAdmission.FENCED)
 
 
 @mutation("A delayed write below the writer's acknowledged sequence number is applied", COPYSET)
 def late_requests_are_applied(patch: pytest.MonkeyPatch) -> None:
-    apply_in_spite_of(patch, Verdict.STALE)
+    apply_in_spite_of(patch, WriteAdmission.STALE)
 
 
 @mutation("Checksums are not compared when a block is read", COPYSET)
 def checksums_are_not_compared(patch: pytest.MonkeyPatch) -> None:
-    original = ChunkFile.check
+    original = ChunkFile.verify
 
     def check(self: ChunkFile, offset: int, data: Any) -> list[int]:
         original(self, offset, data)
         return []
 
-    patch.setattr(ChunkFile, "check", check)
+    patch.setattr(ChunkFile, "verify", check)
 
 
 @mutation("A lost sector of the checksum table counts as unwritten blocks", COPYSET)
 def lost_checksums_read_as_zeros(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ChunkFile, "_contradictions", lambda self: [])
+    patch.setattr(ChunkFile, "_inconsistent_blocks", lambda self: [])
 
 
 @mutation("A deleted chunk's file is moved away after a new chunk has taken its name", COPYSET)
 def names_of_deleted_chunks_are_not_freed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LeftFiles, "free_name", lambda self, path: None)
+    patch.setattr(ReleasedFiles, "free_name", lambda self, path: None)

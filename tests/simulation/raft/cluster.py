@@ -13,7 +13,7 @@ from curve_storage.consensus.config import LogConfig, RaftConfig
 from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.messages import HEARTBEAT, HEARTBEAT_REPLY, Message
 from curve_storage.errors import FailedPrecondition, NotLeader
-from tests.simulation.raft.model import Seen, Truth, Violation
+from tests.simulation.raft.model import CheckedState, InvariantChecker, Violation
 from tests.simulation.raft.node import GROUP, Node
 
 TICK = 0.06
@@ -23,7 +23,7 @@ class Simulation:
     def __init__(self, seed: int, members: int, events: int) -> None:
         self.seed = seed
         self.rng = rng = random.Random(seed)
-        self.truth = Truth()
+        self.truth = InvariantChecker()
         self.time = 0.0
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._order = 0
@@ -291,7 +291,7 @@ class Simulation:
 
     def _touched(self, node: Node) -> None:
         assert node.engine is not None and node.group is not None
-        node.engine.mark(node.group)
+        node.engine.mark_dirty(node.group)
         node.flush()
 
     def crash(self, node: Node) -> None:
@@ -327,7 +327,7 @@ class Simulation:
         def fresh() -> None:
             if node.engine is engine and GROUP not in engine.groups:
                 engine.add_group(GROUP, node.machine, node.membership, node.now())
-                node.seen = Seen()
+                node.seen = CheckedState()
                 node.flush()
 
         node.membership = Membership(voters=tuple(number for number in self.members if number != node.number))

@@ -43,7 +43,7 @@ class SimFile:
             self.durable[offset : offset + len(data)] = data
         self.unsynced.clear()
 
-    def refresh(self) -> None:
+    def sync_and_drop_cache(self) -> None:
         self.sync()
 
     def close(self) -> None:

@@ -24,7 +24,7 @@ class Violation(AssertionError):
         self.trace = trace or []
 
 
-class Truth:
+class InvariantChecker:
     """Everything observed across all members, against which each step is checked."""
 
     def __init__(self) -> None:
@@ -65,7 +65,7 @@ class Truth:
         for key in [key for key in self.votes if key[0] == node]:
             del self.votes[key]
 
-    def check(self, node: int, raft: Raft, seen: Seen) -> None:
+    def check(self, node: int, raft: Raft, seen: CheckedState) -> None:
         """Called after every step of a member."""
         log = raft.log
         if raft.role is Role.LEADER and (raft.term != seen.led_term):
@@ -138,7 +138,7 @@ class Truth:
         self.acked_top = max(self.acked_top, index)
 
 
-class Seen:
+class CheckedState:
     """The part of a member's state that has been checked since its last start."""
 
     def __init__(self) -> None:
@@ -153,7 +153,7 @@ class Seen:
 class Machine:
     """Its state is a digest of its history; `durable` survives crashes."""
 
-    def __init__(self, node: int, truth: Truth) -> None:
+    def __init__(self, node: int, truth: InvariantChecker) -> None:
         self.node = node
         self.truth = truth
         self.durable = (0, 0)

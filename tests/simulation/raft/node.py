@@ -7,13 +7,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from curve_storage.consensus.api import Membership
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.multiraft.group import Group
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import CurveError
 from tests.simulation.raft.disk import SimDisk
-from tests.simulation.raft.model import Machine, Seen, Violation
+from tests.simulation.raft.model import CheckedState, Machine, Violation
 
 if TYPE_CHECKING:
     from tests.simulation.raft.cluster import Simulation
@@ -34,7 +34,7 @@ class Node:
         self.offset = sim.rng.uniform(0, 1000)
         self.rate = 1 + sim.rng.uniform(-0.03, 0.03)
         self.life = 0
-        self.engine: Engine | None = None
+        self.engine: MultiRaftEngine | None = None
         self.paused_until = 0.0
         self.hangs_until = 0.0
         """The time until which no disk operation completes."""
@@ -42,7 +42,7 @@ class Node:
         self.heard: dict[int, float] = {}
         self.sending: dict[int, object] = {}
         """The Raft snapshot transfer in progress, by receiving member."""
-        self.seen = Seen()
+        self.seen = CheckedState()
         self.claimed = (0, 0)
         """Index and term that were reported durable before the crash."""
 
@@ -60,8 +60,8 @@ class Node:
             raise Violation(f"node {self.number}: a crash left damage: {log.damage}")
         self.syncing = False
         self.sending.clear()
-        self.seen = Seen()
-        self.engine = Engine(self.number, log, sim.raft_config, random.Random(sim.rng.getrandbits(64)), self)
+        self.seen = CheckedState()
+        self.engine = MultiRaftEngine(self.number, log, sim.raft_config, random.Random(sim.rng.getrandbits(64)), self)
         group = self.engine.add_group(GROUP, self.machine, self.membership, self.now())
         if group.raft is None:
             raise Violation(f"node {self.number}: corrupt after a crash: {group.log.corrupt}")
@@ -132,7 +132,7 @@ class Node:
         engine = self.engine
         if engine is None or self.syncing:
             return
-        if engine.log.pool.wants_more():
+        if engine.log.pool.needs_more_files():
             engine.log.pool.prepare()
         if engine.log.stalled:
             engine.log.resume()
@@ -147,7 +147,7 @@ class Node:
         self.syncing = True
         self._write(batch, 0)
 
-    def _write(self, batch: Batch, part: int) -> None:
+    def _write(self, batch: WalBatch, part: int) -> None:
         """Each part is written and synced before the next; a crash may come at any moment between."""
         if part < len(batch.parts):
             file, offset, buffers = batch.parts[part]
@@ -180,7 +180,7 @@ class Node:
             heard = self.heard.get(leader, now)
             if leader != self.number and now - heard > 3 * self.sim.raft_config.heartbeat:
                 group.raft.wake(now, heard)
-                engine.mark(group)
+                engine.mark_dirty(group)
         engine.tick(now)
 
     def checkpoint(self) -> None:
@@ -188,7 +188,7 @@ class Node:
         if engine is None or group is None or group.installing:
             return
         engine.checkpointed(group, self.machine.save())
-        for file in engine.collect():
+        for file in engine.reclaim_segments():
             engine.log.pool.recycle(file)
             self.sim.counts["recycled"] += 1
 
@@ -209,11 +209,11 @@ class Node:
     def members_changed(self, group: Group) -> None:
         pass
 
-    def snapshot_needed(self, group: Group, node: int) -> None:
-        if node in self.sending:
+    def snapshot_needed(self, group: Group, member_id: int) -> None:
+        if member_id in self.sending:
             return
-        attempt = self.sending[node] = object()
-        self.later(self.sim.rng.uniform(0.001, 0.2), lambda: self._send_snapshot(node, attempt))
+        attempt = self.sending[member_id] = object()
+        self.later(self.sim.rng.uniform(0.001, 0.2), lambda: self._send_snapshot(member_id, attempt))
 
     # --- snapshots ---------------------------------------------------------------------------------------------------
 
@@ -248,7 +248,7 @@ class Node:
             group.log.pinned = None
             group.raft.snapshot_done(node, index, self.now())
             assert self.engine is not None
-            self.engine.mark(group)
+            self.engine.mark_dirty(group)
 
     def install(self, state: tuple[int, int], term: int, membership: Membership, answer: Callable[[int], None]) -> None:
         engine, group = self.engine, self.group

@@ -297,16 +297,16 @@ class ProcessLoop:
         if timers:
             self._wake((timers[0][0] - process.offset) / process.rate)
 
-    def run(self, most: int) -> None:
+    def run(self, limit: int) -> None:
         process, ready = self.process, self._ready
         RUNNING.process = process
         _set_running_loop(self)
         try:
-            while ready and most and self.alive:
+            while ready and limit and self.alive:
                 call = ready.popleft()
                 if call.gone:
                     continue
-                most -= 1
+                limit -= 1
                 if process.crash_after:
                     process.step()
                 try:

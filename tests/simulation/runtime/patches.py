@@ -25,9 +25,9 @@ from typing import Any
 import structlog
 from grpc import aio
 
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.errors import CurveError, DiskFailed
-from curve_storage.mds.feature_level import Levels
+from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.replica_server.disk.errors import disk_failed
 from tests.releases.kept import counterpart, package
 from tests.simulation.runtime.loop import RUNNING, Process, ProcessLoop, SimExecutor
@@ -41,14 +41,14 @@ _PRESENT_PACKAGES = ("aio", "block.chunkserver", "block.client", "replica_server
 class SimSync:
     """Replaces the WAL writer thread. It writes one batch at a time, after the disk's latency."""
 
-    def __init__(self, finished: Callable[[Batch, CurveError | None, float], None]) -> None:
+    def __init__(self, finished: Callable[[WalBatch, CurveError | None, float], None]) -> None:
         self._finished = finished
 
     def start(self) -> None:
         assert RUNNING.process is not None and RUNNING.process.loop is not None
         self._loop: ProcessLoop = RUNNING.process.loop
 
-    def submit(self, batch: Batch) -> None:
+    def submit(self, batch: WalBatch) -> None:
         process = self._loop.process
         delay = process.disk_delay()
 
@@ -66,7 +66,7 @@ class SimSync:
 
         process.on_disk(write, delay)
 
-    def settle(self) -> None:
+    def write_pending(self) -> None:
         pass
 
     def stop(self) -> None:
@@ -174,7 +174,7 @@ def simulated(world: Any) -> Iterator[None]:
             _patch(name, disk, put)
         _machine(world.rng, disk, put)
         if not getattr(world, "is_new_cluster", False):
-            put(Levels, "raise_for_first_pool", _keep_level)
+            put(FeatureLevelManager, "raise_for_first_pool", _keep_level)
         structlog.configure(
             processors=[structlog.processors.format_exc_info, trace],
             wrapper_class=structlog.make_filtering_bound_logger(20),
@@ -191,7 +191,7 @@ def simulated(world: Any) -> Iterator[None]:
         structlog.configure(**before)
 
 
-async def _keep_level(_levels: Levels) -> None:
+async def _keep_level(_levels: FeatureLevelManager) -> None:
     """Leave the cluster at the oldest feature level, like one that was upgraded, so that both levels are simulated."""
 
 
@@ -263,10 +263,10 @@ def _patch(release: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> N
     if release == "0.1.0":
         put(raft_host, "LogSync", SimSync)
     else:
-        put(modules["replica_server.daemon"], "Host", partial(raft_host.Host, log_sync=SimSync))
+        put(modules["replica_server.daemon"], "RaftHost", partial(raft_host.RaftHost, log_sync=SimSync))
         failure_record = modules["replica_server.disk.failure_record"]
-        put(failure_record, "threading", SimpleNamespace(Thread=_AtOnce))
-        put(failure_record.LastWord, "_report", _tell_all)
+        put(failure_record, "threading", SimpleNamespace(Thread=_InlineThread))
+        put(failure_record.DiskFailureReporter, "_report", _report_to_all)
     # The product's own would keep the servers of killed processes for ever.
     put(modules["wire.metrics"], "collector", modules["wire.metrics"].WireCollector())
     write_back = counterpart(release, "block.chunkserver.disk.writeback")
@@ -279,13 +279,13 @@ def _patch(release: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> N
     put(file_pool.ChunkPool, "_write_ahead", lambda pool, path: None)
     keyring = modules["wire.token"].Keyring
     put(keyring, "load", classmethod(lambda cls, path, clock=None: cls("k1", {"k1": b"k" * 32}, clock)))
-    put(modules["mds.daemon"], "make_server", SimGrpcServer)
+    put(modules["mds.daemon"], "create_server", SimGrpcServer)
     put(modules["mds.daemon"], "listen", lambda server, address, tls: server.listen(address))
     put(counterpart(release, "rpc.mds_client"), "tcp_channel", SimChannel)
     put(modules["coordination.etcd"], "aio", _Wrapped(aio, insecure_channel=SimChannel))
 
 
-class _AtOnce:
+class _InlineThread:
     """A replacement for Thread that runs its target synchronously."""
 
     def __init__(self, target: Callable[[], None], daemon: bool) -> None:
@@ -301,7 +301,7 @@ class _AtOnce:
         pass
 
 
-def _tell_all(word: Any, request: Any, addresses: dict[str, None]) -> bool:
+def _report_to_all(word: Any, request: Any, addresses: dict[str, None]) -> bool:
     """Send a final heartbeat to every MDS without waiting for replies, because the process is exiting."""
     process = RUNNING.process
     assert process is not None

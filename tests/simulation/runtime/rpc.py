@@ -63,7 +63,7 @@ class Rpc:
                 answer(grpc.StatusCode.UNAVAILABLE, b"", "failed to connect to all addresses", ())
                 return
             process = found[0]
-            life = process.loop
+            run = process.loop
             if future.done():
                 return  # the call was cancelled by its deadline before it left
             found[1](method, request, timeout, answer)
@@ -74,7 +74,7 @@ class Rpc:
             def watch() -> None:
                 if future.done() or not loop.alive:
                     return
-                if process.loop is not life:
+                if process.loop is not run:
                     died()
                 else:
                     self.world.scheduler.later(0.2, watch)

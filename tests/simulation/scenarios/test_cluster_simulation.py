@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 
 from tests.simulation.cluster import simulation
-from tests.simulation.cluster.checker import Broken, History, Operation, pattern
+from tests.simulation.cluster.checker import History, LinearizabilityError, Operation, pattern
 from tests.simulation.cluster.parameters import LASTING, drawn
 from tests.simulation.cluster.world import Violation
 from tests.simulation.runtime.loop import Scheduler
@@ -42,9 +42,9 @@ def test_simulation_runs_exercise_faults_and_operations() -> None:
     """Every kind of fault and volume operation occurs within a few runs."""
     total: Counter[str] = Counter()
     for seed in range(1, 16):
-        life = simulation.run(seed, EVENTS)
-        total += life.world.counts
-        total["acknowledged"] += life.history.acknowledged
+        run = simulation.run(seed, EVENTS)
+        total += run.world.counts
+        total["acknowledged"] += run.history.acknowledged
         if all(total[kind] for kind in KINDS):
             break
     assert all(total[kind] for kind in KINDS) and total["acknowledged"] > 100, total
@@ -117,7 +117,7 @@ def test_the_checker_fails_when_it_cannot_check_the_history(monkeypatch: pytest.
     history = History(_World())
     for write in [history.begin("c", "write", (1, 1), [UNIT]) for _ in range(6)]:
         history.end("c", write)
-    with pytest.raises(Broken, match="1 of 1 units have too many possible orders"):
+    with pytest.raises(LinearizabilityError, match="1 of 1 units have too many possible orders"):
         history.check()
 
 
@@ -126,7 +126,7 @@ def test_the_checker_finds_a_lost_write_and_a_stale_read() -> None:
     first = _write(history)
     _write(history)
     _read(history, first.number)
-    with pytest.raises(Broken, match="no order explains"):
+    with pytest.raises(LinearizabilityError, match="no order explains"):
         history.check()
 
 
@@ -136,7 +136,7 @@ def test_the_checker_finds_a_write_that_took_effect_twice() -> None:
     second = _write(history)
     _read(history, second.number)
     _read(history, first.number)
-    with pytest.raises(Broken):
+    with pytest.raises(LinearizabilityError):
         history.check()
 
 
@@ -150,7 +150,7 @@ def test_the_checker_finds_a_fenced_write(acknowledged: bool) -> None:
     if acknowledged:
         history.end("c", late)
     _read(history, late.number, (2, 2))
-    with pytest.raises(Broken):
+    with pytest.raises(LinearizabilityError):
         history.check()
 
 

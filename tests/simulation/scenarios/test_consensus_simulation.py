@@ -37,10 +37,10 @@ def test_simulation_runs_exercise_faults_and_operations() -> None:
     total = {"terms": 0, "acked": 0, "leases": 0, "reads": 0, "snapshots": 0, "epochs": 0, "recycled": 0, "slept": 0}
     hangs = 0
     for seed in range(2000, 2080):
-        life = cluster.run(seed)
-        total["terms"] += len(life.truth.leaders)
-        total["acked"] += len(life.truth.acked)
-        hangs += life.counts.pop("hangs", 0)
-        for name, count in life.counts.items():
+        run = cluster.run(seed)
+        total["terms"] += len(run.truth.leaders)
+        total["acked"] += len(run.truth.acked)
+        hangs += run.counts.pop("hangs", 0)
+        for name, count in run.counts.items():
             total[name] += count
     assert all(count >= 20 for count in total.values()) and hangs, (total, hangs)

@@ -88,7 +88,7 @@ def test_the_target_of_a_move_without_a_leader_is_not_retired(monkeypatch: pytes
         new = added(script)
         miss_the_last_step(script, monkeypatch)
         term = script.world.term()
-        records = term.core.tables.chunkservers
+        records = term.context.tables.chunkservers
         records[2] = msgspec.structs.replace(records[2], admin=PENDING)  # the script's own orders wait for a write
         script.within(5, lambda: False)
         assert records[2].admin == PENDING
@@ -106,7 +106,7 @@ def test_move_target_is_not_retired_when_the_mds_restarts_before_the_chunkserver
         term = world.term()
         leading = next(each for each in world.mds if each.daemon._term is term)
         leading.process.loop.create_task(term.topology.set_state(2, PENDING))
-        assert script.within(5, lambda: term.core.tables.chunkservers[2].admin == PENDING)
+        assert script.within(5, lambda: term.context.tables.chunkservers[2].admin == PENDING)
         for process in world.daemons():
             world.kill(process, power=True)
         for mds in world.mds:

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
-from tests.simulation.cluster.checker import Broken
+from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
+from tests.simulation.cluster.checker import LinearizabilityError
 from tests.simulation.fs import simulation
-from tests.simulation.fs.contents import Change, Look, SharedFile
+from tests.simulation.fs.contents import Change, Observation, SharedFile
 from tests.simulation.fs.history import NEVER, Call, FileHistory, Silence
 from tests.simulation.fs.names import Names
 from tests.simulation.fs.patches import simulated_files
@@ -58,13 +58,17 @@ def test_simulation_is_deterministic_for_a_seed() -> None:
     assert simulation.run(4, 150).digest == simulation.run(4, 150).digest
 
 
-def _use(engine: Engine) -> list[Any]:
+def _use(engine: KvStore) -> list[Any]:
     rng, found = random.Random(1), []
     for _ in range(300):
         low, high = sorted(bytes(rng.choices(b"abc", k=rng.randint(1, 3))) for _ in range(2))
-        frozen = engine.freeze()
+        frozen = engine.create_view()
         engine.write({low: rng.choice((None, high, high))}, [(low, high)] if low < high and rng.random() < 0.1 else [])
-        found += [engine.get(high), frozen.take(1000), engine.scan(low, high + b"b", 3, backwards=rng.random() < 0.5)]
+        found += [
+            engine.get(high),
+            frozen.next_batch(1000),
+            engine.scan(low, high + b"b", 3, backwards=rng.random() < 0.5),
+        ]
         frozen.close()
     engine.close()
     return found
@@ -72,14 +76,14 @@ def _use(engine: Engine) -> list[Any]:
 
 def test_simulated_database_behaves_like_rocksdb(tmp_path: Path) -> None:
     cache, world = shared_cache(1 << 20), FilesWorld(1)
-    real = _use(Engine(tmp_path / "db", cache, create=True))
+    real = _use(KvStore(tmp_path / "db", cache, create=True))
     with simulated_files(world):
         process = Process(world, "machine", None)  # type: ignore[arg-type]
         Disk(process)
         process.start()
         RUNNING.process = process
         try:
-            simulated = _use(Engine(SimPath("/machine/db"), cache, create=True))  # type: ignore[arg-type]
+            simulated = _use(KvStore(SimPath("/machine/db"), cache, create=True))  # type: ignore[arg-type]
         finally:
             RUNNING.process = None
             world.dispose([process])
@@ -138,7 +142,7 @@ def test_checker_allows_only_a_lost_mount_to_lose_its_last_unsynced_changes(
     if right:
         story.names.check()
     else:
-        with pytest.raises(Broken, match="no order of the calls explains list"):
+        with pytest.raises(LinearizabilityError, match="no order of the calls explains list"):
             story.names.check()
 
 
@@ -148,7 +152,7 @@ def test_checker_rejects_loss_of_changes_that_another_mount_observed() -> None:
     story.call(2, "lookup", TOP, b"a", result=2)
     story.lose(1)
     story.call(2, "lookup", TOP, b"a", error=errno.ENOENT)
-    with pytest.raises(Broken):
+    with pytest.raises(LinearizabilityError):
         story.names.check()
 
 
@@ -160,9 +164,9 @@ def test_checker_allows_stale_data_only_for_files_opened_before_the_writer_close
     early = story.history.now()
     file.sent(story.call(1, "close"), [change])
     since = story.history.now() if opened_after_the_close else early
-    file.looks.append(Look(story.call(2, "pread"), {("data", 0): 0}, since))
+    file.looks.append(Observation(story.call(2, "pread"), {("data", 0): 0}, since))
     if opened_after_the_close:
-        with pytest.raises(Broken, match="although this has come since"):
+        with pytest.raises(LinearizabilityError, match="although this has come since"):
             file.check()
     else:
         file.check()

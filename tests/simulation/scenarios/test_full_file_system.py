@@ -8,7 +8,7 @@ from tests.simulation.cluster.scripted import scripted
 def test_wal_retains_entries_while_a_full_file_system_prevents_checkpoints() -> None:
     with scripted(3) as script:
         world = script.world
-        machine = script.machine(min(script.members() - {world.term().core.monitor.leaders[1, 1].leader}))
+        machine = script.machine(min(script.members() - {world.term().context.monitor.leaders[1, 1].leader}))
         machine.disk.room = 0
         (group,) = machine.host.engine.groups.values()
         filled = machine.process.monotonic()

@@ -13,7 +13,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import CHUNK_SIZE, GiB
-from tests.simulation.cluster.steady_load import patiently
+from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import ClientMachine, StorageMachine, World
 from tests.simulation.runtime.patches import simulated
 
@@ -21,7 +21,7 @@ WRITERS = 64
 OLD = 20
 """Chunks of the volume that is deleted; the disks have 40."""
 CHUNKS = 32
-PATIENCE = 600.0
+TIMEOUT = 600.0
 
 
 def content(writer: int) -> bytes:
@@ -43,23 +43,25 @@ class Program(ClientMachine):
     async def work(self, cluster: Cluster) -> None:
         mds = cluster.mds
         pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=1, zones=3)
-        await patiently(lambda: mds.topology.CreatePool(pool, timeout=10))
+        await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
         for path in ("/old", "/new"):
-            await patiently(lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB), timeout=5))  # noqa: B023
-        old = await BlockVolume.open(cluster, path="/old", patience=20.0)
+            await retry_until_ready(
+                lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB), timeout=5)
+            )  # noqa: B023
+        old = await BlockVolume.open(cluster, path="/old", timeout=20.0)
         for chunk in range(OLD):
             await old.write(chunk * CHUNK_SIZE, b"x" * 4096)
         await old.close()
-        new = await BlockVolume.open(cluster, path="/new", patience=None)
+        new = await BlockVolume.open(cluster, path="/new", timeout=None)
         writers = [asyncio.create_task(new.write(place(number), content(number))) for number in range(WRITERS)]
         await asyncio.sleep(30)
         done = [number for number, writer in enumerate(writers) if writer.done()]
         self.acknowledged_before = len(done)
-        status = await patiently(lambda: mds.admin.GetStatus(pb.Empty(), timeout=5))
+        status = await retry_until_ready(lambda: mds.admin.GetStatus(pb.Empty(), timeout=5))
         self.reasons = [reason.message for reason in status.reasons]
         for number in done:
             assert bytes(await new.read(place(number), 4096)) == content(number), f"acknowledged data differ: {number}"
-        await patiently(
+        await retry_until_ready(
             lambda: mds.namespace.DeleteVolume(
                 pb.DeleteVolumeRequest(volume=pb.VolumeRef(path="/old"), force=True), timeout=5
             )
@@ -80,10 +82,10 @@ def test_writes_to_a_full_pool_wait_with_a_reason_and_resume_when_space_is_freed
             for process in world.processes():
                 process.start()
             program.process.start()
-            while not program.finished and world.scheduler.time < PATIENCE:
+            while not program.finished and world.scheduler.time < TIMEOUT:
                 world.step()
         finally:
             world.dispose([program.process])
-    assert program.finished, f"writers still wait after {PATIENCE} s; before the deletion: {program.reasons}"
+    assert program.finished, f"writers still wait after {TIMEOUT} s; before the deletion: {program.reasons}"
     assert 0 < program.acknowledged_before < WRITERS, "the pool was to be full for some of them"
     assert any("is full and rejects writes" in reason for reason in program.reasons), program.reasons

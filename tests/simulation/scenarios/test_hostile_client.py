@@ -22,7 +22,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from curve_storage.wire.messages import EXTENT, VECTOR, MessageType
 from tests.simulation.cluster import restore
 from tests.simulation.cluster.scripted import Script, drain, scripted
-from tests.simulation.cluster.steady_load import patiently
+from tests.simulation.cluster.steady_load import retry_until_ready
 
 T = TypeVar("T")
 SECRET = b"precious" * (BLOCK_SIZE // 8)
@@ -52,8 +52,8 @@ def perform(script: Script, scenario: Callable[[Script, Cluster], Awaitable[T]])
 
 
 async def raise_level(_script: Script, cluster: Cluster) -> None:
-    await patiently(lambda: cluster.mds.admin.RaiseFeatureLevel(pb.Empty(), timeout=5))
-    await asyncio.sleep(3 * chunk_allocations.INTERVAL)
+    await retry_until_ready(lambda: cluster.mds.admin.RaiseFeatureLevel(pb.Empty(), timeout=5))
+    await asyncio.sleep(3 * chunk_allocations.INTERVAL_SECONDS)
 
 
 def run(scenario: Callable[[Script, Cluster], Awaitable[T]], *, level: int = 1, copysets: int = 1) -> T:
@@ -65,8 +65,8 @@ def run(scenario: Callable[[Script, Cluster], Awaitable[T]], *, level: int = 1, 
 
 async def create(cluster: Cluster, path: str) -> tuple[BlockVolume, int, int]:
     """Return a new volume, and the copyset and id of its first chunk, which is written."""
-    await patiently(lambda: cluster.mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=2 * GiB)))
-    volume = await BlockVolume.open(cluster, path=path, patience=30.0)
+    await retry_until_ready(lambda: cluster.mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=2 * GiB)))
+    volume = await BlockVolume.open(cluster, path=path, timeout=30.0)
     await volume.write(0, SECRET)
     group, chunk = volume._segments.get(0)[0]
     return volume, group, chunk
@@ -108,7 +108,7 @@ def test_deleting_a_volume_keeps_listed_chunks_of_other_volumes(level: int) -> N
         victim, _, chunk = await create(cluster, "/victim")
         volume = attacker._session.volume.id
         await attacker.close()
-        fencer = script.world.term().core.fencer
+        fencer = script.world.term().context.fencer
         leader = next(machine for machine in script.world.mds if machine.daemon._term is script.world.term())
         leader.process.loop.call_soon(lambda: asyncio.ensure_future(fencer.delete(volume, (1, 1), [chunk], 5.0)))
         await asyncio.sleep(3)
@@ -122,8 +122,8 @@ def test_invented_ids_neither_exhaust_the_counter_nor_can_be_claimed_after_a_res
         attacker, group, _ = await create(cluster, "/attacker")
         await attacker._data.mutate(MessageType.CHUNK_WRITE, group, 2**64 - 2**24, 0, BLOCK_SIZE, SECRET)
         pairs = restore.records(script.world.etcd.backup())
-        await patiently(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
-        state = await metadata_backup.restored(cluster.mds, lambda _: None)
+        await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
+        state = await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
         assert "chunks_invented" in [finding.kind for finding in state.findings]
         _, _, latest = await create(cluster, "/victim")
 
@@ -150,7 +150,7 @@ def test_claim_of_a_segment_with_foreign_data_is_refused_during_a_restore() -> N
         victim, _, chunk = await create(cluster, "/victim")
         victim_id, session = victim._session.volume.id, attacker._session
         await victim.close()
-        await patiently(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
+        await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
         claim = pb.ClaimVolumeRequest(
             volume=session.volume,
             session=f"w.{session.epoch}.{session.generation + 1}.{0:016x}",
@@ -165,9 +165,9 @@ def test_claim_of_a_segment_with_foreign_data_is_refused_during_a_restore() -> N
                 return True
             return False
 
-        assert await patiently(is_refused)
-        await metadata_backup.restored(cluster.mds, lambda _: None)
-        found = await BlockVolume.open(cluster, path=f"/lost+found/{victim_id}", patience=30.0)
+        assert await retry_until_ready(is_refused)
+        await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
+        found = await BlockVolume.open(cluster, path=f"/lost+found/{victim_id}", timeout=30.0)
         return bytes(await found.read(0, BLOCK_SIZE))
 
     assert run(scenario) == SECRET
@@ -237,7 +237,7 @@ def test_token_reaches_only_chunks_that_are_allocated_to_its_volume() -> None:
         perform(script, attack)
         perform(script, lambda *_: new.write(GiB, SECRET))  # This segment gets one of the attacked future ids.
         assert script.goes_on(40), "until the allocations have left the log"
-        leaving = world.term().core.monitor.leaders[1, 1].leader
+        leaving = world.term().context.monitor.leaders[1, 1].leader
         drain(script, leaving)
         assert script.within(120, lambda: leaving not in script.members())
         for machine in [script.machine(member) for member in sorted(script.members())]:
@@ -278,11 +278,11 @@ def test_claim_names_only_segments_that_were_allocated_to_its_volume() -> None:
                 return True
             return False
 
-        await patiently(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
+        await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
         for _ in ("during the restore", "after the restore"):
             for first_chunk in (invented, foreign):
-                assert await patiently(partial(is_refused, first_chunk))
-            await metadata_backup.restored(cluster.mds, lambda _: None)
+                assert await retry_until_ready(partial(is_refused, first_chunk))
+            await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
         await victim.write(GiB, SECRET)
         assert bytes(await victim.read(GiB, BLOCK_SIZE)) == SECRET
 
@@ -297,9 +297,9 @@ def test_unclaimed_volume_can_write_all_its_chunks_after_a_restore() -> None:
         await raise_level(script, cluster)
         volume, _, _ = await create(cluster, "/unclaimed")
         await volume.close()
-        await patiently(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
-        await metadata_backup.restored(cluster.mds, lambda _: None)
-        found = await BlockVolume.open(cluster, volume_id=volume.volume_id, patience=30.0)
+        await retry_until_ready(lambda: metadata_backup.load(cluster.mds, pairs, force=True))
+        await metadata_backup.wait_until_restored(cluster.mds, lambda _: None)
+        found = await BlockVolume.open(cluster, volume_id=volume.volume_id, timeout=30.0)
         assert bytes(await found.read(0, BLOCK_SIZE)) == SECRET
         for number in range(1, 4):
             await found.write(number * CHUNK_SIZE, SECRET)
@@ -318,4 +318,4 @@ CHECKS: dict[str, Callable[[], None]] = {
 
 def test_new_cluster_isolates_volumes_without_waiting_for_the_feature_level() -> None:
     with scripted(3, is_new_cluster=True) as script:
-        assert script.world.term().core.tables.level == LEVEL
+        assert script.world.term().context.tables.level == LEVEL

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from curve_storage.replica_server.daemon import Daemon
+from curve_storage.replica_server.daemon import ReplicaDaemon
 from tests.simulation.cluster.scripted import scripted
 
 
@@ -14,7 +14,7 @@ def test_crash_looping_chunkserver_is_replaced_although_it_keeps_registering(mon
     with scripted(4) as script:
         world, lost = script.world, min(script.members())
         machine = script.machine(lost)
-        monkeypatch.setattr(Daemon, "replay", lambda *_: asyncio.Event().wait())
+        monkeypatch.setattr(ReplicaDaemon, "replay", lambda *_: asyncio.Event().wait())
         for _ in range(5):
             world.kill(machine.process, power=False)
             machine.process.start()
@@ -26,7 +26,7 @@ def test_crash_looping_chunkserver_is_replaced_although_it_keeps_registering(mon
 def test_leader_cut_off_from_the_mds_is_replaced() -> None:
     with scripted(4) as script:
         world = script.world
-        leader = world.term().core.monitor.leaders[1, 1].leader
+        leader = world.term().context.monitor.leaders[1, 1].leader
         links = {(script.machine(leader).process.name, mds.process.name) for mds in world.mds}
         world.network.set_cut(links | {(far, near) for near, far in links})
         assert script.within(40, lambda: leader not in script.members() and world.copysets().healthy)

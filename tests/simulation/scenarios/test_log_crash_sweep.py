@@ -14,7 +14,7 @@ import pytest
 
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import COMMAND, CONFIG, Entry, HardState, pack_membership
+from curve_storage.consensus.entry import COMMAND, CONFIG, HardState, LogEntry, pack_membership
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.segment import erase
 from curve_storage.consensus.wal.shared_log import SharedLog
@@ -123,7 +123,7 @@ class Workload:
 
     def _commit(self) -> None:
         log = self.log
-        while log.pool.wants_more():
+        while log.pool.needs_more_files():
             log.pool.prepare()
         if log.stalled:
             self._release()
@@ -153,7 +153,7 @@ class Workload:
                 continue
             known = min(log.last_index, self.model.groups[group][2], self.replaced.get(group, log.last_index))
             log.released = max(log.released, known)
-        files, _ = self.log.collect()
+        files, _ = self.log.reclaim_segments()
         for file in files:
             erase(file)
             self._copy()
@@ -213,14 +213,14 @@ class Workload:
             configs = [configs[0], *[pair for pair in configs[1:] if pair[0] < first]]
             model.groups[group] = (term, vote, first - 1, entries, configs)
             model.note()
-        new: list[Entry] = []
+        new: list[LogEntry] = []
         for index in range(first, first + rng.randrange(1, 6)):
             kind, header = COMMAND, rng.randbytes(rng.randrange(1, 60))
             if rng.random() < 0.05:
                 membership = Membership(voters=(1, 2, 3), epoch=configs[-1][1].epoch + 1)
                 kind, header = CONFIG, pack_membership(membership)
                 configs = [*configs, (index, membership)]
-            new.append(Entry(index, max(term, 1), kind, header, rng.randbytes(rng.choice((0, 8, 700, 4096)))))
+            new.append(LogEntry(index, max(term, 1), kind, header, rng.randbytes(rng.choice((0, 8, 700, 4096)))))
             entries = {**entries, index: (max(term, 1), header)}
             model.groups[group] = (term, vote, index, entries, configs)
             model.note()
@@ -325,7 +325,7 @@ def sweep(seed: int, batches: int) -> int:
             # And on: what is appended now must be there after the next start, and nothing else.
             group = sorted(log.groups)[0]
             state = log.groups[group]
-            entry = Entry(state.last_index + 1, state.term + 1, COMMAND, b"after the crash", rng.randbytes(300))
+            entry = LogEntry(state.last_index + 1, state.term + 1, COMMAND, b"after the crash", rng.randbytes(300))
             log.save(state, HardState(state.term + 1, 1), [entry], None)
             expected = dict(found)
             batch = log.take_batch()
@@ -360,19 +360,19 @@ def test_segment_freed_by_a_killed_process_stays_free_after_power_loss() -> None
     log = begun()
     state = log.create_group(11, MEMBERS)
     for index in range(1, 31):
-        while log.pool.wants_more():
+        while log.pool.needs_more_files():
             log.pool.prepare()
-        log.save(state, None, [Entry(index, 1, COMMAND, b"", bytes(5000))], None)
+        log.save(state, None, [LogEntry(index, 1, COMMAND, b"", bytes(5000))], None)
         batch = log.take_batch()
         assert batch is not None
         batch.write()
         log.finish(batch)
     state.released = 30
-    oldest = log.collect()[0][0]
+    oldest = log.reclaim_segments()[0][0]
     erase(oldest)  # killed before the sync
     log = begun()
     log.groups[11].released = 30
-    files, _ = log.collect()
+    files, _ = log.reclaim_segments()
     assert len(files) >= 2 and oldest not in files
     log.pool.recycle(files[0])
     for file in disk.files.values():
@@ -396,7 +396,7 @@ def test_segment_renamed_by_a_killed_process_keeps_its_name_after_power_loss(mon
                 return log
 
             def put(log: SharedLog, index: int) -> None:
-                log.save(log.groups[11], None, [Entry(index, 1, COMMAND, b"", bytes(9000))], None)
+                log.save(log.groups[11], None, [LogEntry(index, 1, COMMAND, b"", bytes(9000))], None)
                 batch = log.take_batch()
                 assert batch is not None and not log.stalled
                 batch.write()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from curve_storage.consensus.host.peers import REMEMBERED
+from curve_storage.consensus.host.peers import NOTICE_RETENTION_SECONDS
 from curve_storage.mds.schedulers import copyset_balance
-from curve_storage.mds.view.model import Group, Node, View
+from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView
 from curve_storage.replica_server.disk import metadata_version
 from curve_storage.replica_server.heartbeat import sender
 from tests.simulation.cluster.scripted import Script, drain, scripted
@@ -14,7 +14,7 @@ from tests.simulation.cluster.world import StorageMachine
 
 
 def a_follower(script: Script) -> int:
-    return min(script.members() - {script.world.term().core.monitor.leaders[1, 1].leader})
+    return min(script.members() - {script.world.term().context.monitor.leaders[1, 1].leader})
 
 
 def test_hung_full_disk_delays_new_chunks_no_longer_than_a_dead_disk() -> None:
@@ -25,7 +25,7 @@ def test_hung_full_disk_delays_new_chunks_no_longer_than_a_dead_disk() -> None:
         pool._reserve = pool.free  # only the reserve is left
         assert not script.goes_on()
         writes = script.writes
-        assert script.within(REMEMBERED, lambda: script.writes > writes)
+        assert script.within(NOTICE_RETENTION_SECONDS, lambda: script.writes > writes)
         assert script.goes_on()
 
 
@@ -38,7 +38,7 @@ def test_a_disk_that_hangs_while_its_log_is_full_is_replaced(monkeypatch: pytest
         machine.process.hang(False)
         assert script.within(10, lambda: machine.host.engine.log.stalled and not machine.host.syncing)
         machine.process.hang(True)
-        monkeypatch.setattr(sender, "HUNG_AFTER", 5.0)
+        monkeypatch.setattr(sender, "HUNG_WRITE_SECONDS", 5.0)
         assert script.within(40, lambda: node not in script.members())
         assert script.goes_on()
 
@@ -66,8 +66,8 @@ def test_disk_that_hangs_during_snapshot_install_is_replaced(monkeypatch: pytest
         assert script.within(10, syncs_the_copy)
         assert not script.within(5, lambda: not syncs_the_copy())
         machine.process.hang(True)
-        monkeypatch.setattr(sender, "HUNG_AFTER", 5.0)
-        monkeypatch.setattr(metadata_version, "_KEEP_TIME_EVERY", 5000)
+        monkeypatch.setattr(sender, "HUNG_WRITE_SECONDS", 5.0)
+        monkeypatch.setattr(metadata_version, "_TIME_UPDATE_INTERVAL_MS", 5000)
         assert script.within(40, lambda: node not in script.members())
         assert script.goes_on()
 
@@ -78,16 +78,16 @@ def test_writes_resume_without_a_full_disk_that_hangs_while_blocking_them(monkey
         machine.server.pool._reserve = 1000
         assert not script.goes_on()
         machine.process.hang(True)
-        monkeypatch.setattr(metadata_version, "_KEEP_TIME_EVERY", 5000)
+        monkeypatch.setattr(metadata_version, "_TIME_UPDATE_INTERVAL_MS", 5000)
         writes = script.writes
-        assert script.within(3 * REMEMBERED, lambda: script.writes > writes + 32)
+        assert script.within(3 * NOTICE_RETENTION_SECONDS, lambda: script.writes > writes + 32)
 
 
 def test_only_spare_disk_replaces_a_hung_disk_before_a_draining_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sender, "HUNG_AFTER", 5.0)
+    monkeypatch.setattr(sender, "HUNG_WRITE_SECONDS", 5.0)
     with scripted(3) as script:
         world = script.world
-        drained, _, hung = world.term().core.tables.copysets[1, 1].members
+        drained, _, hung = world.term().context.tables.copysets[1, 1].members
         drain(script, drained)
         script.machine(hung).process.hang(True)
         assert script.goes_on(), "until it counts as failed"
@@ -99,8 +99,8 @@ def test_only_spare_disk_replaces_a_hung_disk_before_a_draining_one(monkeypatch:
 
 @pytest.mark.parametrize(("tried", "first"), [({}, 4), ({(1, 2): {5: 1}}, 3)])
 def test_drain_waits_for_rebuild_of_a_failed_disk_unless_the_rebuild_is_stalled(tried: dict, first: int) -> None:
-    nodes = {n: Node(n, f"zone{n}", draining=n in (3, 4), failed=n == 4) for n in range(1, 6)}
-    groups = [Group((1, 1), (1, 2, 3), 1), Group((1, 2), (1, 2, 4), 1)]
-    view = View(nodes, {group.key: group for group in groups}, per_node=1)
-    view.tried = tried
+    nodes = {n: ChunkServerView(n, f"zone{n}", draining=n in (3, 4), failed=n == 4) for n in range(1, 6)}
+    groups = [CopysetView((1, 1), (1, 2, 3), 1), CopysetView((1, 2), (1, 2, 4), 1)]
+    view = ClusterView(nodes, {group.key: group for group in groups}, per_node=1)
+    view.failed_attempts = tried
     assert [step.old for step in copyset_balance.drain(view)] == [first]

@@ -14,12 +14,14 @@ from tests.simulation.cluster.world import StorageMachine
 
 
 def leader_and_follower(script: Script) -> tuple[int, int]:
-    leader = script.world.term().core.monitor.leaders[1, 1].leader
+    leader = script.world.term().context.monitor.leaders[1, 1].leader
     return leader, min(script.members() - {leader})
 
 
 def named(script: Script) -> list[str]:
-    return [reason.message for reason in health.judge(script.world.term().core) if reason.code == "replica_behind"]
+    return [
+        reason.message for reason in health.evaluate(script.world.term().context) if reason.code == "replica_behind"
+    ]
 
 
 @pytest.mark.parametrize("fault", ["hung disk", "broken link"])
@@ -40,16 +42,16 @@ def test_copyset_is_unhealthy_until_its_stalled_member_persists_entries_again(fa
 
 
 def test_disk_that_keeps_hanging_is_replaced_and_can_rejoin(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sender, "HUNG_AFTER", 20.0)
+    monkeypatch.setattr(sender, "HUNG_WRITE_SECONDS", 20.0)
     with scripted(4) as script:
-        core, (_, follower) = script.world.term().core, leader_and_follower(script)
+        core, (_, follower) = script.world.term().context, leader_and_follower(script)
         script.machine(follower).process.hang(True)
         assert not script.within(19, lambda: follower not in script.members())
         assert script.within(20, lambda: follower not in script.members())
-        assert any("has not returned" in reason.message for reason in health.judge(core))
+        assert any("has not returned" in reason.message for reason in health.evaluate(core))
         script.machine(follower).process.hang(False)
         assert script.goes_on()
-        assert "disk_error" not in {reason.code for reason in health.judge(core)}
+        assert "disk_error" not in {reason.code for reason in health.evaluate(core)}
 
 
 def test_draining_leader_transfers_leadership_to_the_member_that_is_not_stalled() -> None:

@@ -31,11 +31,11 @@ from tests.simulation.scenarios import (
     test_persistent_faults,
 )
 
-LIVES = 600
-CLUSTER_LIVES = 16
+RUNS = 600
+CLUSTER_RUNS = 16
 CLUSTER_EVENTS = 300
-FILE_LIVES = 16
-MUTATION_LIVES = 48
+FILE_RUNS = 16
+MUTATION_RUNS = 48
 """Seeds of clusters and file systems that a mutation gets. The first detection ends the test, so the later seeds cost
 time only when a change of the code has altered the course of the earlier ones."""
 LOG_SEEDS = (2, 5, 6)
@@ -49,16 +49,16 @@ UNFIT = ("TypeError", "AttributeError", "NameError")
 def check(kind: str, focus: str = "", lives: int = 0) -> None:
     """Run the mutation's check, which raises on a violation. `lives` overrides the number of seeds."""
     if kind == GROUPS:
-        for seed in range(1, 1 + LIVES):
+        for seed in range(1, 1 + RUNS):
             cluster.run(seed)
     elif kind == LOG:
         for seed in LOG_SEEDS:
             test_log_crash_sweep.sweep(seed, 25)
     elif kind == CLUSTERS:
-        for seed in range(1, 1 + (lives or CLUSTER_LIVES)):
+        for seed in range(1, 1 + (lives or CLUSTER_RUNS)):
             simulation.run(seed, CLUSTER_EVENTS, focus)
     elif kind == FILES:
-        for seed in range(1, 1 + (lives or FILE_LIVES)):
+        for seed in range(1, 1 + (lives or FILE_RUNS)):
             files_simulation.run(seed, focus=focus)
     elif kind == LASTING:
         test_persistent_faults.test_io_resumes_quickly_during_a_persistent_fault(focus)
@@ -74,30 +74,30 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
             assert crash_sweep.sweep(seed, STEPS, EVERY) > 50
 
 
-def in_turn(planted: Mutation) -> Any:
+def in_turn(mutation: Mutation) -> Any:
     """Shard a mutation so that it runs when the code it patches changes.
 
     One that no longer applies always runs and fails.
     """
     try:
-        marks = [pytest.mark.turns(4, *planted.files())]
+        marks = [pytest.mark.turns(4, *mutation.files())]
     except AttributeError:
         marks = []
-    return pytest.param(planted, marks=marks, id=planted.name)
+    return pytest.param(mutation, marks=marks, id=mutation.name)
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("planted", [in_turn(planted) for planted in all_mutations()])
+@pytest.mark.parametrize("planted", [in_turn(mutation) for mutation in all_mutations()])
 def test_mutation_is_detected(planted: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
-    planted.plant(monkeypatch)
+    planted.apply(monkeypatch)
     try:
-        check(planted.check, planted.focus, MUTATION_LIVES)
+        check(planted.check, planted.focus, MUTATION_RUNS)
     except Exception as found:
         said = f"{type(found).__name__}: {found}"
         print(f"{planted.name}: {said[:300]}")
         assert not any(f"{name}: " in said for name in UNFIT), f"the mistake does not fit the product any more: {said}"
         return
-    raise AssertionError(f"{planted.check} did not notice: {planted.what}")
+    raise AssertionError(f"{planted.check} did not notice: {planted.description}")
 
 
 @pytest.mark.turns(4)
@@ -115,7 +115,7 @@ def test_lock_contention_alone_is_not_reported_as_a_violation() -> None:
 
 def test_mutation_names_the_code_that_it_patches() -> None:
     """The file list is used to run the mutation whenever that code changes."""
-    files = {planted.name: planted.files() for planted in all_mutations()}
+    files = {mutation.name: mutation.files() for mutation in all_mutations()}
     assert files["read_index_skips_the_quorum"] == ["storage_daemon/curve_storage/consensus/raft/reads.py"]
     assert all(files.values())
 
@@ -126,5 +126,5 @@ def test_mutation_that_no_longer_applies_is_always_run() -> None:
 
 
 def test_there_are_enough_mutations_and_their_names_are_unique() -> None:
-    names = [planted.name for planted in all_mutations()]
+    names = [mutation.name for mutation in all_mutations()]
     assert len(names) == len(set(names)) >= 18

@@ -8,34 +8,34 @@ import pytest
 
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
-from curve_storage.mds.view.reports import Disk
+from curve_storage.mds.view.reports import DiskState
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.heartbeat import sender
 from curve_storage.units import GiB
 from tests.simulation.cluster.scripted import WRITE, Script, drain, scripted
-from tests.simulation.cluster.steady_load import patiently
+from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import StorageMachine
 
 
 async def life_of_a_volume(cluster: Cluster) -> None:
     namespace, volume = cluster.mds.namespace, pb.VolumeRef(path="/new")
-    await patiently(lambda: namespace.CreateVolume(pb.CreateVolumeRequest(path="/new", size=GiB), timeout=5))
+    await retry_until_ready(lambda: namespace.CreateVolume(pb.CreateVolumeRequest(path="/new", size=GiB), timeout=5))
     await namespace.ExtendVolume(pb.ExtendVolumeRequest(volume=volume, size=2 * GiB), timeout=5)
     for node, offset in (("a", 0), ("b", GiB)):
         reply = await namespace.AttachVolume(pb.AttachVolumeRequest(volume=volume, node=node, force=True), timeout=10)
-        device = await BlockVolume.open(cluster, path="/new", epoch=reply.epoch, patience=None)
+        device = await BlockVolume.open(cluster, path="/new", epoch=reply.epoch, timeout=None)
         await device.write(offset, b"x" * WRITE)
         assert bytes(await device.read(0, WRITE)) == b"x" * WRITE
         await device.close()
 
 
-def disk(script: Script, node: int) -> Disk:
-    return script.world.term().core.monitor.servers[node].beat.disk
+def disk(script: Script, node: int) -> DiskState:
+    return script.world.term().context.monitor.servers[node].beat.disk
 
 
 def hangs(script: Script, node: int) -> None:
     script.machine(node).process.hang(True)
-    assert script.within(15, lambda: disk(script, node) is Disk.ERROR)
+    assert script.within(15, lambda: disk(script, node) is DiskState.ERROR)
 
 
 def dies(script: Script, node: int) -> None:
@@ -44,14 +44,14 @@ def dies(script: Script, node: int) -> None:
 
 def fails(script: Script, node: int) -> None:
     machine = script.machine(node)
-    machine.process.loop.call_soon(machine.say_last_word, OSError(errno.EIO, "Input/output error"))
-    assert script.within(1, lambda: disk(script, node) is Disk.ERROR)
+    machine.process.loop.call_soon(machine.report_disk_failure, OSError(errno.EIO, "Input/output error"))
+    assert script.within(1, lambda: disk(script, node) is DiskState.ERROR)
     dies(script, node)
 
 
 def said_full_last(script: Script, node: int) -> None:
     assert script.goes_on(1), "until its last heartbeat has arrived"
-    script.world.term().core.monitor.servers[node].beat.disk = Disk.FULL
+    script.world.term().context.monitor.servers[node].beat.disk = DiskState.FULL
 
 
 def another_mds_leads(script: Script, _node: int) -> None:
@@ -68,9 +68,9 @@ def another_mds_leads(script: Script, _node: int) -> None:
 def test_new_segments_are_writable_while_a_failed_disk_has_no_replacement(
     events: tuple, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender, "HUNG_AFTER", 5.0)
+    monkeypatch.setattr(sender, "HUNG_WRITE_SECONDS", 5.0)
     with scripted(3) as script:
-        follower = min(script.members() - {script.world.term().core.monitor.leaders[1, 1].leader})
+        follower = min(script.members() - {script.world.term().context.monitor.leaders[1, 1].leader})
         for event in events:
             event(script, follower)
         assert script.goes_on(), "until it counts as lost"

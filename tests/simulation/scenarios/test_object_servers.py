@@ -12,7 +12,7 @@ from curve_storage.errors import NotFound
 from curve_storage.fs.objectserver import maintenance
 from curve_storage.fs.objectserver.volume_backend import repair
 from curve_storage.fs.objectserver.volume_backend.layout import Layout
-from curve_storage.objectstore.objectserver_client import RemoteStore
+from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.units import BLOCK_SIZE
 from tests.simulation.fs import simulation
 from tests.simulation.fs.object_servers import CHUNKSERVERS, MDS_MEMBERS, SERVERS, Scenario, retry, run
@@ -48,7 +48,7 @@ async def lasting_fault(fault: str, scenario: Scenario) -> None:
     waited = await scenario.longest_wait(3)
     assert waited <= MAX_WAIT, f"a put waited {waited:.1f} s"
     if fault == "storage":
-        former = scenario.pair.servers[first].holder
+        former = scenario.pair.servers[first].failover
         assert former is not None and former.readiness_problem() and not former.liveness_problem()
     if fault in ("storage", "chunkservers", "killed", "standby's clock"):
         assert scenario.attachment()[0] != first, "the volume has not moved"
@@ -69,8 +69,8 @@ async def both_cut_off(scenario: Scenario) -> None:
     await asyncio.sleep(30)
     assert scenario.attachment() == before, "the volume has moved"
     for name, server in scenario.pair.servers.items():
-        assert server.holder is not None and server.holder.liveness_problem() is None
-        assert server.holder.readiness_problem() is not None, name
+        assert server.failover is not None and server.failover.liveness_problem() is None
+        assert server.failover.readiness_problem() is not None, name
     scenario.cut([], [])
     await put
 
@@ -86,8 +86,8 @@ async def mds_outage(scenario: Scenario) -> None:
         process.wall_offset += 7200
     assert await scenario.longest_wait(5) <= MAX_WAIT
     for name, server in scenario.pair.servers.items():
-        assert server.holder is not None and server.holder.liveness_problem() is None
-        assert server.holder.readiness_problem() is None, name
+        assert server.failover is not None and server.failover.liveness_problem() is None
+        assert server.failover.readiness_problem() is None, name
     for _ in range(4):  # new clients find the holder through either server
         scenario.store = scenario.connect()
         assert await scenario.longest_wait(1) < 1
@@ -101,7 +101,7 @@ async def damaged_index(scenario: Scenario) -> None:
     deleted = f"{1:016x}/deleted"
     await retry(partial(scenario.store.put, deleted, b"deleted"))
     await retry(partial(scenario.store.delete, [deleted]))
-    async with maintenance.exclusive(scenario.cluster, "/store") as volume:
+    async with maintenance.open_exclusively(scenario.cluster, "/store") as volume:
         superblock = bytes(await volume.read(0, BLOCK_SIZE))
         await volume.write(0, superblock[:-1] + bytes([superblock[-1] ^ 1]))
         await volume.write(Layout().home(0) * BLOCK_SIZE, bytes(BLOCK_SIZE))
@@ -109,9 +109,9 @@ async def damaged_index(scenario: Scenario) -> None:
     put = asyncio.get_running_loop().create_task(scenario.longest_wait(1))
     await asyncio.sleep(20)
     assert scenario.attachment()[1] <= epoch + 2, "the volume moves back and forth"
-    problems = [server.holder.readiness_problem() for server in scenario.pair.servers.values() if server.holder]
+    problems = [server.failover.readiness_problem() for server in scenario.pair.servers.values() if server.failover]
     assert sum("rebuild-store" in (problem or "") for problem in problems) == 1
-    async with maintenance.exclusive(scenario.cluster, "/store") as volume:
+    async with maintenance.open_exclusively(scenario.cluster, "/store") as volume:
         volume.size = (Layout().data(0) + 256) * BLOCK_SIZE  # scanning a whole gibibyte takes too long here
         await repair.rebuild(volume, "/store", epoch=volume.epoch, marks={})
     await put
@@ -127,7 +127,7 @@ async def random_faults(scenario: Scenario) -> None:
     world, live = scenario.world, scenario.objects
     rng, end = random.Random(world.rng.getrandbits(64)), world.scheduler.time + 30
 
-    async def client(store: RemoteStore) -> None:
+    async def client(store: ObjectServerClient) -> None:
         while world.scheduler.time < end:
             kind = rng.random()
             if kind < 0.5 or not live:
@@ -166,7 +166,7 @@ async def random_faults(scenario: Scenario) -> None:
     world.scheduler.later(1, fault)
     await asyncio.gather(*(client(store) for store in [scenario.store, scenario.connect()] * 3))
     await asyncio.sleep(17)  # until the last fault has ended
-    async with maintenance.exclusive(scenario.cluster, "/store") as volume:
+    async with maintenance.open_exclusively(scenario.cluster, "/store") as volume:
         report = await repair.check(volume, "/store")
     assert not report.index_problems and not report.damaged, report
 

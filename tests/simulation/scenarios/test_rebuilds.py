@@ -10,7 +10,7 @@ from curve_storage.block.chunkserver.copyset import change_index
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import Aborted
 from curve_storage.mds import health
-from curve_storage.mds.view.model import View
+from curve_storage.mds.view.model import ClusterView
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import KiB, MiB
 from tests.simulation.cluster.scripted import Script, drain, scripted
@@ -25,7 +25,7 @@ def impatient(script: Script) -> None:
 
 def lose_a_follower(script: Script) -> tuple[StorageMachine, int]:
     """Kill a follower, and return the leader and that follower."""
-    leader = script.world.term().core.monitor.leaders[1, 1].leader
+    leader = script.world.term().context.monitor.leaders[1, 1].leader
     lost = min(script.members() - {leader})
     script.world.kill(script.machine(lost).process, power=True)
     return script.machine(leader), lost
@@ -58,7 +58,7 @@ def test_snapshot_transfers_to_a_dead_member_do_not_delay_its_replacement() -> N
 
 
 def test_completed_snapshot_transfer_is_kept_while_the_remainder_is_queued(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(change_index, "_FORGOTTEN", 1)
+    monkeypatch.setattr(change_index, "_RETAIN_CHECKPOINTS", 1)
     with scripted(4) as script:
         impatient(script)
         leader, lost = lose_a_follower(script)
@@ -113,22 +113,22 @@ def test_copyset_balancing_does_not_fill_a_small_disk() -> None:
         small = add_disk(script, 6)
         assert not script.within(15, lambda: small.server.copysets.by_group)
         large = add_disk(script, 40)
-        assert script.within(15, lambda: large.host.node_id in script.members())
+        assert script.within(15, lambda: large.host.member_id in script.members())
 
 
 @pytest.mark.parametrize(("drained", "reason"), [(False, "recovery_stuck"), (True, "drain_stuck")])
 def test_writes_continue_when_the_only_spare_disk_is_too_small(drained: bool, reason: str) -> None:
     with scripted(3) as script:
-        core = script.world.term().core
+        core = script.world.term().context
         add_disk(script, 8)
         if drained:
             drain(script, min(script.members() - {core.monitor.leaders[1, 1].leader}))
         else:
             lose_a_follower(script)
         assert script.goes_on(60)
-        assert reason in {each.code for each in health.judge(core)}
+        assert reason in {each.code for each in health.evaluate(core)}
         large = add_disk(script, 40)
-        assert script.within(20, lambda: large.host.node_id in script.members())
+        assert script.within(20, lambda: large.host.member_id in script.members())
 
 
 @pytest.mark.parametrize("lost", [False, True])
@@ -144,12 +144,12 @@ def test_larger_than_average_copyset_does_not_fill_a_small_disk(lost: bool) -> N
 
 
 def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(View, "_too_small", lambda *_: False)  # sizes of replicas are estimates
+    monkeypatch.setattr(ClusterView, "_is_too_small", lambda *_: False)  # sizes of replicas are estimates
     with scripted(3) as script:
         world = script.world
         small = add_disk(script, 8)
         impatient(script)
-        world.term().core.operators.change_timeout = 1800.0
+        world.term().context.operations.change_timeout = 1800.0
         leader, lost = lose_a_follower(script)
         object.__setattr__(leader.host.config, "snapshot_timeout", 3.0)
         assert script.within(20, lambda: small.server.copysets.by_group)
@@ -160,7 +160,7 @@ def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one(monkeypat
 
 def test_lost_member_without_a_rebuild_target_does_not_block_other_rebuilds() -> None:
     with scripted(5, replicas=5) as script:
-        first, second, *_ = script.world.term().core.tables.copysets[1, 1].members
+        first, second, *_ = script.world.term().context.tables.copysets[1, 1].members
         gone, replaced = script.machine(first), script.machine(second)
         for machine in (gone, replaced):
             script.world.kill(machine.process, power=True)
@@ -183,7 +183,7 @@ def test_drain_without_a_target_does_not_block_other_drains() -> None:
 
 def test_rebuild_waits_for_a_busy_disk_that_has_enough_space() -> None:
     with scripted(3, copysets=2) as script:
-        script.world.term().scheduling.enabled = lambda name: name == "recover"
+        script.world.term().scheduler_loop.enabled = lambda name: name == "recover"
         small = add_disk(script, 4)
         add_disk(script, 40)
         _, lost = lose_a_follower(script)
@@ -208,7 +208,7 @@ def test_snapshot_transfers_still_back_off_after_hours_of_failures(monkeypatch: 
 
 def test_rebuild_completes_when_writes_exceed_the_snapshot_rate_limit() -> None:
     with scripted(4) as script:
-        script.world.term().core.operators.change_timeout = 1800.0
+        script.world.term().context.operations.change_timeout = 1800.0
         for each in script.world.chunkservers:
             object.__setattr__(each.host.config, "snapshot_bytes_per_second", 32 * KiB)
         _, lost = lose_a_follower(script)
@@ -218,16 +218,16 @@ def test_rebuild_completes_when_writes_exceed_the_snapshot_rate_limit() -> None:
 
 def test_repeatedly_failing_rebuilds_do_not_starve_other_rebuilds() -> None:
     with scripted(3, copysets=8) as script:
-        world, core = script.world, script.world.term().core
+        world, core = script.world, script.world.term().context
         impatient(script)
-        core.operators.change_timeout = 1800.0
+        core.operations.change_timeout = 1800.0
         leader, lost = lose_a_follower(script)
         assert script.goes_on()
         world.network.set_cut({(leader.process.name, "cs4")})
         add_disk(script, 40)
 
         def waiting() -> set[tuple[int, int]]:
-            return core.tables.copysets_of.get(lost, set()) - core.monitor.servers[leader.host.node_id].leads
+            return core.tables.copysets_of.get(lost, set()) - core.monitor.servers[leader.host.member_id].leads
 
         assert waiting()
         assert script.within(120, lambda: not waiting())

@@ -13,10 +13,10 @@ async def test_eager_coroutine_that_never_suspends_completes_immediately() -> No
     seen: list[object] = []
 
     async def work() -> None:
-        eager.when_over(seen.append)
+        eager.add_done_callback(seen.append)
         seen.append("done")
 
-    assert eager.begin(work()) is None
+    assert eager.start(work()) is None
     assert seen == ["done", False]
 
 
@@ -25,11 +25,11 @@ async def test_suspended_eager_coroutine_completes_with_its_task() -> None:
     shared: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
     async def work() -> None:
-        eager.when_over(seen.append)
+        eager.add_done_callback(seen.append)
         seen.append(await shared)
-        eager.when_over(seen.append)
+        eager.add_done_callback(seen.append)
 
-    tasks = [eager.begin(work()), eager.begin(work())]
+    tasks = [eager.start(work()), eager.start(work())]
     await asyncio.sleep(0)
     assert not seen
     shared.set_result(7)
@@ -43,7 +43,7 @@ async def test_awaited_future_may_complete_before_the_task_starts() -> None:
     async def work() -> None:
         await future
 
-    task = eager.begin(work())
+    task = eager.start(work())
     future.set_exception(KeyError())
     with pytest.raises(KeyError):
         await task
@@ -61,13 +61,13 @@ async def test_cancellation_propagates_to_the_awaited_future_and_waits_for_it(tu
             seen.append("inner")
 
     async def outer() -> None:
-        eager.when_over(seen.append)
+        eager.add_done_callback(seen.append)
         try:
-            await eager.apart(inner())
+            await eager.run_eagerly(inner())
         finally:
             seen.append("outer")
 
-    task = eager.begin(outer())
+    task = eager.start(outer())
     for _ in range(turns):
         await asyncio.sleep(0)
     task.cancel()
@@ -79,25 +79,25 @@ async def test_nested_eager_coroutine_completes_independently() -> None:
     seen: list[str] = []
 
     async def inner() -> None:
-        eager.when_over(lambda _: seen.append("inner"))
+        eager.add_done_callback(lambda _: seen.append("inner"))
         raise KeyError
 
     async def outer() -> None:
         with pytest.raises(KeyError):
-            await eager.apart(inner())
-        eager.when_over(lambda _: seen.append("outer"))
+            await eager.run_eagerly(inner())
+        eager.add_done_callback(lambda _: seen.append("outer"))
         seen.append("between")
 
-    eager.begin(outer())
+    eager.start(outer())
     assert seen == ["inner", "between", "outer"]
 
 
 async def test_timeout_cancels_the_eager_coroutine_and_not_its_caller() -> None:
     async def work() -> None:
-        await eager.in_a_task()
+        await eager.ensure_task()
         async with asyncio.timeout(0):
             await asyncio.Event().wait()
 
     with pytest.raises(TimeoutError):
-        await eager.apart(work())
+        await eager.run_eagerly(work())
     assert not asyncio.current_task().cancelling()

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from bench.harness.cluster import PREFIX, sweep, workspace
+from bench.harness.cluster import PREFIX, remove_stale_runs, workspace
 
 _MAKER = """
 import sys, time
@@ -42,7 +42,7 @@ def test_sweep_removes_only_workspaces_of_dead_processes(tmp_path: Path) -> None
         assert maker.stdout is not None
         left = Path(maker.stdout.readline().strip())
         assert (left / "data").exists()
-        assert sweep(tmp_path, print) == []  # its maker lives
+        assert remove_stale_runs(tmp_path, print) == []  # its maker lives
         maker.send_signal(signal.SIGKILL)
         maker.wait(30)
         with workspace(tmp_path, print) as own:

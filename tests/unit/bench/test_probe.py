@@ -47,7 +47,7 @@ def test_window_without_requests_is_one_long_stall() -> None:
     ],
 )
 def test_goal_result_depends_on_worst_value(goal: Goal, worst: float, before: float, word: str) -> None:
-    assert goal.word(worst, before) == word
+    assert goal.verdict(worst, before) == word
 
 
 def test_the_probe_works_and_reports_errors(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from bench.harness import proc_stats, profilers
-from curve_storage.playground.processes import Identity, identity
+from curve_storage.playground.processes import ProcessIdentity, identity
 
 
 def test_perf_stat_output_is_parsed() -> None:
@@ -65,18 +65,22 @@ def test_cpu_busy_time_excludes_idle_and_iowait() -> None:
 
 
 def test_resource_usage_is_grouped_by_process_name() -> None:
-    a, b, new = Identity(1, 1), Identity(2, 1), Identity(3, 1)
-    before = {a: proc_stats.Tally(1, 1, 10, 1), b: proc_stats.Tally(0, 0, 0, 0)}
-    after = {a: proc_stats.Tally(2, 1.5, 30, 1), b: proc_stats.Tally(1, 0, 5, 2), new: proc_stats.Tally(9, 9, 9, 9)}
+    a, b, new = ProcessIdentity(1, 1), ProcessIdentity(2, 1), ProcessIdentity(3, 1)
+    before = {a: proc_stats.CpuUsage(1, 1, 10, 1), b: proc_stats.CpuUsage(0, 0, 0, 0)}
+    after = {
+        a: proc_stats.CpuUsage(2, 1.5, 30, 1),
+        b: proc_stats.CpuUsage(1, 0, 5, 2),
+        new: proc_stats.CpuUsage(9, 9, 9, 9),
+    }
     found = proc_stats.spent(before, after, {a: "volume", b: "volume", new: "volume"})
-    assert found == {"volume": proc_stats.Tally(2, 0.5, 25, 2)}
+    assert found == {"volume": proc_stats.CpuUsage(2, 0.5, 25, 2)}
     assert found["volume"].cpu == pytest.approx(2.5)
 
 
 def test_this_process_is_counted() -> None:
     own = identity(os.getpid())
     assert own is not None
-    read = proc_stats.read({own: "own", Identity(own.pid, -1): "another of this pid"})
+    read = proc_stats.read({own: "own", ProcessIdentity(own.pid, -1): "another of this pid"})
     assert set(read) == {own} and read[own].cpu > 0
     memory = proc_stats.memory(own.pid)
     assert 0 < memory["private"] <= memory["rss"] and memory["pss"] <= memory["rss"]

@@ -36,17 +36,17 @@ SHOWN = [job for job in JOBS if job.key in RESULTS]
 
 @pytest.mark.parametrize(("value", "word"), [(1999, "missed"), (2000, "met"), (3000, "aim")])
 def test_goals_where_more_is_better(value: float, word: str) -> None:
-    assert goals.word(goals.GOALS["write_4k_qd1"], value) == word
+    assert goals.verdict(goals.GOALS["write_4k_qd1"], value) == word
 
 
 @pytest.mark.parametrize(("value", "word"), [(3.01, "missed"), (3.0, "met"), (1.0, "aim")])
 def test_goals_where_less_is_better(value: float, word: str) -> None:
-    assert goals.word_at_most(footprint.IDLE_CPU, value) == word
+    assert goals.verdict_for_upper_limit(footprint.IDLE_CPU, value) == word
 
 
 def test_missing_goal_or_value_has_no_result() -> None:
-    assert goals.word(None, 5) == "" and goals.word(goals.FUSE_OF_NBD, None) == ""
-    assert (goals.short(2000), goals.short(1500), goals.short(500)) == ("2k", "1.5k", "500")
+    assert goals.verdict(None, 5) == "" and goals.verdict(goals.FUSE_OF_NBD, None) == ""
+    assert (goals.format_compact(2000), goals.format_compact(1500), goals.format_compact(500)) == ("2k", "1.5k", "500")
 
 
 def test_every_goal_refers_to_a_job() -> None:
@@ -71,7 +71,7 @@ def test_peer_comparison_table_shows_ratios() -> None:
     shown = text(report.table(RESULTS, SHOWN, ["curve", "ceph", "gluster"]))
     write = next(line for line in shown.splitlines() if line.startswith("write_4k_qd32"))
     assert "8.0 ×" in write and "2,500" in write
-    assert report.against(RESULTS["read_4k_qd32"], "ceph") is None
+    assert report.ratio_to_peer(RESULTS["read_4k_qd32"], "ceph") is None
     assert all(system in report.MEANING for system in report.SYSTEMS)
     assert "ceph (ceph version 16)" in report.durability(["ceph"], {"ceph": "ceph version 16"})
 
@@ -118,7 +118,7 @@ def test_the_recorded_history_can_be_read() -> None:
 
 
 def test_facts_of_this_machine() -> None:
-    found = history.facts()
+    found = history.describe_machine()
     assert found["cores"] > 0 and found["memory"] > 0 and found["kernel"]
     assert history.cpu_model("processor\t: 0\nmodel name\t: A CPU: fast\n") == "A CPU: fast"
     assert history.cpu_model("") == ""

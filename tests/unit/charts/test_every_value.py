@@ -19,9 +19,9 @@ import yaml
 from curve_csi import options
 from curve_csi.block import parameters as block_parameters
 from curve_csi.fs import parameters as fs_parameters
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.filesystem import objectserver_ha, objectserver_on_pvc
-from curve_operator.controllers.filesystem.settings import read
+from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_operator.main import _parser
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.config import parse
@@ -165,8 +165,8 @@ def test_operator_daemons_and_drivers_accept_rendered_cluster_settings() -> None
         made += cluster_objects(cluster["spec"], "curve", rounds=1)
         for item in items:
             if item["kind"] == "CurveFilesystem":
-                assert read(item).problems == ()
-                wanted, of = read(item), interpret(cluster, default_image="i")
+                assert parse_filesystem(item).problems == ()
+                wanted, of = parse_filesystem(item), parse_cluster(cluster, default_image="i")
                 for text in (
                     objectserver_on_pvc.configuration(wanted, of, {"data": "/d"}),
                     objectserver_ha.configuration(wanted, of, 7),

@@ -370,10 +370,10 @@ def test_default_storage_class_and_cluster() -> None:
     assert classes[0]["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true"
     assert classes[0]["allowVolumeExpansion"] is True
     (cluster,) = [item for item in documents if item["kind"] == "CurveCluster"]
-    from curve_operator.controllers.cluster.parse_spec import interpret
+    from curve_operator.controllers.cluster.parse_spec import parse_cluster
 
     cluster["metadata"]["uid"] = "u"
-    assert interpret(cluster, default_image="i").problems == ()
+    assert parse_cluster(cluster, default_image="i").problems == ()
 
 
 def test_a_shared_file_system_comes_by_default_and_can_be_turned_off() -> None:

@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from curve_storage import errors
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.units import GiB
 
 
@@ -62,7 +62,7 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.AdminServicer, mds_pb
 @pytest_asyncio.fixture
 async def mds(tmp_path: Path) -> AsyncIterator[tuple[FakeMds, Path]]:
     fake = FakeMds()
-    server = make_server()
+    server = create_server()
     mds_pb2_grpc.add_NamespaceServicer_to_server(fake, server)
     mds_pb2_grpc.add_AdminServicer_to_server(fake, server)
     port = listen(server, "127.0.0.1:0")

@@ -13,7 +13,7 @@ from curve_storage import errors
 from curve_storage.cli import main as cli
 from curve_storage.cli.commands.volume import parse_labels
 from curve_storage.cli.connect import find_host_socket, volume_ref
-from curve_storage.cli.output import Column, Format, iso, plain, show_rows
+from curve_storage.cli.output import Column, Format, format_timestamp, message_to_dict, show_rows
 from curve_storage.proto import mds_pb2, volumehost_pb2
 
 
@@ -26,19 +26,21 @@ def test_messages_become_plain_data() -> None:
         labels={"k": "v"},
         status=mds_pb2.VOLUME_STATUS_DELETING,
     )
-    data = plain(volume)
+    data = message_to_dict(volume)
     assert data["id"] == 2**40 and data["size"] == 2**60, "numbers stay numbers"
     assert data["status"] == "deleting" and data["labels"] == {"k": "v"}
     assert data["created"] == "2023-11-14T22:13:20.123Z" and data["deleted"] is None
     assert data["throttle"] == {"iops": 0, "bytes_per_second": 0}
     chunkserver = mds_pb2.ChunkServer(id=1, online=mds_pb2.ONLINE_STATE_UNSTABLE, disk=mds_pb2.DISK_STATE_FULL)
-    assert plain(chunkserver)["online"] == "unstable" and plain(chunkserver)["disk"] == "full"
+    assert message_to_dict(chunkserver)["online"] == "unstable" and message_to_dict(chunkserver)["disk"] == "full"
     attachment = volumehost_pb2.Attachment(health=volumehost_pb2.HEALTH_FENCED, backend=volumehost_pb2.BACKEND_NBD)
-    assert plain(attachment)["health"] == "fenced" and plain(attachment)["backend"] == "nbd"
+    assert message_to_dict(attachment)["health"] == "fenced" and message_to_dict(attachment)["backend"] == "nbd"
     copyset = mds_pb2.Copyset(members=[mds_pb2.CopysetMember(chunkserver_id=3)], learners=[4, 5])
-    assert plain(copyset)["members"] == [{"chunkserver_id": 3, "address": ""}] and plain(copyset)["learners"] == [4, 5]
+    assert message_to_dict(copyset)["members"] == [{"chunkserver_id": 3, "address": ""}] and message_to_dict(copyset)[
+        "learners"
+    ] == [4, 5]
     assert json.loads(json.dumps(data)) == data
-    assert iso(0) is None
+    assert format_timestamp(0) is None
 
 
 def test_json_yaml_and_table_show_same_data(capsys: pytest.CaptureFixture[str]) -> None:

@@ -15,12 +15,23 @@ import yaml
 
 from curve_storage import errors
 from curve_storage.playground import Playground, PlaygroundOptions, cleanup, state
-from curve_storage.playground.layout import Layout, choose_ports, needed_ports
-from curve_storage.playground.processes import MARK, Identity, alive, end, identity, kill, marked, send, spawn, usage
+from curve_storage.playground.layout import PlaygroundLayout, choose_ports, needed_ports
+from curve_storage.playground.processes import (
+    MARK,
+    ProcessIdentity,
+    find_marked,
+    identity,
+    is_alive,
+    kill,
+    send,
+    spawn,
+    terminate,
+    usage,
+)
 from curve_storage.units import GiB
 
 
-def sleeper(tmp_path: Path, mark: str, *, stubborn: bool = False) -> Identity:
+def sleeper(tmp_path: Path, mark: str, *, stubborn: bool = False) -> ProcessIdentity:
     code = "import signal, time\n"
     if stubborn:
         code += "signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
@@ -38,24 +49,24 @@ def test_a_process_is_known_by_pid_and_start_time(tmp_path: Path) -> None:
     mark = state.new_mark()
     known = sleeper(tmp_path, mark)
     try:
-        assert alive(known) and identity(known.pid) == known
-        assert not alive(Identity(known.pid, known.started + 1)), "another process with this pid"
-        assert not send(Identity(known.pid, known.started + 1), signal.SIGKILL) and alive(known)
+        assert is_alive(known) and identity(known.pid) == known
+        assert not is_alive(ProcessIdentity(known.pid, known.started + 1)), "another process with this pid"
+        assert not send(ProcessIdentity(known.pid, known.started + 1), signal.SIGKILL) and is_alive(known)
         assert os.getsid(known.pid) == known.pid, "a session of its own"
         seen = usage(known.pid)
         assert seen is not None and seen.memory > 1 << 20
-        assert marked(mark) == [known] and marked(state.new_mark()) == []
+        assert find_marked(mark) == [known] and find_marked(state.new_mark()) == []
     finally:
-        assert end([known]) == []
-    assert not alive(known) and marked(mark) == []
+        assert terminate([known]) == []
+    assert not is_alive(known) and find_marked(mark) == []
 
 
 def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     mark = state.new_mark()
     stubborn, stopped = sleeper(tmp_path, mark, stubborn=True), sleeper(tmp_path, mark)
     os.kill(stopped.pid, signal.SIGSTOP)
-    assert end([stubborn, stopped], patience=0.5) == []
-    assert not alive(stubborn) and not alive(stopped)
+    assert terminate([stubborn, stopped], timeout=0.5) == []
+    assert not is_alive(stubborn) and not is_alive(stopped)
 
 
 def test_missing_program_is_reported(tmp_path: Path) -> None:
@@ -65,20 +76,20 @@ def test_missing_program_is_reported(tmp_path: Path) -> None:
 
 def test_playground_state_round_trips_and_rejects_invalid_file(tmp_path: Path) -> None:
     assert state.load(tmp_path) is None
-    written = state.State(mark="m", chunkservers=4, ports={"a": 1}, processes={"etcd": (1, 2)})
+    written = state.PlaygroundState(mark="m", chunkservers=4, ports={"a": 1}, processes={"etcd": (1, 2)})
     state.save(tmp_path, written)
     assert state.load(tmp_path) == written
-    assert written.identity("etcd") == Identity(1, 2) and written.identity("mds1") is None
+    assert written.identity("etcd") == ProcessIdentity(1, 2) and written.identity("mds1") is None
     (tmp_path / "state.json").write_text('{"pid": 1}')
     with pytest.raises(errors.FailedPrecondition, match="playground"):
         state.load(tmp_path)
 
 
 def test_state_without_metaservers_is_readable_by_previous_release(tmp_path: Path) -> None:
-    state.save(tmp_path, state.State())
+    state.save(tmp_path, state.PlaygroundState())
     assert "metaservers" not in (tmp_path / "state.json").read_text()
-    state.save(tmp_path, state.State(metaservers=3))
-    assert state.load(tmp_path) == state.State(metaservers=3)
+    state.save(tmp_path, state.PlaygroundState(metaservers=3))
+    assert state.load(tmp_path) == state.PlaygroundState(metaservers=3)
 
 
 def test_playground_lock_allows_one_command_at_a_time(tmp_path: Path) -> None:
@@ -89,19 +100,19 @@ def test_playground_lock_allows_one_command_at_a_time(tmp_path: Path) -> None:
 
 
 def test_ports_stay_and_are_distinct() -> None:
-    known = state.State(chunkservers=5)
-    choose_ports(known, anew=True)
+    known = state.PlaygroundState(chunkservers=5)
+    choose_ports(known, replace_taken=True)
     assert set(known.ports) == set(needed_ports(known))
     assert len(set(known.ports.values())) == len(known.ports)
     before = dict(known.ports)
-    choose_ports(known, anew=True)
+    choose_ports(known, replace_taken=True)
     assert known.ports == before
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", before["mds1.grpc"]))
         taken.listen()
-        choose_ports(known, anew=False)
+        choose_ports(known, replace_taken=False)
         assert known.ports == before, "those of running processes are kept"
-        choose_ports(known, anew=True)
+        choose_ports(known, replace_taken=True)
     assert known.ports["mds1.grpc"] != before["mds1.grpc"]
     assert {k: v for k, v in known.ports.items() if k != "mds1.grpc"} == {
         k: v for k, v in before.items() if k != "mds1.grpc"
@@ -115,9 +126,9 @@ def test_configurations_are_what_the_daemons_accept(tmp_path: Path) -> None:
     from curve_storage.mds.config import MdsConfig
     from curve_storage.volumehost.config import VolumeHostConfig
 
-    known = state.State(mark="m", pool_size=GiB)
-    choose_ports(known, anew=True)
-    layout = Layout(tmp_path, known)
+    known = state.PlaygroundState(mark="m", pool_size=GiB)
+    choose_ports(known, replace_taken=True)
+    layout = PlaygroundLayout(tmp_path, known)
     layout.write()
     mds = [load(MdsConfig, tmp_path / "config" / f"mds{n}.yaml", {}) for n in (1, 2, 3)]
     client = load(ClientConfig, tmp_path / "config/client.yaml", {})
@@ -135,7 +146,7 @@ def test_configurations_are_what_the_daemons_accept(tmp_path: Path) -> None:
 
 async def test_changing_existing_playground_layout_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CURVE_ETCD", sys.executable)
-    state.save(tmp_path, state.State(mark="m", chunkservers=3, pool_size=GiB))
+    state.save(tmp_path, state.PlaygroundState(mark="m", chunkservers=3, pool_size=GiB))
     playground = Playground(tmp_path)
     with pytest.raises(errors.FailedPrecondition, match="has 3 chunkservers"):
         await playground.up(PlaygroundOptions(chunkservers=4))
@@ -147,13 +158,13 @@ async def test_changing_existing_playground_layout_is_rejected(tmp_path: Path, m
 
 async def test_down_stops_unrecorded_playground_processes(tmp_path: Path) -> None:
     mark = state.new_mark()
-    state.save(tmp_path, state.State(mark=mark, volumehost=False))
+    state.save(tmp_path, state.PlaygroundState(mark=mark, volumehost=False))
     stray, other = sleeper(tmp_path, mark), sleeper(tmp_path, state.new_mark())
     try:
         assert await Playground(tmp_path).down() == []
-        assert not alive(stray) and alive(other)
+        assert not is_alive(stray) and is_alive(other)
     finally:
-        end([stray, other])
+        terminate([stray, other])
     assert await Playground(tmp_path).down(delete=True) == []
     assert [p.name for p in tmp_path.iterdir()] == ["lock"]
     assert await Playground(tmp_path / "none").down() == []
@@ -167,10 +178,10 @@ def test_cleanup_ignores_unrelated_devices_and_mounts(tmp_path: Path) -> None:
 def test_zombies_do_not_count_as_alive() -> None:
     child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(300)"])
     known = identity(child.pid)
-    assert known is not None and alive(known)
+    assert known is not None and is_alive(known)
     child.kill()
     deadline = time.monotonic() + 30
-    while alive(known):
+    while is_alive(known):
         assert time.monotonic() < deadline
         time.sleep(0.01)
     assert Path(f"/proc/{child.pid}").exists(), "not collected yet, and yet not alive"
@@ -187,8 +198,8 @@ def test_a_process_is_alive_until_its_last_thread_has_ended() -> None:
         while (used := usage(child.pid)) is not None and used.state != "Z":
             assert time.monotonic() < deadline
             time.sleep(0.01)
-        assert known is not None and alive(known)
-        assert kill([known]) == [] and not alive(known)
+        assert known is not None and is_alive(known)
+        assert kill([known]) == [] and not is_alive(known)
     finally:
         child.kill()
         child.wait()

@@ -13,24 +13,24 @@ import yaml
 
 from curve_storage import errors
 from curve_storage.playground import Place, Playground, state
-from curve_storage.playground.layout import Layout, choose_ports
-from curve_storage.playground.processes import alive, command_line, end, holds_open, spawn
+from curve_storage.playground.layout import PlaygroundLayout, choose_ports
+from curve_storage.playground.processes import command_line, holds_open, is_alive, spawn, terminate
 from curve_storage.units import GiB
 
 
-def placed(directory: Path) -> Layout:
+def placed(directory: Path) -> PlaygroundLayout:
     elsewhere = directory / "disk1"
     places = {
         "etcd": Place(address="10.1.0.2", namespace="/net/etcd"),
         "mds1": Place(address="10.1.0.3", namespace="/net/mds1"),
         "chunkserver1": Place(address="10.1.0.4", data=str(elsewhere)),
     }
-    known = state.State(mark="m", pool_size=GiB, places=places)
-    choose_ports(known, anew=True)
+    known = state.PlaygroundState(mark="m", pool_size=GiB, places=places)
+    choose_ports(known, replace_taken=True)
     state.save(directory, known)
     loaded = state.load(directory)
     assert loaded == known
-    return Layout(directory, loaded)
+    return PlaygroundLayout(directory, loaded)
 
 
 def test_generated_configs_use_custom_addresses(tmp_path: Path) -> None:
@@ -65,13 +65,13 @@ def test_process_in_namespace_is_tracked_by_its_own_pid(tmp_path: Path) -> None:
         known = spawn(argv, tmp_path / "log", dict(os.environ), str(there))
         while command_line(known.pid) != argv and time.monotonic() < deadline:
             time.sleep(0.01)
-        assert command_line(known.pid) == argv and alive(known), "pid and start time are the program's own"
+        assert command_line(known.pid) == argv and is_alive(known), "pid and start time are the program's own"
         assert os.readlink(f"/proc/{known.pid}/ns/net") == os.readlink(there) != os.readlink(here)
     finally:
         holder.kill()
         holder.wait()
         if known is not None:
-            end([known])
+            terminate([known])
 
 
 def test_open_files_of_a_process(tmp_path: Path) -> None:
@@ -85,7 +85,7 @@ def test_open_files_of_a_process(tmp_path: Path) -> None:
 def test_free_space_is_checked_on_data_directory_file_system(tmp_path: Path) -> None:
     free = os.statvfs(tmp_path)
     huge = free.f_bavail * free.f_frsize
-    at_home = state.State(pool_size=huge)
+    at_home = state.PlaygroundState(pool_size=huge)
     with pytest.raises(errors.NoSpace, match="3 chunkservers"):
         Playground(tmp_path)._check_space(at_home)
     at_home.places = {f"chunkserver{n}": Place(data="/elsewhere") for n in (1, 2, 3)}

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.consensus.api import GroupStatus, Membership, Role
-from curve_storage.consensus.config import LogConfig, timing
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.config import LogConfig, scaled_raft_config
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.multiraft.group import Group
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import CurveError, NewerVersion
@@ -56,7 +56,7 @@ class Member:
         self.machine = Machine()
         self.ended: list[Any] = []
         self.disk_hangs = False
-        self.engine: Engine | None = None
+        self.engine: MultiRaftEngine | None = None
         self.start()
 
     def start(self) -> None:
@@ -69,8 +69,8 @@ class Member:
         log = SharedLog(RealDisk(self.lab.path / str(self.number)), self.lab.log_config)
         log.open()
         assert not log.damage
-        self.writing: Batch | None = None
-        self.engine = Engine(self.number, log, timing(1.0), random.Random(self.number), self)
+        self.writing: WalBatch | None = None
+        self.engine = MultiRaftEngine(self.number, log, scaled_raft_config(1.0), random.Random(self.number), self)
         self.engine.add_group(GROUP, machine, self.lab.membership, self.lab.now)  # type: ignore[arg-type]
 
     def restart(self, *, old: bool) -> None:
@@ -101,7 +101,7 @@ class Member:
         assert self.engine is not None
         self.machine.durable = self.machine.index
         self.engine.checkpointed(self.group, self.machine.index)
-        for file in self.engine.collect():
+        for file in self.engine.reclaim_segments():
             self.engine.log.pool.recycle(file)
 
     def turn(self) -> bool:
@@ -111,7 +111,7 @@ class Member:
             return False
         while not engine.flush(self.lab.now):
             pass
-        while engine.log.pool.wants_more():
+        while engine.log.pool.needs_more_files():
             engine.log.pool.prepare()
         engine.log.resume()
         sent, engine.outgoing = engine.outgoing, {}
@@ -139,7 +139,7 @@ class Member:
 
     def members_changed(self, group: Group) -> None: ...
 
-    def snapshot_needed(self, group: Group, node: int) -> None: ...
+    def snapshot_needed(self, group: Group, member_id: int) -> None: ...
 
 
 class Lab:
@@ -183,5 +183,5 @@ class Lab:
             assert raft is not None
             raft.transfer(number, self.now)
             assert self.leader.engine is not None
-            self.leader.engine.mark(self.leader.group)
+            self.leader.engine.mark_dirty(self.leader.group)
         raise AssertionError(f"member {number} never led")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import COMMAND, Entry
+from curve_storage.consensus.entry import COMMAND, LogEntry
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
 
@@ -23,7 +23,7 @@ def opened(path: Path, config: LogConfig = SMALL) -> SharedLog:
 
 def commit(log: SharedLog) -> None:
     """Make pending WAL records durable. There must be some, unless the WAL is full."""
-    while log.pool.wants_more():
+    while log.pool.needs_more_files():
         log.pool.prepare()
     log.resume()
     batch = log.take_batch()
@@ -37,7 +37,7 @@ def commit(log: SharedLog) -> None:
 def put(log: SharedLog, group: int, count: int, size: int = 1000, term: int = 1) -> None:
     state = log.groups[group]
     for index in range(state.last_index + 1, state.last_index + 1 + count):
-        log.save(state, None, [Entry(index, term, COMMAND, b"%d" % index, bytes([group % 256]) * size)], None)
+        log.save(state, None, [LogEntry(index, term, COMMAND, b"%d" % index, bytes([group % 256]) * size)], None)
         commit(log)
 
 

@@ -6,24 +6,24 @@ import random
 
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import COMMAND, Entry
+from curve_storage.consensus.entry import COMMAND, LogEntry
 from curve_storage.consensus.raft.core import Raft
-from curve_storage.consensus.raft.messages import Message, Ready, Restored
+from curve_storage.consensus.raft.messages import Message, Ready, RestoredState
 
 CONFIG = RaftConfig(hibernate_after=0.0)
 
 
-def entry(index: int, term: int) -> Entry:
-    return Entry(index, term, COMMAND, b"e%d" % index)
+def entry(index: int, term: int) -> LogEntry:
+    return LogEntry(index, term, COMMAND, b"e%d" % index)
 
 
 class Storage:
     """Every entry that was ever handed out for persistence."""
 
     def __init__(self) -> None:
-        self.entries: dict[int, Entry] = {}
+        self.entries: dict[int, LogEntry] = {}
 
-    def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+    def read(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
         return [self.entries[index] for index in range(low, high + 1)]
 
 
@@ -32,12 +32,12 @@ class Member:
         self.lab = lab
         self.storage = Storage()
         self.raft = Raft(
-            number, 1, config or lab.config, random.Random(number), self.storage, Restored(configs=[(0, membership)]),
+            number, 1, config or lab.config, random.Random(number), self.storage, RestoredState(configs=[(0, membership)]),
             lab.now,
         )  # fmt: skip
         self.persist = True
         self.unpersisted: list[int] = []
-        self.applied: list[Entry] = []
+        self.applied: list[LogEntry] = []
         self.reads: list[int] = []
         self.failed_reads: list[int] = []
         self.snapshots: list[int] = []
@@ -61,7 +61,7 @@ class Member:
                 self.raft.applied_to(ready.committed[-1].index)
             self.reads += ready.reads
             self.failed_reads += ready.failed_reads
-            self.snapshots += [need.node for need in ready.snapshots]
+            self.snapshots += [need.member_id for need in ready.snapshots]
         return sent
 
     def sync(self) -> None:

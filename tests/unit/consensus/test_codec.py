@@ -12,16 +12,16 @@ from hypothesis import strategies as st
 
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import COMMAND, Entry, pack_membership, unpack_membership
-from curve_storage.consensus.host.codec import BatchHead, decode, decode_head, encode
+from curve_storage.consensus.entry import COMMAND, LogEntry, pack_membership, unpack_membership
+from curve_storage.consensus.host.codec import BatchHeader, decode, decode_header, encode
 from curve_storage.consensus.host.peers import Peers
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.raft.messages import APPEND, HEARTBEAT, NAMES, Message
-from curve_storage.consensus.wal.record import HEADER_SIZE, Record, pack_header, unpack_header
+from curve_storage.consensus.wal.record import HEADER_SIZE, RecordHeader, pack_header, unpack_header
 from curve_storage.errors import Corruption, InvalidArgument, NewerVersion
 from tests.unit.consensus.log_harness import opened
 
-HEAD = BatchHead(3, 9, 77, 0x8005)
+HEAD = BatchHeader(3, 9, 77, 0x8005)
 U64 = st.integers(0, (1 << 64) - 1)
 
 
@@ -39,7 +39,7 @@ def fields(message: Message) -> tuple[object, ...]:
 def messages(draw: st.DrawFn) -> Message:
     index = draw(st.integers(0, 1 << 40))
     datas = draw(st.lists(st.tuples(st.binary(max_size=80), st.binary(max_size=300)), max_size=4))
-    entries = [Entry(index + 1 + at, 5, COMMAND, header, payload) for at, (header, payload) in enumerate(datas)]
+    entries = [LogEntry(index + 1 + at, 5, COMMAND, header, payload) for at, (header, payload) in enumerate(datas)]
     return Message(
         draw(st.sampled_from(sorted(NAMES))), draw(U64), 3, 9, draw(U64), index, draw(U64), draw(U64), draw(U64),
         draw(st.booleans()), draw(U64), entries,
@@ -50,21 +50,23 @@ def messages(draw: st.DrawFn) -> Message:
 def test_raft_batch_round_trips_across_any_number_of_frames(sent: list[Message], limit: int) -> None:
     found = []
     for meta, payload in encode(HEAD, sent, limit):
-        assert decode_head(meta) == HEAD
+        assert decode_header(meta) == HEAD
         found += decode(meta, memoryview(b"".join(payload)))
     assert [fields(message) for message in found] == [fields(message) for message in sent]
 
 
 def test_payload_buffers_are_passed_on_not_copied() -> None:
     data = bytearray(4096)
-    ((_, payload),) = encode(HEAD, [Message(APPEND, 1, 3, 9, 1, entries=[Entry(1, 1, COMMAND, b"h", data)])], 1 << 20)
+    ((_, payload),) = encode(
+        HEAD, [Message(APPEND, 1, 3, 9, 1, entries=[LogEntry(1, 1, COMMAND, b"h", data)])], 1 << 20
+    )
     assert payload[0] is data
 
 
 @pytest.mark.parametrize("sizes", [(1 << 20, 4096), (4096,) * 64, (200 << 10, 100 << 10, 1 << 20), (30 << 10, 8192)])
 def test_a_received_entry_holds_little_more_memory_than_its_own(sizes: tuple[int, ...]) -> None:
     sent = [
-        Message(APPEND, group, 3, 9, 1, entries=[Entry(1, 1, COMMAND, b"h", b"x" * size)])
+        Message(APPEND, group, 3, 9, 1, entries=[LogEntry(1, 1, COMMAND, b"h", b"x" * size)])
         for group, size in enumerate(sizes)
     ]
     ((meta, payload),) = encode(HEAD, sent, 1 << 22)
@@ -87,7 +89,7 @@ def test_a_process_heartbeat_is_an_empty_batch() -> None:
 
 
 def test_decoder_detects_corrupt_data() -> None:
-    sent = [Message(APPEND, 1, 3, 9, 1, entries=[Entry(1, 1, COMMAND, b"header", b"p" * 5000)])]
+    sent = [Message(APPEND, 1, 3, 9, 1, entries=[LogEntry(1, 1, COMMAND, b"header", b"p" * 5000)])]
     ((meta, payload),) = encode(HEAD, sent, 1 << 20)
     data = bytearray(b"".join(payload))
     data[1234] ^= 4
@@ -97,7 +99,10 @@ def test_decoder_detects_corrupt_data() -> None:
 
 def test_decoding_garbage_raises_a_specific_error() -> None:
     rng = random.Random(1)
-    sent = [Message(APPEND, 1, 3, 9, 1, entries=[Entry(1, 1, COMMAND, b"header", b"p" * 100)]), Message(2, 1, 3, 9, 4)]
+    sent = [
+        Message(APPEND, 1, 3, 9, 1, entries=[LogEntry(1, 1, COMMAND, b"header", b"p" * 100)]),
+        Message(2, 1, 3, 9, 4),
+    ]
     ((meta, payload),) = encode(HEAD, sent, 1 << 20)
     data = b"".join(payload)
     for _ in range(3000):
@@ -106,7 +111,7 @@ def test_decoding_garbage_raises_a_specific_error() -> None:
             bad[rng.randrange(len(bad))] = rng.randrange(256)
         cut = bytes(bad[: rng.randrange(len(bad) + 1)]) if rng.random() < 0.5 else bytes(bad)
         try:
-            decode_head(cut)
+            decode_header(cut)
             decode(cut, memoryview(data))
         except (InvalidArgument, Corruption):
             pass
@@ -127,11 +132,11 @@ def test_membership_round_trips_and_corruption_is_detected() -> None:
 
 def test_decoder_skips_content_of_a_newer_version() -> None:
     """The rest of the frame, which is of other groups, still counts."""
-    entries = [Entry(5, 1, COMMAND, b"a", b"1"), Entry(6, 1, 9, b"b", b"2"), Entry(7, 1, COMMAND, b"c", b"3")]
+    entries = [LogEntry(5, 1, COMMAND, b"a", b"1"), LogEntry(6, 1, 9, b"b", b"2"), LogEntry(7, 1, COMMAND, b"c", b"3")]
     sent = [
         Message(APPEND, 1, 3, 9, 1, index=4, entries=entries),
-        Message(99, 2, 3, 9, 1, entries=[Entry(1, 1, COMMAND, b"x", b"4")]),
-        Message(APPEND, 3, 3, 9, 1, entries=[Entry(1, 1, COMMAND, b"y", b"5")]),
+        Message(99, 2, 3, 9, 1, entries=[LogEntry(1, 1, COMMAND, b"x", b"4")]),
+        Message(APPEND, 3, 3, 9, 1, entries=[LogEntry(1, 1, COMMAND, b"y", b"5")]),
     ]
     ((meta, payload),) = encode(HEAD, sent, 1 << 20)
     found = decode(meta, memoryview(b"".join(payload)))
@@ -146,7 +151,7 @@ def test_record_header_round_trips_and_every_bit_flip_is_detected() -> None:
         data_crc=0x1234,
     )  # fmt: skip
     assert len(packed) == HEADER_SIZE
-    assert unpack_header(packed) == Record(3, 1, 7, 5, 1 << 40, 9, 1 << 50, 72, 4096, 0x1234, 0xABCD)
+    assert unpack_header(packed) == RecordHeader(3, 1, 7, 5, 1 << 40, 9, 1 << 50, 72, 4096, 0x1234, 0xABCD)
     for bit in range(HEADER_SIZE * 8):
         bad = bytearray(packed)
         bad[bit // 8] ^= 1 << bit % 8
@@ -157,7 +162,7 @@ def test_peer_notices_expire_when_their_sender_stops_sending(tmp_path: Path) -> 
     notices: dict[int, int] = {}
     last: dict[int, int] = {}
     waiter: Any = None  # there is no group that anybody could wait for
-    engine = Engine(1, opened(tmp_path), RaftConfig(), random.Random(1), waiter)
+    engine = MultiRaftEngine(1, opened(tmp_path), RaftConfig(), random.Random(1), waiter)
     peers = Peers(RaftConfig(), engine, notices, last)
     for node in (2, 3, 4):
         peers.received(node, 1, 0.0, 5)

@@ -32,7 +32,7 @@ def test_one_hung_write_transfers_leadership_of_all_groups_of_the_process(tmp_pa
             if OTHER in led(member):
                 assert member.engine is not None
                 member.engine.raft_of(OTHER).transfer(1, lab.now)
-                member.engine.mark(member.engine.groups[OTHER])
+                member.engine.mark_dirty(member.engine.groups[OTHER])
         lab.run(3.0)
     assert led(old) == [GROUP, OTHER]
     old.disk_hangs = True
@@ -55,7 +55,7 @@ def test_member_with_a_hung_disk_declines_leadership() -> None:
     lab = RaftLab(1, 2, 3)
     leader = lab.elect(1)
     lab.advance(0.3)
-    lab.raft(2).disk_state(True, lab.now)
+    lab.raft(2).set_disk_stalled(True, lab.now)
     leader.transfer(2, lab.now)
     lab.advance(1.5)
     assert lab.leaders() == [1]
@@ -86,7 +86,7 @@ def test_leader_does_not_wait_for_a_transfer_target_that_declines() -> None:
     lab = RaftLab(1, 2, 3)
     leader = lab.elect(1)
     lab.advance(0.3)
-    lab.raft(2).disk_state(True, lab.now)
+    lab.raft(2).set_disk_stalled(True, lab.now)
     leader.transfer(2, lab.now)
     lab.settle()
     leader.propose([(b"a", b"")], lab.now)

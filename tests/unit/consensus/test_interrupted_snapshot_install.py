@@ -6,8 +6,8 @@ import random
 from pathlib import Path
 
 from curve_storage.consensus.config import LogConfig, RaftConfig
-from curve_storage.consensus.entry import COMMAND, Entry
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.wal.shared_log import SharedLog
 from tests.unit.consensus.engine_harness import Machine
 from tests.unit.consensus.log_harness import MEMBERS, SEGMENT, SMALL, commit, opened
@@ -24,10 +24,10 @@ def begin(path: Path, config: LogConfig) -> SharedLog:
     return log
 
 
-def started(path: Path, config: LogConfig) -> Engine:
+def started(path: Path, config: LogConfig) -> MultiRaftEngine:
     machine = Machine()
     machine.index = machine.durable = REACHED
-    engine = Engine(2, opened(path, config), RaftConfig(), random.Random(1), None)  # type: ignore[arg-type]
+    engine = MultiRaftEngine(2, opened(path, config), RaftConfig(), random.Random(1), None)  # type: ignore[arg-type]
     group = engine.add_group(1, machine, None, 1.0)  # type: ignore[arg-type]
     assert not group.log.corrupt
     assert engine.status(group).last_index == REACHED
@@ -36,7 +36,7 @@ def started(path: Path, config: LogConfig) -> Engine:
 
 def put(log: SharedLog, group: int, payload: bytes) -> None:
     state = log.groups[group]
-    log.save(state, None, [Entry(state.last_index + 1, 1, COMMAND, b"", payload)], None)
+    log.save(state, None, [LogEntry(state.last_index + 1, 1, COMMAND, b"", payload)], None)
     commit(log)
 
 
@@ -55,7 +55,7 @@ def test_full_wal_after_an_interrupted_install_does_not_mark_the_replica_corrupt
     assert [entry.payload for entry in started_log(tmp_path)] == [b"next"]
 
 
-def started_log(path: Path) -> list[Entry]:
+def started_log(path: Path) -> list[LogEntry]:
     log = opened(path)
     assert not log.damage and not log.groups[1].corrupt
     return log.groups[1].read(REACHED + 1, log.groups[1].last_index, 1 << 30)
@@ -70,7 +70,7 @@ def test_entries_received_right_after_restart_stay_in_the_wal_until_a_checkpoint
     for _ in range(10):
         put(log, 2, bytes(SEGMENT // 3))
         log.groups[2].released = log.groups[2].last_index
-        for file in log.collect()[0]:
+        for file in log.reclaim_segments()[0]:
             log.pool.recycle(file)
     log.close()
     assert [entry.payload for entry in started_log(tmp_path)] == [b"acknowledged"]

@@ -46,9 +46,9 @@ async def test_entries_dropped_for_lack_of_space_are_not_retained_for_the_next_s
     sender._pin(group, 4, 7)
     put(log, 1, 60)
     still.released = 60
-    assert still.releasable() == 7 and not log.collect()[0]
+    assert still.releasable() == 7 and not log.reclaim_segments()[0]
     still.pinned = None
-    assert log.collect()[0] and still.base_index > 7
+    assert log.reclaim_segments()[0] and still.base_index > 7
     sender._pin(group, 5, 60)
     assert still.releasable() == 60
     log.close()

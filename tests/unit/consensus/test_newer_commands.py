@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from curve_storage.consensus.api import Role
-from curve_storage.consensus.entry import Entry, HardState
+from curve_storage.consensus.entry import HardState, LogEntry
 from curve_storage.errors import NewerVersion, NotLeader
 from tests.unit.consensus.engine_harness import NEW, Lab
 from tests.unit.consensus.log_harness import MEMBERS, commit, opened
@@ -106,9 +106,9 @@ def test_entries_that_cannot_be_applied_do_not_stay_in_memory(tmp_path: Path) ->
 def test_wal_with_records_of_a_newer_version_is_not_modified(tmp_path: Path) -> None:
     log = opened(tmp_path)
     group = log.create_group(5, MEMBERS)
-    log.save(group, HardState(3, 1), [Entry(1, 3, 0, b"a")], None)
+    log.save(group, HardState(3, 1), [LogEntry(1, 3, 0, b"a")], None)
     log._put(group, 77)
-    log.save(group, None, [Entry(2, 3, 0, b"b")], None)
+    log.save(group, None, [LogEntry(2, 3, 0, b"b")], None)
     commit(log)
     log.close()
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
@@ -130,6 +130,6 @@ def test_halted_replica_leaves_wal_space_for_other_groups(tmp_path: Path) -> Non
     assert leader.ended[-1] == b"x"
     halted = lab.members[2]
     assert halted.engine is not None and halted.status.halted
-    assert 4 <= halted.engine.log.needed()[0] <= 5, "half of its eight segments"
+    assert 4 <= halted.engine.log.needed_segments()[0] <= 5, "half of its eight segments"
     assert not halted.engine.log.stalled
     assert halted.status.role is Role.FOLLOWER and halted.status.term == leader.status.term

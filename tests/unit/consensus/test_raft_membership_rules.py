@@ -9,7 +9,7 @@ import pytest
 from curve_storage.consensus.api import Membership, Role
 from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.raft.core import Raft
-from curve_storage.consensus.raft.messages import APPEND, PREVOTE, VOTE, Message, Restored
+from curve_storage.consensus.raft.messages import APPEND, PREVOTE, VOTE, Message, RestoredState
 from curve_storage.consensus.raft.progress import REPLICATE, Progress
 from curve_storage.errors import FailedPrecondition
 from tests.unit.consensus.raft_harness import CONFIG, Lab, Storage, commands, entry
@@ -176,11 +176,11 @@ def test_member_that_declines_a_snapshot_because_it_has_the_entries_is_sent_appe
 
 def test_restarted_member_reports_that_it_already_has_the_entries_of_a_snapshot() -> None:
     lab = Lab(1, 2, 3)
-    restored = Restored(term=2, last_index=10, runs=[(1, 2)], configs=[(0, Membership(voters=(1, 2, 3)))])
+    restored = RestoredState(term=2, last_index=10, runs=[(1, 2)], configs=[(0, Membership(voters=(1, 2, 3)))])
     member = Raft(3, 1, lab.config, random.Random(3), Storage(), restored, lab.now)
     assert member.durable_commit == 0
-    assert not member.lacks(8, 2) and member.log.has_instead(8) == 8
-    assert member.lacks(8, 3) and member.lacks(11, 2)
+    assert not member.needs_snapshot(8, 2) and member.log.match_without_snapshot(8) == 8
+    assert member.needs_snapshot(8, 3) and member.needs_snapshot(11, 2)
 
 
 # Flow control.
@@ -315,7 +315,7 @@ def test_entries_whose_acknowledgement_was_lost_in_a_restart_are_resent() -> Non
     raft.log.persisted = raft.log.last
     raft.log._batches.clear()
     follower.unpersisted.clear()
-    raft.follower.forget_leader()
+    raft.follower.reset_replication()
     lab.advance(1)
     assert leader.progress[3].match == leader.log.last
 
@@ -351,7 +351,7 @@ def test_new_sole_voter_honors_the_departing_leaders_lease_across_a_restart() ->
                     lab.raft(message.dst).step(message, lab.now)
     log = new.raft.log
     assert log.membership == Membership(voters=(2,), epoch=2)
-    restored = Restored(term=old.term, last_index=log.last, runs=[(1, old.term)], configs=log.configs)
+    restored = RestoredState(term=old.term, last_index=log.last, runs=[(1, old.term)], configs=log.configs)
     new.raft = Raft(2, 1, lab.config, random.Random(2), new.storage, restored, lab.now)
     lab.cut = {1}
     for _ in range(50):

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from curve_storage.consensus.api import Membership, Role
-from curve_storage.consensus.config import RaftConfig, timing
+from curve_storage.consensus.config import RaftConfig, scaled_raft_config
 from curve_storage.consensus.entry import NOOP
 from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.raft.messages import (
@@ -20,7 +20,7 @@ from curve_storage.consensus.raft.messages import (
     VOTE,
     VOTE_REPLY,
     Message,
-    Restored,
+    RestoredState,
 )
 from curve_storage.errors import NotLeader
 from tests.unit.consensus.raft_harness import CONFIG, Lab, Member, commands, entry
@@ -203,7 +203,7 @@ def test_leader_lease_starts_at_send_time_not_at_reply_time() -> None:
 
 def test_leader_lease_is_no_longer_than_the_followers_grant() -> None:
     """During a rolling increase of the election timeout, members with the old value start elections sooner."""
-    slow = replace(timing(5.0), hibernate_after=0.0)
+    slow = replace(scaled_raft_config(5.0), hibernate_after=0.0)
     lab = Lab(1, 2, 3)
     lab.members[1] = Member(lab, 1, Membership(voters=(1, 2, 3)), slow)
     former = lab.elect(1)
@@ -217,7 +217,7 @@ def test_leader_lease_is_no_longer_than_the_followers_grant() -> None:
 
 @pytest.mark.parametrize("heard_again", [False, True])
 def test_restart_with_a_shorter_election_timeout_does_not_shorten_a_granted_lease(heard_again: bool) -> None:
-    slow = replace(timing(5.0), hibernate_after=0.0)
+    slow = replace(scaled_raft_config(5.0), hibernate_after=0.0)
     lab, membership = Lab(1, 2, 3), Membership(voters=(1, 2, 3))
     for number in (1, 2):
         lab.members[number] = Member(lab, number, membership, slow)
@@ -225,8 +225,8 @@ def test_restart_with_a_shorter_election_timeout_does_not_shorten_a_granted_leas
     lab.advance(1.0)
     lab.cut = {1}
     lab.now += 0.3
-    before, again = lab.raft(2), replace(timing(1.0, former=5.0), hibernate_after=0.0)
-    state = Restored(
+    before, again = lab.raft(2), replace(scaled_raft_config(1.0, former=5.0), hibernate_after=0.0)
+    state = RestoredState(
         before.term, before.out.vote, last_index=before.log.last, runs=[(1, before.term)], configs=[(0, membership)],
         applied=before.applied,
     )  # fmt: skip

@@ -11,8 +11,8 @@ from typing import Any
 
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import COMMAND, Entry
-from curve_storage.consensus.host.segment_preallocator import SegmentSupply
+from curve_storage.consensus.entry import COMMAND, LogEntry
+from curve_storage.consensus.host.segment_preallocator import SegmentPreallocator
 from tests.unit.consensus.log_harness import MEMBERS, SEGMENT, commit, opened
 
 CONFIG = LogConfig(segment_size=SEGMENT, max_size=8 * SEGMENT)
@@ -53,7 +53,7 @@ class Host:
     def write(self, count: int) -> None:
         group = self.log.groups[1]
         for _ in range(count):
-            self.log.save(group, None, [Entry(group.last_index + 1, 1, COMMAND, b"", bytes(SEGMENT * 2 // 5))], None)
+            self.log.save(group, None, [LogEntry(group.last_index + 1, 1, COMMAND, b"", bytes(SEGMENT * 2 // 5))], None)
             commit(self.log)
 
 
@@ -64,9 +64,9 @@ def test_segments_released_while_others_are_recycled_leave_no_gap(tmp_path: Path
         group = log.create_group(1, MEMBERS)
         host.write(15)
         group.released = group.last_index
-        supply = SegmentSupply(host)  # type: ignore[arg-type]
+        supply = SegmentPreallocator(host)  # type: ignore[arg-type]
         for keep in (4, 2):
-            supply.recycle(log.collect(keep)[0])
+            supply.recycle(log.reclaim_segments(keep)[0])
             await asyncio.sleep(0)  # the first file is in hand
         while not all(task.done() for task in host.tasks):
             await asyncio.sleep(0)

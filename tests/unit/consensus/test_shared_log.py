@@ -10,7 +10,7 @@ import pytest
 
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import COMMAND, CONFIG, Entry, HardState, pack_membership
+from curve_storage.consensus.entry import COMMAND, CONFIG, HardState, LogEntry, pack_membership
 from curve_storage.consensus.host.incarnation import next_incarnation
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.record import HEADER_SIZE, MAX_CHAIN, SEGMENT, pack_header
@@ -25,8 +25,8 @@ def test_wal_contents_survive_a_restart(tmp_path: Path) -> None:
         log.create_group(group, MEMBERS)
         put(log, group, 10)
     changed = Membership(voters=(1, 2), learners=(4,), epoch=3)
-    log.save(log.groups[5], HardState(4, 2), [Entry(11, 4, CONFIG, pack_membership(changed))], None)
-    log.save(log.groups[6], None, [Entry(8, 2, COMMAND, b"other")], None)
+    log.save(log.groups[5], HardState(4, 2), [LogEntry(11, 4, CONFIG, pack_membership(changed))], None)
+    log.save(log.groups[6], None, [LogEntry(8, 2, COMMAND, b"other")], None)
     commit(log)
     log.close()
     log = opened(tmp_path)
@@ -46,7 +46,7 @@ def test_record_sequence_number_of_a_group_can_wrap_around(tmp_path: Path) -> No
     state.chain = MAX_CHAIN - 50
     put(log, 5, 80)
     state.released = 40  # with the first segment goes the place where the test has skipped most of them
-    (first,) = log.collect()[0]
+    (first,) = log.reclaim_segments()[0]
     log.pool.recycle(first)
     log.close()
     log = opened(tmp_path)
@@ -66,7 +66,7 @@ def test_retained_log_holds_any_number_of_membership_entries(tmp_path: Path) -> 
     tried = Membership(voters=(1, 2, 3), learners=(4,))
     for index in range(1, 4001):
         packed = pack_membership(tried if index % 2 else MEMBERS)
-        log.save(state, None, [Entry(index, 1, CONFIG, packed)], None)
+        log.save(state, None, [LogEntry(index, 1, CONFIG, packed)], None)
         if index % 100 == 0:
             commit(log)
             state.released = index - 1
@@ -84,10 +84,10 @@ def test_segments_are_recycled_when_every_group_has_passed_them(tmp_path: Path) 
     put(log, 5, 60)
     assert len(log.segments) >= 2
     log.groups[5].released = 60
-    assert log.needed()[1] == [6]
-    assert log.collect() == ([], {})
+    assert log.needed_segments()[1] == [6]
+    assert log.reclaim_segments() == ([], {})
     log.groups[6].released = 1
-    files, bases = log.collect()
+    files, bases = log.reclaim_segments()
     assert files and bases[6] == 1
     for file in files:
         log.pool.recycle(file)
@@ -106,7 +106,7 @@ def test_released_entries_are_not_retained_for_a_snapshot_receiver(tmp_path: Pat
     put(log, 5, 60)
     state = log.groups[5]
     state.released = 60
-    assert log.collect()[0]
+    assert log.reclaim_segments()[0]
     state.pinned = 10
     assert 10 < state.base_index < 60
     put(log, 5, 12)
@@ -115,7 +115,7 @@ def test_released_entries_are_not_retained_for_a_snapshot_receiver(tmp_path: Pat
     log.groups[6].released = 25
     assert log.relocate(state, state.read(state.base_index + 1, 72, 1 << 20))
     commit(log)
-    assert log.collect()[0]
+    assert log.reclaim_segments()[0]
 
 
 def test_segment_size_can_be_increased(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_segment_size_can_be_increased(tmp_path: Path) -> None:
         put(log, 5, 100)
         assert not log.damage and headers(log, 5) == [b"%d" % number for number in range(1, last + 1)]
     log.groups[5].released = 200
-    for file in log.collect()[0]:
+    for file in log.reclaim_segments()[0]:
         log.pool.recycle(file)  # of the former size
     put(log, 5, 200)
     log.close()
@@ -160,13 +160,13 @@ def test_released_segments_are_kept_for_lagging_members_while_there_is_space(
     log.create_group(5, MEMBERS)
     put(log, 5, 80)
     log.groups[5].released = 80
-    assert len(log.segments) == 3 and log.needed() == (0, [])
-    assert log.collect(log.kept) == ([], {})
+    assert len(log.segments) == 3 and log.needed_segments() == (0, [])
+    assert log.reclaim_segments(log.retained_segments) == ([], {})
     assert headers(log, 5)[0] == b"1"
     put(log, 5, 30)
     assert len(log.segments) == 4
     log.groups[5].released = 110
-    files, _ = log.collect(log.kept)
+    files, _ = log.reclaim_segments(log.retained_segments)
     assert len(files) == 1 and len(log.segments) == 3
     # A disk without room for another file: what there is must do.
     with monkeypatch.context() as patch:
@@ -174,7 +174,7 @@ def test_released_segments_are_kept_for_lagging_members_while_there_is_space(
         patch.setattr(RealDisk, "create", lambda *_: (_ for _ in ()).throw(DiskFailed("no space")))
         with pytest.raises(DiskFailed):
             log.pool.prepare()
-        assert log.kept == 2
+        assert log.retained_segments == 2
 
 
 def test_stalled_group_does_not_pin_segments_of_other_groups(tmp_path: Path) -> None:
@@ -183,21 +183,21 @@ def test_stalled_group_does_not_pin_segments_of_other_groups(tmp_path: Path) -> 
         log.create_group(group, MEMBERS)
     changed = Membership(voters=(1, 2), epoch=2)
     put(log, 5, 4)
-    log.save(log.groups[5], HardState(3, 2), [Entry(5, 3, CONFIG, pack_membership(changed))], None)
+    log.save(log.groups[5], HardState(3, 2), [LogEntry(5, 3, CONFIG, pack_membership(changed))], None)
     put(log, 5, 2, term=3)
     log.groups[5].released = 2  # the others are not committed, for want of a majority
     for _ in range(12):
         put(log, 6, 20)
         assert not log.stalled
         log.groups[6].released = log.groups[6].last_index
-        if log.needed()[0] > 1 and log.holding() == [5]:
+        if log.needed_segments()[0] > 1 and log.blocking_groups() == [5]:
             five = log.groups[5]
             entries = five.read(3, 7, 1 << 20)
             assert log.relocate(five, entries)
             assert not log.relocate(five, entries), "once at a time"
             assert five.read(3, 7, 1 << 20)[0].header == b"3", "from the old place while the new one is not written"
             commit(log)
-        for file in log.collect()[0]:
+        for file in log.reclaim_segments()[0]:
             log.pool.recycle(file)
     assert log.segments[0].sequence > 5 and log.pool.files <= 4
     log.close()
@@ -217,7 +217,7 @@ def test_entries_replaced_by_a_new_leader_are_not_relocated(tmp_path: Path) -> N
     put(log, 5, 4)
     five = log.groups[5]
     entries = five.read(2, 4, 1 << 20)
-    log.save(five, HardState(2, 3), [Entry(index, 2, COMMAND, b"new") for index in (3, 4)], None)
+    log.save(five, HardState(2, 3), [LogEntry(index, 2, COMMAND, b"new") for index in (3, 4)], None)
     commit(log)
     assert not log.relocate(five, entries)
     assert log.relocate(five, five.read(2, 4, 1 << 20))
@@ -233,7 +233,7 @@ def test_free_file_is_not_mistaken_for_a_segment_after_a_torn_write(tmp_path: Pa
     log.create_group(5, MEMBERS)
     put(log, 5, 100)
     log.groups[5].released = 100
-    files, _ = log.collect()
+    files, _ = log.reclaim_segments()
     before = {file.name: (tmp_path / file.name).read_bytes() for file in files}
     for file in files:
         log.pool.recycle(file)
@@ -260,13 +260,13 @@ def test_full_log_makes_writes_wait_in_order_and_names_the_group(tmp_path: Path)
     log.create_group(5, MEMBERS)
     put(log, 5, 200)
     assert log.stalled
-    assert log.needed() == (4, [5])
+    assert log.needed_segments() == (4, [5])
     assert log.pool.files == SMALL.max_size // SMALL.segment_size
     written = log.groups[5].last_index
     assert written < 200
     for _ in range(10):
         log.groups[5].released = log.groups[5].last_index
-        for file in log.collect()[0]:
+        for file in log.reclaim_segments()[0]:
             log.pool.recycle(file)
         commit(log)
         if not log.stalled:
@@ -349,7 +349,7 @@ def test_corrupt_record_marks_only_its_own_group_corrupt(tmp_path: Path, where: 
     assert len(log.damage) == 1 and name in log.damage[0]
     put(log, 6, 60)  # the verdict outlives the segment
     log.groups[6].released = 65
-    for file in log.collect()[0]:
+    for file in log.reclaim_segments()[0]:
         log.pool.recycle(file)
     log.close()
     log = opened(tmp_path)
@@ -432,9 +432,9 @@ def test_incarnation_still_increases_after_any_bit_flip(tmp_path: Path, monkeypa
         assert next_incarnation(path) == number
     good = path.read_bytes()
     for bit in range(8 * len(good)):
-        rotten = bytearray(good)
-        rotten[bit // 8] ^= 1 << bit % 8
-        path.write_bytes(rotten)
+        corrupted = bytearray(good)
+        corrupted[bit // 8] ^= 1 << bit % 8
+        path.write_bytes(corrupted)
         assert next_incarnation(path, lambda: 1.7e9) > 3
         assert next_incarnation(path, lambda: 0.0) > 1.7e15, "and goes on from there"
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from curve_storage.consensus.entry import COMMAND, CONFIG, Entry, HardState, pack_membership
+from curve_storage.consensus.entry import COMMAND, CONFIG, HardState, LogEntry, pack_membership
 from curve_storage.consensus.wal import record as log_record
-from curve_storage.consensus.wal.record import HEADER_SIZE, Record, unpack_header
+from curve_storage.consensus.wal.record import HEADER_SIZE, RecordHeader, unpack_header
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import Corruption
 from tests.unit.consensus.log_harness import MEMBERS, commit, opened
@@ -51,11 +51,11 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for index in range(1, 16):
         for group in GROUPS:
             state = log.groups[group]
-            log.save(state, None, [Entry(index, 1, COMMAND, b"h%d" % index, bytes([group]) * 700)], None)
+            log.save(state, None, [LogEntry(index, 1, COMMAND, b"h%d" % index, bytes([group]) * 700)], None)
             commit(log)
     assert len(log.segments) == 2
     five, six, seven = (log.groups[group] for group in GROUPS)
-    log.save(five, HardState(4, 2), [Entry(14, 4, CONFIG, pack_membership(MEMBERS))], None)  # cuts 14, 15
+    log.save(five, HardState(4, 2), [LogEntry(14, 4, CONFIG, pack_membership(MEMBERS))], None)  # cuts 14, 15
     commit(log)
     log.begin_restore(seven, 40, 3, MEMBERS, None)
     commit(log)
@@ -75,7 +75,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def records(path: Path) -> list[tuple[Path, int, Record]]:
+def records(path: Path) -> list[tuple[Path, int, RecordHeader]]:
     found = []
     for file in sorted(path.glob("segment-*.log")):
         data = file.read_bytes()
@@ -177,7 +177,7 @@ def test_only_segment_is_recovered_despite_a_corrupt_header(tmp_path: Path) -> N
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     commit(log)
-    log.save(log.groups[5], HardState(4, 2), [Entry(1, 4, COMMAND, b"h", b"p")], None)
+    log.save(log.groups[5], HardState(4, 2), [LogEntry(1, 4, COMMAND, b"h", b"p")], None)
     commit(log)
     good = {5: promise(log, 5)}
     log.close()
@@ -197,11 +197,11 @@ def test_recreated_replica_is_not_lost_when_its_predecessors_removal_record_is_c
     log.remove_group(5)
     commit(log)
     while len(log.segments) < 2:
-        log.save(log.groups[6], None, [Entry(log.groups[6].last_index + 1, 1, COMMAND, b"h", bytes(1000))], None)
+        log.save(log.groups[6], None, [LogEntry(log.groups[6].last_index + 1, 1, COMMAND, b"h", bytes(1000))], None)
         commit(log)
     log.create_group(5, MEMBERS)
     commit(log)
-    log.save(log.groups[5], HardState(4, 2), [Entry(1, 4, COMMAND, b"h", b"p")], None)
+    log.save(log.groups[5], HardState(4, 2), [LogEntry(1, 4, COMMAND, b"h", b"p")], None)
     commit(log)
     log.seal_end()
     good = {group: promise(log, group) for group in (5, 6)}
@@ -234,12 +234,12 @@ def test_bit_flip_in_a_free_segment_affects_no_group(tmp_path: Path) -> None:
 
     def write(count: int) -> None:
         for index in range(state.last_index + 1, state.last_index + 1 + count):
-            log.save(state, None, [Entry(index, 1, COMMAND, b"%d" % index, bytes(1000))], None)
+            log.save(state, None, [LogEntry(index, 1, COMMAND, b"%d" % index, bytes(1000))], None)
             commit(log)
 
     write(60)
     state.released = 55
-    files, _ = log.collect()
+    files, _ = log.reclaim_segments()
     assert files
     for file in files:
         log.pool.recycle(file)

@@ -8,8 +8,8 @@ import pytest
 
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import COMMAND, CONFIG, Entry, HardState, pack_membership
-from curve_storage.consensus.wal.appender import Copying
+from curve_storage.consensus.entry import COMMAND, CONFIG, HardState, LogEntry, pack_membership
+from curve_storage.consensus.wal.appender import CopyProgress
 from curve_storage.consensus.wal.shared_log import SharedLog
 from tests.unit.consensus.log_harness import MEMBERS, SEGMENT, SMALL, commit, headers, opened, put
 
@@ -24,13 +24,13 @@ def begun(path: Path) -> SharedLog:
     for group in (STILL, BUSY):
         log.create_group(group, MEMBERS)
     put(log, STILL, 50)
-    log.save(log.groups[STILL], HardState(3, 2), [Entry(51, 3, CONFIG, pack_membership(CHANGED))], None)
+    log.save(log.groups[STILL], HardState(3, 2), [LogEntry(51, 3, CONFIG, pack_membership(CHANGED))], None)
     put(log, STILL, 49, term=3)
     log.groups[STILL].released = 8
     return log
 
 
-def step(log: SharedLog, copying: Copying, last: int, count: int = 5) -> bool:
+def step(log: SharedLog, copying: CopyProgress, last: int, count: int = 5) -> bool:
     """Relocate a few entries while the other group writes as much. Return False when none are left."""
     entries = copying.log.read(copying.next, min(copying.next + count - 1, last), 1 << 30)
     assert log.copy(copying, entries) == len(entries)
@@ -38,7 +38,7 @@ def step(log: SharedLog, copying: Copying, last: int, count: int = 5) -> bool:
     return copying.next <= last
 
 
-def finished(log: SharedLog, last: int = 100) -> Copying:
+def finished(log: SharedLog, last: int = 100) -> CopyProgress:
     copying = log.begin_copying(log.groups[STILL])
     assert copying is not None
     while step(log, copying, last):
@@ -51,7 +51,7 @@ def finished(log: SharedLog, last: int = 100) -> Copying:
 
 def released(log: SharedLog) -> None:
     log.groups[BUSY].released = log.groups[BUSY].last_index
-    for file in log.collect()[0]:
+    for file in log.reclaim_segments()[0]:
         log.pool.recycle(file)
 
 
@@ -127,8 +127,8 @@ def test_entries_of_a_new_leader_override_relocated_entries(ended: bool, tmp_pat
         pass
     if ended:
         assert log.end_copying(copying)  # in the same batch
-    log.save(still, HardState(4, 1), [Entry(60, 4, COMMAND, b"new")], None)
-    assert copying.void is not ended
+    log.save(still, HardState(4, 1), [LogEntry(60, 4, COMMAND, b"new")], None)
+    assert copying.cancelled is not ended
     commit(log)
     put(log, BUSY, 100)
     released(log)
@@ -152,7 +152,7 @@ def test_relocated_copies_of_discarded_entries_are_ignored(how: str, tmp_path: P
         log.restore(log.groups[STILL], 200, 3, MEMBERS, None)
     else:
         log.remove_group(STILL)
-    assert copying.void
+    assert copying.cancelled
     commit(log)
     if how == "made again":
         log.create_group(STILL, MEMBERS)
@@ -174,7 +174,7 @@ def test_checkpoint_during_relocation_makes_relocated_entries_unnecessary(tmp_pa
         step(log, copying, 100)
     still.released = 90
     released(log)
-    assert copying.void and still.base_index >= copying.next
+    assert copying.cancelled and still.base_index >= copying.next
     base = still.base_index
     log.close()
     log = opened(tmp_path, LARGE)
@@ -216,8 +216,8 @@ def test_other_writes_wait_while_relocation_needs_the_space(tmp_path: Path) -> N
     assert copying is not None
     entries = log.groups[STILL].read(1, 30, 1 << 30)
     assert log.copy(copying, entries) == 0, "the log is full"
-    log.hold()
-    log.hold()
+    log.suspend_appends()
+    log.suspend_appends()
     for count in (10, 20):
         log.pool.prepare(beyond_limit=True)
         log.resume()
@@ -225,11 +225,11 @@ def test_other_writes_wait_while_relocation_needs_the_space(tmp_path: Path) -> N
     log.copy(copying, entries[20:])
     assert log.groups[BUSY].last_index == before
     assert log.end_copying(copying)
-    log.let_go()
+    log.allow_appends()
     commit(log)
     assert log.groups[BUSY].last_index > before
     log.groups[BUSY].released = before
-    assert len(log.collect()[0]) >= 3, "there is room again"
+    assert len(log.reclaim_segments()[0]) >= 3, "there is room again"
 
 
 @pytest.mark.parametrize(("copied", "replaced"), [(60, 59), (60, 60), (60, 61), (99, 100)])
@@ -243,7 +243,7 @@ def test_entries_before_a_truncation_survive_when_the_same_batch_ends_their_relo
     while step(log, copying, copied):
         pass
     assert log.end_copying(copying)
-    log.save(still, HardState(4, 1), [Entry(replaced, 4, COMMAND, b"new")], None)
+    log.save(still, HardState(4, 1), [LogEntry(replaced, 4, COMMAND, b"new")], None)
     commit(log)
     expected = [entry.header for entry in still.read(9, replaced, 1 << 30)]
     put(log, BUSY, 100)

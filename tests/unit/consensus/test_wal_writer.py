@@ -7,28 +7,28 @@ import threading
 
 import pytest
 
-from curve_storage.consensus.wal.appender import Batch
-from curve_storage.consensus.wal.writer import REST, LogSync, Pace
+from curve_storage.consensus.wal.appender import WalBatch
+from curve_storage.consensus.wal.writer import COOLDOWN_BATCHES, AdaptiveLogWriter, SyncLatencyEstimator
 from curve_storage.errors import CurveError, DiskFailed
 
 
-def settled(seconds: float) -> Pace:
-    pace = Pace()
+def settled(seconds: float) -> SyncLatencyEstimator:
+    pace = SyncLatencyEstimator()
     for _ in range(100):
         pace.observe(seconds)
     return pace
 
 
 def test_wal_writer_switches_between_event_loop_and_thread_with_disk_latency() -> None:
-    assert not Pace().quick, "until the disk has shown its speed"
-    assert settled(0.0001).quick
-    assert not settled(0.005).quick
+    assert not SyncLatencyEstimator().is_fast, "until the disk has shown its speed"
+    assert settled(0.0001).is_fast
+    assert not settled(0.005).is_fast
     pace = settled(0.0001)
     pace.observe(1.0)
-    assert not pace.quick, "one long wait is enough"
-    for _ in range(REST):
+    assert not pace.is_fast, "one long wait is enough"
+    for _ in range(COOLDOWN_BATCHES):
         pace.observe(0.0001)
-    assert pace.quick
+    assert pace.is_fast
 
 
 class File:
@@ -44,31 +44,33 @@ class File:
         self.threads.append(threading.current_thread())
 
 
-def batch(file: File, data: bytes) -> Batch:
-    made = Batch()
+def batch(file: File, data: bytes) -> WalBatch:
+    made = WalBatch()
     made.parts.append((file, 0, [data]))  # type: ignore[arg-type]
     made.size = len(data)
     return made
 
 
-async def run(sync: LogSync, file: File, finished: asyncio.Queue[CurveError | None], size: int) -> CurveError | None:
+async def run(
+    sync: AdaptiveLogWriter, file: File, finished: asyncio.Queue[CurveError | None], size: int
+) -> CurveError | None:
     sync.submit(batch(file, bytes(size)))
     return await asyncio.wait_for(finished.get(), 30)
 
 
 async def test_small_batches_are_written_on_the_event_loop_when_the_disk_is_fast() -> None:
     finished: asyncio.Queue[CurveError | None] = asyncio.Queue()
-    sync, file = LogSync(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
+    sync, file = AdaptiveLogWriter(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
     sync.start()
     try:
         await run(sync, file, finished, 100)
-        sync._pace = settled(0.0)
+        sync._latency = settled(0.0)
         await run(sync, file, finished, 100)
         await run(sync, file, finished, 1 << 20)
         here = threading.current_thread()
         assert [thread is here for thread in file.threads] == [False, True, False]
         sync.submit(batch(file, b"x"))
-        sync.settle()
+        sync.write_pending()
         assert len(file.threads) == 4, "written before a stop"
     finally:
         await asyncio.to_thread(sync.stop)
@@ -77,10 +79,10 @@ async def test_small_batches_are_written_on_the_event_loop_when_the_disk_is_fast
 @pytest.mark.parametrize("quick", [True, False])
 async def test_wal_write_failure_is_reported(quick: bool) -> None:
     finished: asyncio.Queue[CurveError | None] = asyncio.Queue()
-    sync, file = LogSync(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
+    sync, file = AdaptiveLogWriter(lambda _batch, error, _seconds: finished.put_nowait(error)), File()
     sync.start()
     try:
-        sync._pace = settled(0.0 if quick else 1.0)
+        sync._latency = settled(0.0 if quick else 1.0)
         file.broken = True
         assert isinstance(await run(sync, file, finished, 100), DiskFailed)
     finally:

@@ -10,9 +10,9 @@ import pytest
 
 from curve_storage.clock import ManualClock
 from curve_storage.config import EtcdConfig, TlsFiles
-from curve_storage.coordination.election import DOUBT, Election
+from curve_storage.coordination.election import MAX_DOUBT_TTLS, EtcdElection
 from curve_storage.coordination.etcd import EtcdClient, _parse_endpoint, prefix_end
-from curve_storage.coordination.model import KeyValue, Lease, TxnResult
+from curve_storage.coordination.model import EtcdLease, KeyValue, TxnResult
 from curve_storage.errors import Corruption, InvalidArgument, NotLeader, Unavailable
 
 
@@ -63,14 +63,14 @@ async def test_key_count_does_not_wait_for_an_unresponsive_member_when_a_majorit
             await asyncio.Event().wait()
         return "abc"[position], SimpleNamespace(count=count)
 
-    client._ask = ask  # type: ignore[method-assign]
+    client._read_from_member = ask  # type: ignore[method-assign]
     async with asyncio.timeout(20):
         assert await client.count_on_each(b"x/", 5, 7) == {"a": 7, "c": 7}
     counts[1] = 8
     assert await client.count_on_each(b"x/", 5, 8) == {"a": 7, "b": 8, "c": 7}
 
 
-class PlayedEtcd:
+class FakeEtcdClient:
     """A fake EtcdClient for Election, with one key and a switch that makes it unreachable."""
 
     def __init__(self, clock: ManualClock) -> None:
@@ -86,9 +86,9 @@ class PlayedEtcd:
         if not self.reachable:
             raise Unavailable("unplugged")
 
-    async def grant(self, ttl: float) -> Lease:
+    async def grant(self, ttl: float) -> EtcdLease:
         self._answer()
-        return Lease(77, ttl)
+        return EtcdLease(77, ttl)
 
     async def txn(self, compares: Any, puts: dict[bytes, bytes], **_more: Any) -> TxnResult:
         self._answer()
@@ -121,13 +121,13 @@ class PlayedEtcd:
         self.kv = None
 
 
-def elect(clock: ManualClock, etcd: PlayedEtcd) -> Election:
-    return Election(cast(EtcdClient, etcd), b"leader", "a", "a:1", 3.0, clock, margin=0.5)
+def elect(clock: ManualClock, etcd: FakeEtcdClient) -> EtcdElection:
+    return EtcdElection(cast(EtcdClient, etcd), b"leader", "a", "a:1", 3.0, clock, margin=0.5)
 
 
 async def test_leadership_lease_is_counted_from_send_time() -> None:
     clock = ManualClock()
-    etcd = PlayedEtcd(clock)
+    etcd = FakeEtcdClient(clock)
     etcd.slow = 0.2  # each of grant, put, list and look-again takes that long
     election = elect(clock, etcd)
     await election.campaign()
@@ -145,7 +145,7 @@ async def test_leadership_lease_is_counted_from_send_time() -> None:
 
 async def test_no_leader_is_elected_when_replies_take_longer_than_the_lease() -> None:
     clock = ManualClock()
-    etcd = PlayedEtcd(clock)
+    etcd = FakeEtcdClient(clock)
     etcd.slow = 1.0
     election = elect(clock, etcd)
     campaign = asyncio.create_task(election.campaign())
@@ -159,13 +159,13 @@ async def test_no_leader_is_elected_when_replies_take_longer_than_the_lease() ->
 
 async def test_lost_renewals_end_leadership() -> None:
     clock = ManualClock()
-    etcd = PlayedEtcd(clock)
+    etcd = FakeEtcdClient(clock)
     election = elect(clock, etcd)
     await election.campaign()
     etcd.reachable = False
     clock.advance(2.6)
     assert not election.is_leader()
-    clock.advance(DOUBT * 3.0)
+    clock.advance(MAX_DOUBT_TTLS * 3.0)
     async with asyncio.timeout(30):
         assert "could not be renewed" in await election.wait_lost()
     await election.resign()
@@ -174,14 +174,14 @@ async def test_lost_renewals_end_leadership() -> None:
 @pytest.mark.parametrize("held", [True, False])
 async def test_leader_with_an_unconfirmed_lease_waits_and_resumes_if_it_is_still_valid(held: bool) -> None:
     clock = ManualClock()
-    etcd = PlayedEtcd(clock)
+    etcd = FakeEtcdClient(clock)
     election = elect(clock, etcd)
     doubts: list[float] = []
     election.on_resumed = doubts.append
     await election.campaign()
     etcd.reachable = False
     clock.advance(4.5)
-    waiting = asyncio.create_task(election.settled())
+    waiting = asyncio.create_task(election.wait_while_in_doubt())
     await asyncio.sleep(0.2)
     assert not waiting.done() and not election.is_leader()
     etcd.reachable, etcd.ttl = True, 3.0 * held
@@ -193,7 +193,7 @@ async def test_leader_with_an_unconfirmed_lease_waits_and_resumes_if_it_is_still
 async def test_late_replies_do_not_extend_the_wait_for_lease_confirmation() -> None:
     """Late renewals keep the lease alive, which would prevent the next candidate from leading."""
     clock = ManualClock()
-    etcd = PlayedEtcd(clock)
+    etcd = FakeEtcdClient(clock)
     election = elect(clock, etcd)
     await election.campaign()
     etcd.slow = 2.6
@@ -204,7 +204,7 @@ async def test_late_replies_do_not_extend_the_wait_for_lease_confirmation() -> N
 
 
 async def test_slow_etcd_is_tolerated_and_reads_do_not_delay_lease_renewal() -> None:
-    class Slow(PlayedEtcd):
+    class Slow(FakeEtcdClient):
         reads = True
 
         async def renew(self, lease: int, *, deadline: float, attempt: float) -> float:
@@ -232,7 +232,7 @@ async def test_slow_etcd_is_tolerated_and_reads_do_not_delay_lease_renewal() -> 
 
 async def test_unexpected_exception_in_lease_renewal_ends_leadership() -> None:
     clock = ManualClock()
-    etcd = PlayedEtcd(clock)
+    etcd = FakeEtcdClient(clock)
     election = elect(clock, etcd)
     await election.campaign()
     del etcd.ttl
@@ -244,7 +244,7 @@ async def test_unexpected_exception_in_lease_renewal_ends_leadership() -> None:
 
 async def test_an_expired_lease_ends_leadership() -> None:
     clock = ManualClock()
-    etcd = PlayedEtcd(clock)
+    etcd = FakeEtcdClient(clock)
     election = elect(clock, etcd)
     await election.campaign()
     etcd.ttl = 0.0
@@ -256,7 +256,7 @@ async def test_an_expired_lease_ends_leadership() -> None:
 
 async def test_leadership_can_be_abandoned() -> None:
     clock = ManualClock()
-    election = elect(clock, PlayedEtcd(clock))
+    election = elect(clock, FakeEtcdClient(clock))
     assert await election.wait_lost() == "not elected"
     await election.campaign()
     election.abandon("for a reason")
@@ -269,4 +269,4 @@ async def test_leadership_can_be_abandoned() -> None:
 def test_safety_margin_must_fit_within_the_lease() -> None:
     clock = ManualClock()
     with pytest.raises(InvalidArgument, match="margin"):
-        Election(cast(EtcdClient, PlayedEtcd(clock)), b"l", "a", "a", 0.3, clock)
+        EtcdElection(cast(EtcdClient, FakeEtcdClient(clock)), b"l", "a", "a", 0.3, clock)

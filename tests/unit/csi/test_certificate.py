@@ -14,7 +14,7 @@ import pytest
 
 from curve_csi.fs.mount_access import claims_of, filesystem_of, publications
 from curve_csi.kube import node_certificate as certificate
-from curve_csi.kube.node_certificate import NodeCertificate, due, fault
+from curve_csi.kube.node_certificate import NodeCertificate, find_certificate_problem, is_renewal_due
 from curve_operator.controllers.node_certificates import certify
 from curve_operator.pki import authority as tls
 from curve_storage.client import node_certificate
@@ -28,27 +28,37 @@ def test_a_certificate_that_the_cluster_would_refuse_is_replaced() -> None:
     ours, another = (tls.new_authority("curve", NOW) for _ in range(2))
     good, second = (tls.issue(ours, "node a", ["curve:node:a"], NOW) for _ in range(2))
     bundle = another.bundle() + ours.bundle()
-    assert fault(good.cert, good.key, bundle, "a", NOW) == ""
-    assert fault(b"", b"", bundle, "a", NOW) == "there is no certificate"
-    assert fault(good.cert[:200], good.key, bundle, "a", NOW) == "the certificate cannot be read"
-    assert fault(good.cert, good.key[:100], bundle, "a", NOW) == "the certificate cannot be read"
-    assert fault(good.cert, second.key, bundle, "a", NOW) == "the private key does not match the certificate"
-    assert fault(good.cert, good.key, bundle, "clone", NOW) == "the certificate belongs to another node"
-    assert "expired" in fault(good.cert, good.key, bundle, "a", NOW + tls.LEAF_LIFETIME)
-    assert "this cluster's CA" in fault(good.cert, good.key, another.bundle(), "a", NOW), "the cluster was made anew"
-    assert [due(good.cert, ours.bundle(), NOW + timedelta(days=days)) for days in (100, 130)] == [False, True]
+    assert find_certificate_problem(good.cert, good.key, bundle, "a", NOW) == ""
+    assert find_certificate_problem(b"", b"", bundle, "a", NOW) == "there is no certificate"
+    assert find_certificate_problem(good.cert[:200], good.key, bundle, "a", NOW) == "the certificate cannot be read"
+    assert find_certificate_problem(good.cert, good.key[:100], bundle, "a", NOW) == "the certificate cannot be read"
+    assert (
+        find_certificate_problem(good.cert, second.key, bundle, "a", NOW)
+        == "the private key does not match the certificate"
+    )
+    assert (
+        find_certificate_problem(good.cert, good.key, bundle, "clone", NOW) == "the certificate belongs to another node"
+    )
+    assert "expired" in find_certificate_problem(good.cert, good.key, bundle, "a", NOW + tls.LEAF_LIFETIME)
+    assert "this cluster's CA" in find_certificate_problem(good.cert, good.key, another.bundle(), "a", NOW), (
+        "the cluster was made anew"
+    )
+    assert [is_renewal_due(good.cert, ours.bundle(), NOW + timedelta(days=days)) for days in (100, 130)] == [
+        False,
+        True,
+    ]
 
 
 class Signer:
     """A fake API server and operator that signs certificates. Its clock is `ahead` of the node's."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.now, self.ahead, self.asked = NOW, timedelta(0), 0
-        self._folder, self._given = folder, ""
+        self._folder, self._given = directory, ""
         self.trust(tls.new_authority("curve", NOW))
-        files = {"ca": folder / "ca.crt", "cert": folder / "tls.crt", "key": folder / "tls.key"}
-        (folder / "client.yaml").write_text(json.dumps({"mds": ["mds:1"], "tls": files}, default=str))
-        self.plugin = NodeCertificate(cast(Any, self), "a", "s", folder / "client.yaml", folder, lambda: self.now)
+        files = {"ca": directory / "ca.crt", "cert": directory / "tls.crt", "key": directory / "tls.key"}
+        (directory / "client.yaml").write_text(json.dumps({"mds": ["mds:1"], "tls": files}, default=str))
+        self.plugin = NodeCertificate(cast(Any, self), "a", "s", directory / "client.yaml", directory, lambda: self.now)
 
     def trust(self, authority: tls.Authority) -> None:
         self.authority = authority
@@ -69,29 +79,29 @@ class Signer:
 
 async def test_node_renews_certificate_before_compromised_ca_is_removed(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
-    await signer.plugin.look()
+    await signer.plugin.renew_if_needed()
     signer.now += timedelta(days=2)
     signer.trust(tls.new_authority("curve", signer.now, (signer.authority.current.cert,)))
-    await signer.plugin.look()
+    await signer.plugin.renew_if_needed()
     assert signer.asked == 1, "the daemons may not know the new one yet"
     signer.now += tls.CA_OVERLAP / 2
     for _ in range(2):
-        await signer.plugin.look()
-    assert tls.signed_by(signer.held, signer.authority) and signer.asked == 2
+        await signer.plugin.renew_if_needed()
+    assert tls.is_signed_by(signer.held, signer.authority) and signer.asked == 2
 
 
 async def test_future_dated_certificate_does_not_replace_valid_one(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     signer.ahead = timedelta(days=200)
     # A node without a certificate accepts it, because the node's own clock may be the wrong one.
-    await signer.plugin.look()
+    await signer.plugin.renew_if_needed()
     signer.ahead = timedelta(0)
-    await signer.plugin.look()
+    await signer.plugin.renew_if_needed()
     good = signer.held
-    assert tls.made(good) == NOW
+    assert tls.issued_at(good) == NOW
     signer.now, signer.ahead = NOW + timedelta(days=40), timedelta(days=200)
     with pytest.raises(PermissionDenied, match="clock"):
-        await signer.plugin.look()
+        await signer.plugin.renew_if_needed()
     assert signer.held == good and signer.plugin.problem is None
 
 
@@ -108,12 +118,12 @@ async def test_node_with_fast_clock_does_not_renew_continuously(
 
     monkeypatch.setattr(certificate, "asyncio", SimpleNamespace(sleep=sleep, to_thread=asyncio.to_thread))
     with pytest.raises(TimeoutError):
-        await signer.plugin.keep()
+        await signer.plugin.run()
     assert signer.asked < 10 and signer.plugin.problem is None
 
 
 def test_a_volume_host_uses_the_shared_certificate_until_its_node_has_one(tmp_path: Path) -> None:
-    shared, folder, client = tmp_path / "tls", tmp_path / "certificate", tmp_path / "client.yaml"
+    shared, directory, client = tmp_path / "tls", tmp_path / "certificate", tmp_path / "client.yaml"
     shared.mkdir()
     files = {"ca": shared / "ca.crt", "cert": shared / "tls.crt", "key": shared / "tls.key"}
     for path in files.values():
@@ -121,17 +131,17 @@ def test_a_volume_host_uses_the_shared_certificate_until_its_node_has_one(tmp_pa
     client.write_text(json.dumps({"mds": ["mds:1"], "tls": files}, default=str))
 
     def start() -> Any:
-        return load_client_config(client, {node_certificate.FOLDER_VARIABLE: str(folder)}).tls
+        return load_client_config(client, {node_certificate.DIRECTORY_VARIABLE: str(directory)}).tls
 
     running = start()
-    assert running.key.read_text() == "shared" and node_certificate.read(folder) == (b"", b"")
+    assert running.key.read_text() == "shared" and node_certificate.read(directory) == (b"", b"")
     for text in (b"first", b"second"):
-        node_certificate.store(folder, text, text + b" key")
+        node_certificate.store(directory, text, text + b" key")
         assert all(
             (each.cert.read_bytes(), each.key.read_bytes()) == (text, text + b" key") for each in (running, start())
         )
     assert running.ca == files["ca"] and running.key.stat().st_mode & 0o077 == 0
-    assert len(list(folder.iterdir())) == 2, "no old key stays"
+    assert len(list(directory.iterdir())) == 2, "no old key stays"
 
 
 def test_filesystem_is_published_for_bound_claims_of_live_pods() -> None:

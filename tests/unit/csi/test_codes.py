@@ -13,8 +13,8 @@ import grpc
 import pytest
 
 from curve_csi.proto import csi_pb2 as csi
-from curve_csi.server.interceptor import RequestLog
-from curve_csi.server.status_codes import GrowsOnlyUnmounted, for_caller
+from curve_csi.server.interceptor import CsiInterceptor
+from curve_csi.server.status_codes import OfflineResizeRequired, for_caller
 from curve_storage import errors
 from curve_storage.rpc.errors import grpc_code
 
@@ -60,7 +60,7 @@ TABLE: dict[type[errors.CurveError], tuple[str, ...]] = {
     errors.NotFound:           (ON,        FAILED, NEVER,  FAILED, FAILED,  NEVER),
     errors.AlreadyExists:      (FAILED,    FAILED, FAILED, FAILED, FAILED,  FAILED),
     errors.FailedPrecondition: (FAILED,    FAILED, ON,     FAILED, FAILED,  ON),
-    GrowsOnlyUnmounted:        (FAILED,    FAILED, UNUSED, FAILED, FAILED,  UNUSED),
+    OfflineResizeRequired:        (FAILED,    FAILED, UNUSED, FAILED, FAILED,  UNUSED),
     errors.PoolsetFull:        (ELSEWHERE, ON,     NEVER,  ON,     ON,      ON),
     errors.ResourceExhausted:  (ON,        ON,     ON,     ON,     ON,      ON),
     errors.Unavailable:        (ON,        ON,     ON,     ON,     ON,      ON),
@@ -95,6 +95,6 @@ async def test_internal_error_after_create_does_not_orphan_volume() -> None:
     async def find(details: Any) -> Any:
         return grpc.unary_unary_rpc_method_handler(create)
 
-    handler = await RequestLog().intercept_service(find, SimpleNamespace(method="/csi.v1.Controller/CreateVolume"))
+    handler = await CsiInterceptor().intercept_service(find, SimpleNamespace(method="/csi.v1.Controller/CreateVolume"))
     with pytest.raises(errors.Unavailable, match=r"KeyError.*surprise"):
         await handler.unary_unary(csi.CreateVolumeRequest(), None)

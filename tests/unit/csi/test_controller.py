@@ -18,20 +18,20 @@ from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
 from curve_csi.server.identity import IdentityService
-from curve_csi.server.interceptor import RequestLog, printable
+from curve_csi.server.interceptor import CsiInterceptor, redact
 from curve_storage.errors import AlreadyExists, InUse, NotFound
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.proto import mds_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.units import GiB
 
 DRIVER = "block.csi.curve.io"
 Mode = csi.VolumeCapability.AccessMode
 
 
-class SmallMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds_pb2_grpc.AdminServicer):
+class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds_pb2_grpc.AdminServicer):
     """A fake MDS that keeps volumes in a dict and enforces the rules that the driver relies on."""
 
     def __init__(self) -> None:
@@ -99,17 +99,17 @@ class SmallMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, md
         return mds.StatusReply(cluster_id="test", health=self.health)
 
 
-class World:
-    def __init__(self, small: SmallMds, channel: aio.Channel) -> None:
+class ControllerHarness:
+    def __init__(self, small: FakeMds, channel: aio.Channel) -> None:
         self.mds = small
         self.controller: csi_pb2_grpc.ControllerAsyncStub = csi_pb2_grpc.ControllerStub(channel)
         self.identity: csi_pb2_grpc.IdentityAsyncStub = csi_pb2_grpc.IdentityStub(channel)
 
 
 @pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
-    small = SmallMds()
-    back = make_server()
+async def world(tmp_path: Path) -> AsyncIterator[ControllerHarness]:
+    small = FakeMds()
+    back = create_server()
     mds_pb2_grpc.add_NamespaceServicer_to_server(small, back)
     mds_pb2_grpc.add_TopologyServicer_to_server(small, back)
     mds_pb2_grpc.add_AdminServicer_to_server(small, back)
@@ -117,7 +117,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     await back.start()
     client = MdsClient([f"127.0.0.1:{port}"])
     backend = BlockBackend(client, DRIVER)
-    front = make_server(interceptors=[RequestLog()])
+    front = create_server(interceptors=[CsiInterceptor()])
     controller = ControllerService(backend, FixedNodes({"n1": "z1", "n2": "z2"}), DRIVER)
     csi_pb2_grpc.add_ControllerServicer_to_server(controller, front)
     csi_pb2_grpc.add_IdentityServicer_to_server(IdentityService(DRIVER, lambda: asyncio.sleep(0, True)), front)
@@ -125,7 +125,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     await front.start()
     channel = unix_channel(tmp_path / "csi.sock")
     try:
-        yield World(small, channel)
+        yield ControllerHarness(small, channel)
     finally:
         await channel.close()
         await front.stop(None)
@@ -154,7 +154,7 @@ async def code_of(call: Any) -> grpc.StatusCode:
     return caught.value.code()
 
 
-async def test_create_is_idempotent_and_refuses_another_size(world: World) -> None:
+async def test_create_is_idempotent_and_refuses_another_size(world: ControllerHarness) -> None:
     one = (await world.controller.CreateVolume(creation())).volume
     assert (await world.controller.CreateVolume(creation())).volume == one
     assert one.capacity_bytes == GiB
@@ -163,7 +163,7 @@ async def test_create_is_idempotent_and_refuses_another_size(world: World) -> No
 
 
 @pytest.mark.parametrize("named", ["test", "a-word-of-earlier-times", "0a" * 16])
-async def test_storage_class_of_another_cluster_is_rejected(world: World, named: str) -> None:
+async def test_storage_class_of_another_cluster_is_rejected(world: ControllerHarness, named: str) -> None:
     request = creation()
     request.parameters["clusterID"] = named
     if named == "0a" * 16:
@@ -173,7 +173,7 @@ async def test_storage_class_of_another_cluster_is_rejected(world: World, named:
         await world.controller.CreateVolume(request)
 
 
-async def test_publish_returns_epoch_and_allows_only_one_node(world: World) -> None:
+async def test_publish_returns_epoch_and_allows_only_one_node(world: ControllerHarness) -> None:
     volume = (await world.controller.CreateVolume(creation())).volume
     request = csi.ControllerPublishVolumeRequest(
         volume_id=volume.volume_id, node_id="n1", volume_capability=mountable()
@@ -197,7 +197,7 @@ async def test_publish_returns_epoch_and_allows_only_one_node(world: World) -> N
     assert int(second.publish_context["epoch"]) > int(first.publish_context["epoch"])
 
 
-async def test_publish_context_reports_whether_volume_was_written(world: World) -> None:
+async def test_publish_context_reports_whether_volume_was_written(world: ControllerHarness) -> None:
     volume = (await world.controller.CreateVolume(creation())).volume
     request = csi.ControllerPublishVolumeRequest(
         volume_id=volume.volume_id, node_id="n1", volume_capability=mountable()
@@ -207,7 +207,7 @@ async def test_publish_context_reports_whether_volume_was_written(world: World) 
     assert (await world.controller.ControllerPublishVolume(request)).publish_context["written"] == "true"
 
 
-async def test_calls_with_unknown_volume_ids(world: World) -> None:
+async def test_calls_with_unknown_volume_ids(world: ControllerHarness) -> None:
     for unknown in ("nonsense", "1.other.default.1", "1.test.default.77"):
         await world.controller.DeleteVolume(csi.DeleteVolumeRequest(volume_id=unknown))
         await world.controller.ControllerUnpublishVolume(csi.ControllerUnpublishVolumeRequest(volume_id=unknown))
@@ -217,7 +217,7 @@ async def test_calls_with_unknown_volume_ids(world: World) -> None:
         assert await code_of(world.controller.ControllerExpandVolume(request)) == grpc.StatusCode.NOT_FOUND
 
 
-async def test_list_volumes_paginates_and_rejects_bad_token(world: World) -> None:
+async def test_list_volumes_paginates_and_rejects_bad_token(world: ControllerHarness) -> None:
     for number in range(5):
         await world.controller.CreateVolume(creation(f"pvc-{number}"))
     seen: list[str] = []
@@ -233,7 +233,7 @@ async def test_list_volumes_paginates_and_rejects_bad_token(world: World) -> Non
     assert await code_of(world.controller.ListVolumes(bad)) == grpc.StatusCode.ABORTED
 
 
-async def test_expand_and_capacity_and_health(world: World) -> None:
+async def test_expand_and_capacity_and_health(world: ControllerHarness) -> None:
     volume = (await world.controller.CreateVolume(creation())).volume
     request = csi.ControllerExpandVolumeRequest(
         volume_id=volume.volume_id, capacity_range=csi.CapacityRange(required_bytes=2 * GiB + 1)
@@ -251,7 +251,7 @@ async def test_expand_and_capacity_and_health(world: World) -> None:
     assert listed.entries[0].status.volume_condition.abnormal
 
 
-async def test_zone_topology_only_when_asked(world: World) -> None:
+async def test_zone_topology_only_when_asked(world: ControllerHarness) -> None:
     key = "topology.kubernetes.io/zone"
     wanted = csi.TopologyRequirement(requisite=[csi.Topology(segments={key: "z1"}), csi.Topology(segments={key: "z2"})])
     free = (await world.controller.CreateVolume(creation("a", accessibility_requirements=wanted))).volume
@@ -264,15 +264,15 @@ async def test_zone_topology_only_when_asked(world: World) -> None:
     assert [topology.segments[key] for topology in bound.accessible_topology] == ["z1", "z2"]
 
 
-async def test_identity_service_reports_name_and_readiness(world: World) -> None:
+async def test_identity_service_reports_name_and_readiness(world: ControllerHarness) -> None:
     assert (await world.identity.GetPluginInfo(csi.GetPluginInfoRequest())).name == DRIVER
     assert (await world.identity.Probe(csi.ProbeRequest())).ready.value
 
 
-async def test_secrets_are_never_logged(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_secrets_are_never_logged(world: ControllerHarness, capsys: pytest.CaptureFixture[str]) -> None:
     request = creation("s", secrets={"key": "hunter2"})
     await world.controller.CreateVolume(request)
-    assert "hunter2" not in json.dumps(printable(request))
+    assert "hunter2" not in json.dumps(redact(request))
     captured = capsys.readouterr()
     assert "hunter2" not in captured.out + captured.err
     assert "1 hidden" in captured.out + captured.err

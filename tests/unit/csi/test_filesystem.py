@@ -61,7 +61,7 @@ async def unfinished(device: Path, kind: str, words: Sequence[str] = (), *, writ
 
 async def interrupted(device: Path, kind: str, words: Sequence[str] = ()) -> None:
     """Simulate a mkfs that was interrupted before its last write, the superblock."""
-    await blank_check.begin(str(device))
+    await blank_check.write_marker(str(device))
     await run([*mkfs.command(kind, words), str(device)], deadline=60)
     put(device, 0, bytes(4 * KiB))
 
@@ -151,7 +151,7 @@ async def test_format_marker_survives_mkfs_and_volume_growth(device: Path, kind:
 
 
 async def test_mkfs_write_ranges_are_found_for_volumes_over_16_tib() -> None:
-    parts = await mkfs.written("ext4", [], 17 * TiB)
+    parts = await mkfs.written_ranges("ext4", [], 17 * TiB)
     assert parts[0][0] == 0
     assert parts[-1][0] > 16 * TiB
 
@@ -160,9 +160,9 @@ async def test_blank_check_accepts_more_ranges_than_fit_on_command_line(device: 
     os.truncate(device, GiB)
     parts = [(start, start + 4 * KiB) for start in range(0, GiB, 8 * KiB)]
     put(device, 600 * MiB, b"!")
-    assert await blank_check.is_blank(str(device), everywhere=True, but=parts)
+    assert await blank_check.is_blank(str(device), everywhere=True, exclude=parts)
     put(device, 600 * MiB + 4 * KiB, b"!")
-    assert not await blank_check.is_blank(str(device), everywhere=True, but=parts)
+    assert not await blank_check.is_blank(str(device), everywhere=True, exclude=parts)
 
 
 async def test_failed_mkfs_trial_run_reports_cause(device: Path) -> None:
@@ -186,9 +186,9 @@ async def test_options_that_mkfs_refuses_can_be_corrected(device: Path) -> None:
 
 async def test_tool_is_killed_only_when_it_makes_no_progress() -> None:
     works = "import time\nend = time.monotonic() + 2.5\nwhile time.monotonic() < end: pass\nprint('done')"
-    assert (await run(["python3", "-c", works], deadline=1, standstill=True)).out == "done\n"
+    assert (await run(["python3", "-c", works], deadline=1, idle_only=True)).out == "done\n"
     with pytest.raises(DeadlineExceeded, match="made no progress for"):
-        await run(["sleep", "60"], deadline=0.3, standstill=True)
+        await run(["sleep", "60"], deadline=0.3, idle_only=True)
     with pytest.raises(DeadlineExceeded, match="did not finish"):
         await run(["python3", "-c", works], deadline=0.5)
 
@@ -225,7 +225,7 @@ async def test_mkfs_that_refuses_its_options_leaves_a_blank_volume(device: Path)
     with pytest.raises(Internal):
         await prepare(device, options="-O no_such_feature")
     assert await blank_check.is_blank(str(device), everywhere=True)
-    await blank_check.end(str(device))  # as before it is used as a raw block device
+    await blank_check.remove_marker(str(device))  # as before it is used as a raw block device
     assert device.read_bytes() == bytes(SIZE)
 
 
@@ -264,7 +264,7 @@ async def test_unfinished_xfs_without_checksums_is_reformatted(device: Path) -> 
     put(device, 126, b"\1")
     assert await filesystem.probe(str(device), "xfs") == "xfs"
     superblock_then = await blank_check.read(str(device), 0, 4 * KiB)
-    await blank_check.begin(str(device))
+    await blank_check.write_marker(str(device))
     put(device, 0, superblock_then)
     assert await unfinished(device, "xfs")
     await prepare(device, "xfs", "-m crc=0")
@@ -283,20 +283,20 @@ async def test_ext4_whose_growth_was_interrupted_is_repaired_with_all_files(devi
         subprocess.run(["cp", "--sparse=always", device, state], check=True)
         os.truncate(state, 100 * GiB)
         growth = asyncio.create_task(filesystem.grow_unmounted(str(state)))
-        while not growth.done() and not await filesystem.growing(str(state)):
+        while not growth.done() and not await filesystem.is_resize_interrupted(str(state)):
             await asyncio.sleep(0.002)
         await asyncio.sleep(delay)
         growth.cancel()
         await asyncio.gather(growth, return_exceptions=True)
-        interrupted = await filesystem.growing(str(state))
+        interrupted = await filesystem.is_resize_interrupted(str(state))
         killed += interrupted
         os.truncate(state, again * GiB)
-        assert await filesystem.growing(str(state)) == interrupted
+        assert await filesystem.is_resize_interrupted(str(state)) == interrupted
         await prepare(state)
         assert sound(state, "ext4")
         listed = (await run(["debugfs", "-R", "ls -p /", str(state)], deadline=30)).out
         assert listed.count("/file") == 50
-        assert not await filesystem.growing(str(state))
+        assert not await filesystem.is_resize_interrupted(str(state))
     assert killed
 
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from curve_csi.fs import capabilities, parameters, volume_id
 from curve_csi.fs.controller import ControllerService
-from curve_csi.fs.fs_group import command, regroup
+from curve_csi.fs.fs_group import apply_fs_group, command
 from curve_csi.fs.node import NodeService
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.spec import capacity, validation
@@ -27,7 +27,7 @@ CLUSTER = "0a1b2c3d-0a1b-0a1b-0a1b-0a1b2c3d4e5f"
 
 @given(name=st.text(min_size=1, max_size=128) | st.from_regex("[a-z]{40,128}", fullmatch=True), own=st.booleans())
 def test_volume_id_round_trips_for_any_name(name: str, own: bool) -> None:
-    made = volume_id.make(CLUSTER, "shared.1", name, dedicated=own)
+    made = volume_id.create(CLUSTER, "shared.1", name, dedicated=own)
     assert volume_id.parse(str(made)) == made and made.dedicated == own
 
 
@@ -61,7 +61,7 @@ def test_the_attributes_that_kubernetes_and_the_driver_add_are_accepted() -> Non
 
 def test_pvc_cannot_use_filesystem_dedicated_to_another_pvc() -> None:
     with pytest.raises(InvalidArgument, match="dedicated to a single PVC"):
-        volume_id.make(CLUSTER, "csi.pvc-1", "data", dedicated=False)
+        volume_id.create(CLUSTER, "csi.pvc-1", "data", dedicated=False)
 
 
 @pytest.mark.parametrize(
@@ -87,9 +87,9 @@ def test_unsupported_request_error_names_the_cause(word: str, how: dict[str, obj
 
 
 def test_sizes_are_whole_mebibytes() -> None:
-    assert capacity.choose(csi.CapacityRange(required_bytes=MiB + 1), "MiB") == 2 * MiB
+    assert capacity.choose_size(csi.CapacityRange(required_bytes=MiB + 1), "MiB") == 2 * MiB
     with pytest.raises(OutOfRange):
-        capacity.choose(csi.CapacityRange(required_bytes=2**63 - 1), "MiB")
+        capacity.choose_size(csi.CapacityRange(required_bytes=2**63 - 1), "MiB")
 
 
 def test_fsgroup_change_skips_symlinks_and_correct_directories(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_fsgroup_change_skips_symlinks_and_correct_directories(tmp_path: Path) -
     (root / "done").chmod(0o2770)
     (root / "to a directory").symlink_to(outside)
     (root / "to a file").symlink_to(outside / "file")
-    regroup(str(root), os.getgid())
+    apply_fs_group(str(root), os.getgid())
     paths = [root / "a/b", root / "a/b/file", root / "done/file", outside, outside / "file"]
     assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o2770, 0o660, 0o600, 0o700, 0o600]
     assert root.stat().st_mode & 0o2770 == 0o2770

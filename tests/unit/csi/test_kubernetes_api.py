@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from kubernetes.aio.client import Configuration
 
 from curve_csi.kube import client, node_certificate
-from curve_csi.kube.credentials import Access, of_account
+from curve_csi.kube.credentials import ConfigurationLoader, from_service_account
 from curve_csi.kube.nodes import KubernetesNodes
-from curve_csi.recovery.kube_objects import Objects
+from curve_csi.recovery.kube_objects import KubeObjects
 from curve_csi.recovery.pod_policy import Pod
 from curve_operator.pki import authority
 from curve_storage.clock import SystemClock
@@ -31,7 +31,7 @@ async def test_watch_uses_short_connect_timeout(tmp_path: Path, monkeypatch: pyt
     (tmp_path / "ca.crt").write_bytes(authority.new_authority("kubernetes", datetime.now(UTC)).bundle())
     (tmp_path / "token").write_text("token")
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        api = client.Api(of_account(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path))
+        api = client.KubeApi(from_service_account(f"https://127.0.0.1:{silent.getsockname()[1]}", tmp_path))
         with pytest.raises(Unavailable):
             async with asyncio.timeout(3):
                 await anext(api.watch("/api/v1/pods", {}, 60))
@@ -51,7 +51,7 @@ async def test_connection_is_reused_until_it_stops_responding(tmp_path: Path, mo
     server = test_utils.RawTestServer(answer)
     await server.start_server(ssl=context)
     async with server, asyncio.timeout(30):
-        api = client.Api(of_account(f"https://127.0.0.1:{server.port}", tmp_path))
+        api = client.KubeApi(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path))
         first = await api.get("/200") or {}
         (tmp_path / "token").write_text("renewed")
         after_a_minute(monkeypatch)
@@ -77,7 +77,7 @@ async def test_rotated_ca_is_loaded_after_a_failed_connection(tmp_path: Path) ->
     current = (tmp_path / "ca.crt").read_bytes()
     (tmp_path / "ca.crt").write_bytes(authority.new_authority("previous", datetime.now(UTC)).bundle())
     async with server, asyncio.timeout(30):
-        api = client.Api(of_account(f"https://127.0.0.1:{server.port}", tmp_path))
+        api = client.KubeApi(from_service_account(f"https://127.0.0.1:{server.port}", tmp_path))
         with pytest.raises(Unavailable, match="certificate"):
             await api.get("/node")
         (tmp_path / "ca.crt").write_bytes(current)
@@ -86,12 +86,12 @@ async def test_rotated_ca_is_loaded_after_a_failed_connection(tmp_path: Path) ->
 
 
 async def test_missing_token_fails_the_request_as_unavailable(tmp_path: Path) -> None:
-    api = client.Api(of_account("https://127.0.0.1:1", tmp_path))
+    api = client.KubeApi(from_service_account("https://127.0.0.1:1", tmp_path))
     with pytest.raises(Unavailable, match="token"):
         await api.get("/node")
 
 
-def plain(port: int | None) -> Access:
+def plain(port: int | None) -> ConfigurationLoader:
     return lambda: Configuration(host=f"http://127.0.0.1:{port}")
 
 
@@ -106,7 +106,7 @@ async def test_the_connection_that_worked_last_is_used_next() -> None:
         return web.json_response({"port": request.transport.get_extra_info("peername")[1]})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.Api(plain(server.port))
+        api = client.KubeApi(plain(server.port))
         burst = await asyncio.gather(*(api.get("/burst") for _ in range(4)))
         first, second = await api.get("/one"), await api.get("/one")
         await api.close()
@@ -128,8 +128,8 @@ async def test_job_pod_status_update_is_retried_before_deletion(refusals: int) -
         return web.json_response({})
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.Api(plain(server.port))
-        objects = Objects(api, {"block": "block.example"}, SystemClock())
+        api = client.KubeApi(plain(server.port))
+        objects = KubeObjects(api, {"block": "block.example"}, SystemClock())
         deleted = await objects.delete_pod(Pod("default", "batch", "uid", job=True), force=True)
         await objects.close()
     assert deleted and told == (["conditions", "phase"] if refusals == 1 else [])
@@ -143,7 +143,7 @@ async def test_idle_time_after_large_response_is_not_a_timeout(size: int, monkey
         return response
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.Api(plain(server.port))
+        api = client.KubeApi(plain(server.port))
         loop = asyncio.get_running_loop()
         await api.get("/large")
         now = loop.time
@@ -164,7 +164,7 @@ async def test_calls_and_watches_have_the_same_errors(status: int, kind: type[Cu
         return web.Response(status=status)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.Api(plain(server.port), seldom=seldom)
+        api = client.KubeApi(plain(server.port), short_lived=seldom)
         for call in (api.read("/one"), api.create("/some", {}), anext(api.watch("/some", {}, 1))):
             with pytest.raises(kind):
                 await call
@@ -178,7 +178,7 @@ async def test_node_read_error_is_not_treated_as_deleted_node() -> None:
         return web.json_response({"metadata": {"labels": {"a": "b"}}}, status=statuses.pop(0) if statuses else 503)
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        nodes = KubernetesNodes(client.Api(plain(server.port)))
+        nodes = KubernetesNodes(client.KubeApi(plain(server.port)))
         assert await nodes.labels("n0") == {"a": "b"} and not await nodes.exists("n0")
         for words in ("get on nodes", "503"):
             with pytest.raises(Unavailable, match=words):
@@ -203,9 +203,11 @@ async def test_only_signer_denial_causes_long_backoff(
 
     monkeypatch.setattr(node_certificate, "asyncio", SimpleNamespace(sleep=sleep))
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
-        api = client.Api(plain(server.port), seldom=True)
+        api = client.KubeApi(plain(server.port), short_lived=True)
         plugin = node_certificate.NodeCertificate(api, "n0", "signer", tmp_path, tmp_path)
-        monkeypatch.setattr(plugin, "look", lambda: plugin._ask(ec.generate_private_key(ec.SECP256R1())))
+        monkeypatch.setattr(
+            plugin, "renew_if_needed", lambda: plugin._request_certificate(ec.generate_private_key(ec.SECP256R1()))
+        )
         with pytest.raises(StopAsyncIteration):
-            await plugin.keep()
+            await plugin.run()
     assert pauses[-1] == longest

@@ -9,7 +9,7 @@ import pytest
 
 from curve_csi.options import parse
 from curve_csi.recovery import pod_policy
-from curve_csi.recovery.kubelet_leases import Kubelets
+from curve_csi.recovery.kubelet_leases import KubeletMonitor
 from curve_csi.recovery.pod_policy import Pod
 from curve_storage.errors import ConfigError
 
@@ -17,38 +17,38 @@ DRIVERS = {"block": "block.test", "fs": "fs.test"}
 FOR_A_WHILE = {"key": pod_policy.UNREACHABLE, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300}
 
 
-def watch(kubelets: Kubelets, seconds: range, nodes: int, stopped: Collection[int]) -> None:
+def watch(kubelets: KubeletMonitor, seconds: range, nodes: int, stopped: Collection[int]) -> None:
     for now in seconds:
         versions = ["0" if n in stopped else str(1 + now // 10) for n in range(nodes)]
-        kubelets.see([{"metadata": {"name": f"n{n}", "resourceVersion": v}} for n, v in enumerate(versions)], now)
+        kubelets.observe([{"metadata": {"name": f"n{n}", "resourceVersion": v}} for n, v in enumerate(versions)], now)
 
 
 @pytest.mark.parametrize(
     ("nodes", "stopped", "trusted"), [(2, 1, True), (3, 1, True), (3, 2, False), (9, 3, True), (10, 5, False)]
 )
 def test_recovery_is_suspended_when_too_many_kubelets_stop(nodes: int, stopped: int, trusted: bool) -> None:
-    kubelets = Kubelets(calm=30)
+    kubelets = KubeletMonitor(cooldown=30)
     watch(kubelets, range(20), nodes, range(stopped))
-    assert not kubelets.stopped("n0")
+    assert not kubelets.has_stopped("n0")
     watch(kubelets, range(20, 21), nodes, range(stopped))
-    assert kubelets.stopped("n0") and not kubelets.stopped(f"n{nodes - 1}")
-    assert (kubelets.trusted, kubelets.crowded) == (trusted, not trusted)
+    assert kubelets.has_stopped("n0") and not kubelets.has_stopped(f"n{nodes - 1}")
+    assert (kubelets.is_trustworthy, kubelets.is_mass_outage) == (trusted, not trusted)
 
 
 def test_api_server_outage_does_not_count_as_kubelet_silence() -> None:
-    kubelets = Kubelets(calm=30)
+    kubelets = KubeletMonitor(cooldown=30)
     watch(kubelets, range(15), 3, {0})
     watch(kubelets, range(100, 105), 3, {0})
-    assert not kubelets.stopped("n0") and not kubelets.trusted
+    assert not kubelets.has_stopped("n0") and not kubelets.is_trustworthy
 
 
 def test_nodes_get_grace_period_after_partition_heals() -> None:
-    kubelets = Kubelets(calm=30)
+    kubelets = KubeletMonitor(cooldown=30)
     watch(kubelets, range(60), 5, range(5))
     watch(kubelets, range(60, 88), 5, {0})
-    assert not kubelets.trusted
+    assert not kubelets.is_trustworthy
     watch(kubelets, range(88, 91), 5, {0})
-    assert kubelets.trusted and kubelets.stopped("n0")
+    assert kubelets.is_trustworthy and kubelets.has_stopped("n0")
 
 
 def volume(driver: str, handle: str) -> dict[str, Any]:
@@ -66,7 +66,7 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
     if "inline" in spec:
         spec["volumes"] = [spec.pop("inline")]
     pod = {"metadata": metadata, "spec": spec, "status": status or {"phase": "Running"}}
-    return pod_policy.read(pod, volumes, DRIVERS, "c")
+    return pod_policy.summarize_pod(pod, volumes, DRIVERS, "c")
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
     ],
 )
 def test_pod_eligibility_for_failover(pod: Pod, stays: str) -> None:
-    assert stays in pod.stays and bool(stays) == bool(pod.stays)
+    assert stays in pod.stay_reason and bool(stays) == bool(pod.stay_reason)
 
 
 def test_finished_pods_and_pods_without_curve_volumes_are_ignored() -> None:
@@ -110,15 +110,15 @@ def test_volumes_used_only_by_unmovable_pods_are_not_fenced() -> None:
     bare, tied = pod("bare", [2], ["own"], owner=False, stays="bare"), pod("tied", [2, 3])
     plan = pod_policy.plan([moving, agent, bare, tied], {1, 2, 3, 4}, {"shared", "own", "unused"})
     assert (plan.volumes, plan.filesystems) == ({1, 4}, {"shared", "unused"})
-    assert (plan.moved, plan.renewed) == ((moving,), (agent,))
+    assert (plan.moved, plan.recreated) == ((moving,), (agent,))
     assert [each for each, _ in plan.left] == [agent, bare, tied]
 
 
 def test_failed_fence_blocks_only_pods_that_use_it() -> None:
     db, both, web = pod("db", [1]), pod("both", [2], ["shared"]), pod("web", [3], ["other"])
     wanted = pod_policy.plan([db, both, web], {1, 2, 3}, {"shared", "other"})
-    assert pod_policy.without(wanted, [], []) == wanted
-    rest = pod_policy.without(wanted, [3], ["shared"])
+    assert pod_policy.exclude_unfenced(wanted, [], []) == wanted
+    rest = pod_policy.exclude_unfenced(wanted, [3], ["shared"])
     assert (rest.moved, rest.volumes, rest.filesystems) == ((db,), {1}, set())
 
 

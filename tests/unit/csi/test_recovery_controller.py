@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from curve_csi.recovery import lost_nodes, node_inventory
-from curve_csi.recovery.dead_mounts import DeadMounts
-from curve_csi.recovery.kube_objects import Objects
-from curve_csi.recovery.lost_nodes import LostNodes
-from curve_csi.recovery.orphaned_attachments import Forgotten
+from curve_csi.recovery.dead_mounts import DeadMountRecovery
+from curve_csi.recovery.kube_objects import KubeObjects
+from curve_csi.recovery.lost_nodes import LostNodeRecovery
+from curve_csi.recovery.orphaned_attachments import OrphanedAttachmentRecovery
 from curve_storage.errors import PermissionDenied, Unavailable
 from curve_storage.proto import mds_pb2 as mds
 
@@ -24,7 +24,7 @@ ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
 MOUNT = mds.HeldMount(id=7, filesystem="shared", path="/mounts/shared/mount")
 
 
-class World:
+class FakeCluster:
     """A fake Kubernetes API, MDS and clock. `running` holds the nodes that renew their Lease."""
 
     def __init__(self) -> None:
@@ -42,14 +42,14 @@ class World:
         self.cluster: Any = SimpleNamespace(
             clock=clock, mds=SimpleNamespace(admin=self, namespace=self, filesystems=self)
         )
-        self.objects = Objects(self, DRIVERS, clock)  # type: ignore[arg-type]
-        self.lost_nodes = LostNodes(self.cluster, self.objects, 30, Path("/mounts"))
-        self.dead_mounts = DeadMounts(self.cluster, self.objects, 10)
-        self.forgotten = Forgotten(self.cluster, self.objects, DRIVERS["block"], 30)
+        self.objects = KubeObjects(self, DRIVERS, clock)  # type: ignore[arg-type]
+        self.lost_nodes = LostNodeRecovery(self.cluster, self.objects, 30, Path("/mounts"))
+        self.dead_mounts = DeadMountRecovery(self.cluster, self.objects, 10)
+        self.forgotten = OrphanedAttachmentRecovery(self.cluster, self.objects, DRIVERS["block"], 30)
 
-    def put(self, folder: str, name: str, **parts: Any) -> Any:
+    def put(self, directory: str, name: str, **parts: Any) -> Any:
         metadata = {"name": name, "namespace": "default", "uid": name, "resourceVersion": str(self.now)}
-        return self.stored.setdefault(f"{folder}/{name}", {"metadata": metadata, **parts})
+        return self.stored.setdefault(f"{directory}/{name}", {"metadata": metadata, **parts})
 
     def claim(self, kind: str) -> None:
         """Create a PVC named after `kind`, bound to volume 1 or to the file system `shared`."""
@@ -72,13 +72,13 @@ class World:
     def hold(self, node: str, **parts: Any) -> None:
         self.held[node] = mds.HoldingNode(name=node, **parts)
 
-    async def watch(self, rounds: DeadMounts | LostNodes, seconds: int) -> None:
+    async def watch(self, rounds: DeadMountRecovery | LostNodeRecovery, seconds: int) -> None:
         for _ in range(seconds // 2):
             self.now += 2
             for name in self.running:
                 self.stored[f"{LEASES}/{name}"]["metadata"]["resourceVersion"] = str(self.now)
             before = asyncio.all_tasks()
-            await rounds.look(await node_inventory.ask(self.cluster, 0))
+            await rounds.reconcile(await node_inventory.fetch_inventory(self.cluster, 0))
             await asyncio.gather(*asyncio.all_tasks() - before)
 
     async def get(self, path: str) -> Any:
@@ -116,14 +116,14 @@ class World:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> World:
+def world(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     monkeypatch.setattr(lost_nodes, "evict", lambda *_: asyncio.sleep(0))
-    return World()
+    return FakeCluster()
 
 
 @pytest.mark.parametrize("kind", DRIVERS)
 @pytest.mark.parametrize("use", ["", "volumeMounts", "volumeDevices"])
-async def test_unused_claim_is_not_treated_as_dead_mount(world: World, kind: str, use: str) -> None:
+async def test_unused_claim_is_not_treated_as_dead_mount(world: FakeCluster, kind: str, use: str) -> None:
     """Kubernetes attaches it, and the kubelet never stages it."""
     world.pod(kind, use=use)
     world.hold("n1", volumes=[mds.HeldVolume(id=1, epoch=1)])
@@ -142,18 +142,18 @@ async def test_unused_claim_is_not_treated_as_dead_mount(world: World, kind: str
     ],
 )
 async def test_stale_attachments_are_released_only_when_safe(
-    world: World, node: str, silent: int, has: str, released: bool
+    world: FakeCluster, node: str, silent: int, has: str, released: bool
 ) -> None:
     if has:
         getattr(world, has)("block")
     world.hold(node, silent_ms=1000 * silent, volumes=[mds.HeldVolume(id=1, epoch=1, opened=True, by=DRIVERS["block"])])
     for _ in range(2):
-        await world.forgotten.look()
+        await world.forgotten.reconcile()
     assert world.released == [1] * released
 
 
 @pytest.mark.parametrize("filesystem", ["shared", ""])
-async def test_unidentified_mount_after_restore_prevents_pod_deletion(world: World, filesystem: str) -> None:
+async def test_unidentified_mount_after_restore_prevents_pod_deletion(world: FakeCluster, filesystem: str) -> None:
     """The mount's node is unknown until it reports, and its file system has no name until it is adopted."""
     world.pod("fs")
     world.hold("n1", mounts=[MOUNT])
@@ -167,7 +167,7 @@ async def test_unidentified_mount_after_restore_prevents_pod_deletion(world: Wor
     assert not world.has_pod
 
 
-async def test_daemonset_mount_is_released_when_node_is_deleted(world: World) -> None:
+async def test_daemonset_mount_is_released_when_node_is_deleted(world: FakeCluster) -> None:
     """Otherwise every node that an autoscaler removes would leak a mount."""
     world.pod("fs", owner="DaemonSet")
     world.hold("n1", silent_ms=60_000, mounts=[MOUNT])
@@ -181,7 +181,7 @@ async def test_daemonset_mount_is_released_when_node_is_deleted(world: World) ->
     assert world.released == [MOUNT.id]
 
 
-async def test_a_node_that_is_back_between_fence_and_release_has_dead_mounts(world: World) -> None:
+async def test_a_node_that_is_back_between_fence_and_release_has_dead_mounts(world: FakeCluster) -> None:
     world.pod("fs")
     world.hold("n1", silent_ms=60_000, mounts=[MOUNT])
     world.running.remove("n1")
@@ -196,7 +196,7 @@ async def test_a_node_that_is_back_between_fence_and_release_has_dead_mounts(wor
     assert not world.has_pod
 
 
-async def test_mds_failover_does_not_make_lost_node_appear_alive(world: World) -> None:
+async def test_mds_failover_does_not_make_lost_node_appear_alive(world: FakeCluster) -> None:
     """Failover resets the node's silence timer. Releasing its mount then would leave its pods stranded."""
     world.pod("fs")
     world.hold("n1", silent_ms=60_000, mounts=[MOUNT])
@@ -212,7 +212,7 @@ async def test_mds_failover_does_not_make_lost_node_appear_alive(world: World) -
     assert not world.has_pod and world.released == [MOUNT.id]
 
 
-async def test_undeletable_pod_does_not_block_failover_of_other_volumes(world: World) -> None:
+async def test_undeletable_pod_does_not_block_failover_of_other_volumes(world: FakeCluster) -> None:
     world.pod("fs", name="protected")
     world.pod("block")
     world.put(ATTACHMENTS, world.objects.attachment_name("1.c.default.1", "n1"))
@@ -224,7 +224,7 @@ async def test_undeletable_pod_does_not_block_failover_of_other_volumes(world: W
     assert {reason for name, reason in world.reasons if name == "protected"} == {"CurvePodNotMoved"}
 
 
-async def test_undeletable_pod_does_not_block_restart_of_other_pods(world: World) -> None:
+async def test_undeletable_pod_does_not_block_restart_of_other_pods(world: FakeCluster) -> None:
     world.pod("block", name="protected")
     world.pod("block")
     world.hold("n1", volumes=[mds.HeldVolume(id=1, epoch=1)])

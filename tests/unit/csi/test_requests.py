@@ -35,7 +35,7 @@ def capability(mode: int, kind: str = "mount", fs: str = "") -> csi.VolumeCapabi
 )
 def test_chosen_size_is_inside_the_range(required: int, limit: int) -> None:
     try:
-        size = capacity.choose(csi.CapacityRange(required_bytes=required, limit_bytes=limit))
+        size = capacity.choose_size(csi.CapacityRange(required_bytes=required, limit_bytes=limit))
     except OutOfRange:
         smallest = max(GiB, -(-required // GiB) * GiB)
         assert limit and smallest > limit
@@ -45,9 +45,9 @@ def test_chosen_size_is_inside_the_range(required: int, limit: int) -> None:
 
 
 def test_default_and_negative_size() -> None:
-    assert capacity.choose(csi.CapacityRange()) == capacity.DEFAULT
+    assert capacity.choose_size(csi.CapacityRange()) == capacity.DEFAULT
     with pytest.raises(InvalidArgument):
-        capacity.choose(csi.CapacityRange(required_bytes=-1))
+        capacity.choose_size(csi.CapacityRange(required_bytes=-1))
 
 
 def test_parameters() -> None:
@@ -58,7 +58,7 @@ def test_parameters() -> None:
     assert parsed.context() == {"fsType": "xfs"}
     assert parameters.parse({"fstype": "xfs"}).context() == {"fsType": "xfs"}
     parsed = parameters.parse({"mkfsOptions": "-L 'my volume'"})
-    assert parameters.mkfs_words(parsed.mkfs_options) == ["-L", "my volume"]
+    assert parameters.split_mkfs_options(parsed.mkfs_options) == ["-L", "my volume"]
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_served_capabilities(mode: int, kind: str) -> None:
     ],
 )
 def test_refused_capabilities(refused: csi.VolumeCapability) -> None:
-    assert capabilities.problem(refused)
+    assert capabilities.unsupported_reason(refused)
     with pytest.raises(InvalidArgument):
         capabilities.check([refused])
 
@@ -148,12 +148,12 @@ MOUNTINFO = """22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
 
 def test_mountinfo() -> None:
     table = mountinfo.parse(MOUNTINFO)
-    staged = mountinfo.visible("/var/lib/kubelet/a b", table)
+    staged = mountinfo.find_topmost("/var/lib/kubelet/a b", table)
     assert staged is not None and staged.device == (7, 3) and not staged.read_only
     assert [str(mount.target) for mount in mounts.same_source(staged, table)] == ["/var/lib/kubelet/a b", "/pods/x"]
-    published = mountinfo.visible("/pods/x/", table)
+    published = mountinfo.find_topmost("/pods/x/", table)
     assert published is not None and published.read_only
-    assert mountinfo.visible("/nowhere", table) is None
+    assert mountinfo.find_topmost("/nowhere", table) is None
 
 
 def test_usage_of_a_real_file_system() -> None:

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from curve_csi.block.node import NodeService
-from curve_csi.host.volumehost_client import VolumeHost
+from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import pluginregistration_pb2 as registration
 from curve_csi.proto import pluginregistration_pb2_grpc
-from curve_csi.server.registration import Registration, complain_until_noticed, log
+from curve_csi.server.registration import Registration, log, log_until_registered
 from curve_csi.spec import topology
 from curve_storage.errors import Unavailable
 from curve_storage.rpc.channel import unix_channel
@@ -42,7 +42,7 @@ async def registered(socket: Path) -> str:
 
 async def test_node_without_zone_still_reports_topology_segment(tmp_path: Path) -> None:
     """Without one the external-provisioner makes no volume: `no topology key found for node`."""
-    volumes = VolumeHost(str(tmp_path / "host.sock"))
+    volumes = VolumeHostClient(str(tmp_path / "host.sock"))
     try:
         service = NodeService(volumes, FixedNodes({"n1": "", "n2": "z2"}), "n1", DRIVER)
         info = await service.NodeGetInfo(csi.NodeGetInfoRequest(), None)
@@ -93,7 +93,7 @@ async def test_driver_reregisters_when_node_gets_a_zone(tmp_path: Path) -> None:
     await made.open()
     socket = tmp_path / f"{DRIVER}-reg.sock"
     first = socket.stat().st_ctime_ns
-    following = asyncio.create_task(made.follow(facts, period=0.001))
+    following = asyncio.create_task(made.follow_topology(facts, period=0.001))
     try:
         async with asyncio.timeout(10):
             while reads < 5:
@@ -124,7 +124,7 @@ async def test_driver_reregisters_after_failed_first_node_lookup(tmp_path: Path)
     await made.open()
     socket = tmp_path / f"{DRIVER}-reg.sock"
     first = socket.stat().st_ctime_ns
-    following = asyncio.create_task(made.follow(facts, period=0.001))
+    following = asyncio.create_task(made.follow_topology(facts, period=0.001))
     try:
         async with asyncio.timeout(10):
             while not socket.exists() or socket.stat().st_ctime_ns == first:
@@ -136,9 +136,9 @@ async def test_driver_reregisters_after_failed_first_node_lookup(tmp_path: Path)
 
 async def test_a_failed_registration_is_tried_again(tmp_path: Path) -> None:
     """Until then the kubelet does not know the driver, so no volume can be used on the node."""
-    folder, away = tmp_path / "r", tmp_path / "a"  # a socket's path has at most 107 bytes
-    folder.mkdir()
-    made = Registration(folder, DRIVER, "/csi/csi.sock")
+    directory, away = tmp_path / "r", tmp_path / "a"  # a socket's path has at most 107 bytes
+    directory.mkdir()
+    made = Registration(directory, DRIVER, "/csi/csi.sock")
     labels: dict[str, str] = {}
     reads, reachable = 0, True
 
@@ -156,12 +156,12 @@ async def test_a_failed_registration_is_tried_again(tmp_path: Path) -> None:
             await asyncio.sleep(0.001)
 
     await made.open()
-    following = asyncio.create_task(made.follow(facts, period=0.001))
+    following = asyncio.create_task(made.follow_topology(facts, period=0.001))
     try:
         async with asyncio.timeout(10):
             await looks(2)
-            folder.rename(away)
-            folder.touch()  # a file where the folder was: no socket can be made
+            directory.rename(away)
+            directory.touch()  # a file where the folder was: no socket can be made
             labels[topology.ZONE] = "z1"
             with pytest.raises(OSError):
                 while True:
@@ -169,12 +169,12 @@ async def test_a_failed_registration_is_tried_again(tmp_path: Path) -> None:
                     writer.close()
                     await asyncio.sleep(0.001)
             reachable = False  # the kubelet has forgotten the driver: it must be told of it all the same
-            folder.unlink()
-            away.rename(folder)
-            while not (folder / f"{DRIVER}-reg.sock").exists():
+            directory.unlink()
+            away.rename(directory)
+            while not (directory / f"{DRIVER}-reg.sock").exists():
                 assert not following.done(), "nobody tries again"
                 await asyncio.sleep(0.001)
-            assert await registered(folder / f"{DRIVER}-reg.sock") == DRIVER
+            assert await registered(directory / f"{DRIVER}-reg.sock") == DRIVER
     finally:
         following.cancel()
         await made.close()
@@ -185,7 +185,7 @@ async def test_missing_kubelet_directory_is_reported(tmp_path: Path, monkeypatch
     monkeypatch.setattr(log, "error", lambda text, hint: said.put_nowait(hint))
     made = [Registration(tmp_path / name, "d", "/csi/csi.sock") for name in "ab"]
     await made[1].open()
-    complaining = asyncio.create_task(complain_until_noticed(made, period=0.001))
+    complaining = asyncio.create_task(log_until_registered(made, period=0.001))
     try:
         async with asyncio.timeout(10), unix_channel(tmp_path / "b" / "d-reg.sock") as channel:
             assert "otherKubeletDirs" in await said.get()

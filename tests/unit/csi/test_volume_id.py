@@ -12,13 +12,13 @@ from curve_storage.errors import InvalidArgument, NotFound
 
 @given(number=st.integers(min_value=0, max_value=2**64 - 1))
 def test_round_trip(number: int) -> None:
-    made = volume_id.make("c-1", "ssd", number)
+    made = volume_id.create("c-1", "ssd", number)
     assert volume_id.parse(str(made)) == made
-    assert len(str(made)) <= volume_id.MAX_ID
+    assert len(str(made)) <= volume_id.MAX_ID_LENGTH
 
 
 def test_longest_parts_fit() -> None:
-    assert len(str(volume_id.make("c" * 48, "p" * 48, 2**64 - 1))) <= 128
+    assert len(str(volume_id.create("c" * 48, "p" * 48, 2**64 - 1))) <= 128
 
 
 @pytest.mark.parametrize("text", ["nonsense", "1.a.b", "2.a.b.1", "1.a.b.xyz", "1.a.b.", "x" * 500])
@@ -35,7 +35,7 @@ def test_empty_id_is_invalid() -> None:
 @pytest.mark.parametrize("word", ["a.b", "", "a/b", "x" * 49])
 def test_invalid_id_components_are_rejected(word: str) -> None:
     with pytest.raises(InvalidArgument):
-        volume_id.make("cluster", word, 1)
+        volume_id.create("cluster", word, 1)
 
 
 def test_path_of_plain_and_odd_names() -> None:

@@ -9,13 +9,18 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, Role, identify
+from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, CallerRole, identify
 from tests.unit.docs.documents import ROOT
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 def test_each_certificate_has_its_role_and_only_servers_may_serve(tmp_path: Path) -> None:
-    roles = {"mds": ADMINISTRATOR, "server": SERVER, "administrator": ADMINISTRATOR, "node a": Caller(Role.NODE, "a")}
+    roles = {
+        "mds": ADMINISTRATOR,
+        "server": SERVER,
+        "administrator": ADMINISTRATOR,
+        "node a": Caller(CallerRole.NODE, "a"),
+    }
     for arguments, caller in roles.items():
         subprocess.run([ROOT / "examples/systemd/certify.sh", *arguments.split()], cwd=tmp_path, check=True)
         file = tmp_path / f"{arguments.replace(' ', '-')}.crt"

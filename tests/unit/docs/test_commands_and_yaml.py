@@ -381,7 +381,7 @@ def cluster_schema(crd: Path = CRD) -> dict[str, Any]:
 
 
 def test_documented_resources_match_the_crd_schemas() -> None:
-    from curve_operator.controllers.cluster.parse_spec import interpret
+    from curve_operator.controllers.cluster.parse_spec import parse_cluster
 
     count = 0
     for block in yaml_blocks():
@@ -392,7 +392,7 @@ def test_documented_resources_match_the_crd_schemas() -> None:
                 continue
             jsonschema.validate(document, cluster_schema())
             resource = {**document, "metadata": {**document["metadata"], "uid": "0"}}
-            assert not interpret(resource, default_image="curve:0").problems, block.where
+            assert not parse_cluster(resource, default_image="curve:0").problems, block.where
             count += 1
     assert count >= 2
 
@@ -424,7 +424,7 @@ def merged(defaults: Any, own: Any) -> Any:
 def test_documented_chart_values_match_the_chart_schemas() -> None:
     import json
 
-    from curve_operator.controllers.cluster.parse_spec import interpret
+    from curve_operator.controllers.cluster.parse_spec import parse_cluster
 
     count = 0
     for block in yaml_blocks():
@@ -438,7 +438,7 @@ def test_documented_chart_values_match_the_chart_schemas() -> None:
             continue
         resource = {"metadata": {"name": "curve", "namespace": "curve-system", "uid": "0"}, "spec": values["spec"]}
         jsonschema.validate({"spec": values["spec"]}, cluster_schema())
-        assert not interpret(resource, default_image="curve:0").problems, block.where
+        assert not parse_cluster(resource, default_image="curve:0").problems, block.where
         count += 1
     assert count >= 2
 

@@ -14,7 +14,7 @@ import yaml
 from curve_csi.block.parameters import KNOWN as BLOCK_PARAMETERS
 from curve_csi.fs.parameters import KNOWN as FS_PARAMETERS
 from curve_operator.api.kinds import ALL
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from tests.unit.docs.documents import ROOT
 from tests.unit.docs.test_commands_and_yaml import chart_values, cluster_schema, merged
 
@@ -46,7 +46,7 @@ def check_custom_resource(resource: dict[str, Any]) -> None:
     kind.spec.model_validate(resource["spec"])
     if kind.kind == "CurveCluster":
         stored = {**resource, "metadata": {**resource["metadata"], "uid": "0"}}
-        assert not interpret(stored, default_image="curve:0").problems
+        assert not parse_cluster(stored, default_image="curve:0").problems
 
 
 @pytest.mark.parametrize("path", MANIFESTS, ids=relative_name)

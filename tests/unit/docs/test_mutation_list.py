@@ -17,5 +17,5 @@ def rows(text: str) -> list[tuple[str, str, str]]:
 def test_documented_mutations_match_the_registry(monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.simulation.mutations.registry import all_mutations
 
-    expected = [(one.name, one.what, one.check) for one in all_mutations()]
+    expected = [(one.name, one.description, one.check) for one in all_mutations()]
     assert sorted(rows((ROOT / "docs" / "development" / "simulation.md").read_text())) == sorted(expected)

@@ -21,8 +21,8 @@ from curve_storage.mds.config import MdsConfig
 from curve_storage.volumehost.config import VolumeHostConfig
 from tests.unit.docs.documents import ROOT
 
-FOLDER = ROOT / "examples" / "systemd"
-UNITS = sorted(FOLDER.glob("*.service"))
+DIRECTORY = ROOT / "examples" / "systemd"
+UNITS = sorted(DIRECTORY.glob("*.service"))
 INSTALLED = "/opt/curve/bin/"
 PAGE = (ROOT / "docs" / "how-to" / "install-without-kubernetes.md").read_text()
 DEPENDENCIES = ("Requires", "Requisite", "BindsTo", "PartOf", "Upholds", "Conflicts")
@@ -91,7 +91,7 @@ def test_units_pass_systemd_analyze_verify(path: Path, tmp_path: Path) -> None:
 
 
 def test_stopping_the_volume_host_leaves_keeper_and_data_processes_running() -> None:
-    host, keeper = unit(FOLDER / "curve-volumehost.service"), unit(FOLDER / "curve-keeper.service")
+    host, keeper = unit(DIRECTORY / "curve-volumehost.service"), unit(DIRECTORY / "curve-keeper.service")
     service = host["Service"]
     assert service["KillMode"] == "process", "else systemd ends the processes that serve the volumes"
     assert service["OOMPolicy"] == "continue", "else one of them being killed stops all"
@@ -104,7 +104,7 @@ def test_stopping_the_volume_host_leaves_keeper_and_data_processes_running() -> 
 
 @pytest.mark.parametrize("name", ["curve-keeper", "curve-volumehost"])
 def test_node_units_run_as_root_in_the_host_mount_namespace(name: str) -> None:
-    service = unit(FOLDER / f"{name}.service")["Service"]
+    service = unit(DIRECTORY / f"{name}.service")["Service"]
     assert "User" not in service, "mounting needs root"
     assert not [key for key in service if key in NAMESPACING]
 
@@ -128,17 +128,17 @@ def test_units_restart_except_after_a_configuration_error(path: Path) -> None:
     ],
 )  # fmt: skip
 def test_configuration_files_are_valid(name: str, model: type[BaseModel]) -> None:
-    load(model, FOLDER / name, {})
+    load(model, DIRECTORY / name, {})
     assert "install -m 0644 examples/systemd/*.yaml /etc/curve/" in PAGE
 
 
 def test_guide_lists_every_unit_and_paths_match_the_configuration() -> None:
     for path in UNITS:
         assert f"`{path.name}`" in PAGE and "examples/systemd/*.service /etc/systemd/system/" in PAGE
-    keeper = words(FOLDER / "curve-keeper.service")[-1]
-    host = load(VolumeHostConfig, FOLDER / "volumehost.yaml", {})
+    keeper = words(DIRECTORY / "curve-keeper.service")[-1]
+    host = load(VolumeHostConfig, DIRECTORY / "volumehost.yaml", {})
     assert Path(keeper) == host.keeper
-    chunkserver = unit(FOLDER / "curve-chunkserver@.service")
+    chunkserver = unit(DIRECTORY / "curve-chunkserver@.service")
     disk = chunkserver["Service"]["ReadWritePaths"].replace("%i", "disk0")
-    assert load(ChunkServerConfig, FOLDER / "chunkserver-disk0.yaml", {}).data == Path(disk)
+    assert load(ChunkServerConfig, DIRECTORY / "chunkserver-disk0.yaml", {}).data == Path(disk)
     assert chunkserver["Unit"]["RequiresMountsFor"].replace("%i", "disk0") == disk

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from curve_storage.errors import Corruption, Fenced, NoSpace, NotFound
 from curve_storage.fuse import abi
-from curve_storage.fuse.buffers import Lease, SlabPool
-from curve_storage.fuse.dispatch import encode_attributes, encode_entries, error_number
-from curve_storage.fuse.handshake import MAX_WRITE, SessionFacts, negotiate
+from curve_storage.fuse.buffers import BufferLease, SlabPool
+from curve_storage.fuse.dispatch import encode_attributes, encode_entries, errno_for
+from curve_storage.fuse.handshake import MAX_WRITE, SessionParameters, negotiate
 from curve_storage.fuse.ops import Attributes, DirectoryEntry
 
 
@@ -39,7 +39,7 @@ def test_init_negotiates_features_that_both_sides_support() -> None:
         abi.Init.ASYNC_DIO | abi.Init.MAX_PAGES | abi.Init.INIT_EXT | abi.Init.HAS_RESEND | abi.Init.WRITEBACK_CACHE
     )
     facts, reply = negotiate(init_request(40, offered))
-    assert facts.resend and facts.minor == 40
+    assert facts.supports_resend and facts.minor == 40
     fields = abi.INIT_OUT.unpack(reply)
     granted = fields[3] | fields[10] << 32
     assert granted == facts.flags == int(offered & ~abi.Init.WRITEBACK_CACHE)
@@ -48,16 +48,16 @@ def test_init_negotiates_features_that_both_sides_support() -> None:
 
 def test_init_handles_an_older_kernel() -> None:
     facts, _ = negotiate(init_request(36, int(abi.Init.INIT_EXT | abi.Init.ASYNC_DIO)))
-    assert not facts.resend
+    assert not facts.supports_resend
     without_extension, _ = negotiate(init_request(34, int(abi.Init.ASYNC_DIO) | int(abi.Init.HAS_RESEND)))
-    assert not without_extension.resend, "flags2 means nothing without INIT_EXT"
+    assert not without_extension.supports_resend, "flags2 means nothing without INIT_EXT"
     with pytest.raises(OSError, match=r"7\.27"):
         negotiate(init_request(27, 0))
 
 
 def test_negotiated_settings_round_trip_through_the_keeper() -> None:
-    facts = SessionFacts(minor=41, flags=int(abi.Init.HAS_RESEND), max_write=MAX_WRITE)
-    assert SessionFacts.from_dict(facts.as_dict()) == facts
+    facts = SessionParameters(minor=41, flags=int(abi.Init.HAS_RESEND), max_write=MAX_WRITE)
+    assert SessionParameters.from_dict(facts.as_dict()) == facts
 
 
 def test_file_attributes_are_encoded_in_the_kernel_layout() -> None:
@@ -83,7 +83,7 @@ def test_directory_entries_are_whole_and_padded() -> None:
     ],
 )  # fmt: skip
 def test_exceptions_map_to_errno_values(error: Exception, number: int) -> None:
-    assert error_number(error) == number
+    assert errno_for(error) == number
 
 
 class TestSlabPool:
@@ -91,7 +91,7 @@ class TestSlabPool:
         pool = SlabPool(MAX_WRITE, 2)
         leases = []
         for _ in range(300):
-            assert pool.space() is not None
+            assert pool.next_buffer() is not None
             leases.append(pool.take(4096))
         addresses = {id(lease.data.obj) for lease in leases}
         assert len(addresses) == 2, "256 pages fit behind one another before the space left is too small"
@@ -99,20 +99,20 @@ class TestSlabPool:
     def test_exhausted_buffer_pool_recovers_after_release(self) -> None:
         pool = SlabPool(MAX_WRITE, 2)
         leases = []
-        while pool.space() is not None:
+        while pool.next_buffer() is not None:
             leases.append(pool.take(MAX_WRITE))
         assert len(leases) == 4
         leases.pop().release()
-        assert pool.space() is None, "the slab is shared with another request"
+        assert pool.next_buffer() is None, "the slab is shared with another request"
         leases.pop().release()
-        assert pool.space() is not None
+        assert pool.next_buffer() is not None
 
     @given(st.lists(st.tuples(st.integers(1, MAX_WRITE), st.booleans(), st.randoms()), max_size=120))
     def test_no_two_live_leases_overlap(self, steps: list[tuple[int, bool, object]]) -> None:
         pool = SlabPool(MAX_WRITE, 3)
-        live: list[tuple[Lease, bytes]] = []
+        live: list[tuple[BufferLease, bytes]] = []
         for number, (size, release, chooser) in enumerate(steps):
-            if pool.space() is not None:
+            if pool.next_buffer() is not None:
                 lease = pool.take(size)
                 assert len(lease.data) == size
                 mark = number.to_bytes(4, "little")
@@ -127,5 +127,5 @@ class TestSlabPool:
         for lease, _ in live:
             lease.release()
         for _ in range(6):
-            assert pool.space() is not None
+            assert pool.next_buffer() is not None
             pool.take(MAX_WRITE)

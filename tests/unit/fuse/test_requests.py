@@ -13,7 +13,7 @@ from curve_storage.clock import ManualClock
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Attributes, Operations
 from curve_storage.fuse.request import Request
-from curve_storage.fuse.session import Session
+from curve_storage.fuse.session import FuseSession
 
 
 class Noting(Operations):
@@ -46,13 +46,13 @@ def frame(opcode: int, unique: int, node: int, body: bytes = b"", pid: int = 0) 
 async def test_resent_fuse_request_keeps_its_original_id(kernel: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = kernel
     ops = Noting()
-    session = Session(theirs.fileno(), ops, clock=ManualClock())
+    session = FuseSession(theirs.fileno(), ops, clock=ManualClock())
     session.start()
     for unique in (8, 8 | abi.RESEND_BIT):
         ours.send(frame(abi.Opcode.GETATTR, unique, 5, bytes(16), pid=77))
         answer = await asyncio.wait_for(asyncio.get_running_loop().sock_recv(ours, 4096), 30)
         assert abi.OUT_HEADER.unpack_from(answer) == (len(answer), 0, unique), "the kernel waits for its own number"
-    asked = [(each.unique, each.repeated, each.uid, each.gid, each.pid) for each in ops.asked]
+    asked = [(each.fuse_request_id, each.resent, each.uid, each.gid, each.pid) for each in ops.asked]
     assert asked == [(8, False, 1000, 100, 77), (8, True, 1000, 100, 77)]
     session.stop_reading()
 
@@ -60,7 +60,7 @@ async def test_resent_fuse_request_keeps_its_original_id(kernel: tuple[socket.so
 async def test_forget_and_batch_forget_are_both_delivered(kernel: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = kernel
     ops = Noting()
-    session = Session(theirs.fileno(), ops, clock=ManualClock())
+    session = FuseSession(theirs.fileno(), ops, clock=ManualClock())
     session.start()
     ours.send(frame(abi.Opcode.FORGET, 2, 5, abi.FORGET_IN.pack(3)))
     several = b"".join(abi.FORGET_ONE.pack(node, node * 10) for node in range(6, 9))

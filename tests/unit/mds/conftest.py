@@ -17,12 +17,12 @@ from curve_storage.errors import NotLeader, Unavailable
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds import health
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.store import MemoryStore
-from curve_storage.mds.topology.heartbeat import Answer, Order, OrderKind
-from curve_storage.mds.topology.metadata_version import Mark
+from curve_storage.mds.topology.heartbeat import HeartbeatResult, Order, OrderKind
+from curve_storage.mds.topology.metadata_version import MetadataMark
 from curve_storage.mds.topology.registry import Registration
-from curve_storage.mds.view.reports import Beat, Replica
+from curve_storage.mds.view.reports import ReplicaReport, ServerReport
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
 from curve_storage.wire.messages import MessageType, split_group
 
@@ -55,9 +55,9 @@ class Disk:
         self.up = True
         self.used = 0
         self.kind = 0
-        self.mark = Mark()
-        self.state = Beat(level=LEVEL)
-        self.replicas: dict[tuple[int, int], Replica] = {}
+        self.mark = MetadataMark()
+        self.state = ServerReport(level=LEVEL)
+        self.replicas: dict[tuple[int, int], ReplicaReport] = {}
 
     async def register(self) -> None:
         record = await self.cluster.term.topology.register(
@@ -77,7 +77,7 @@ class Disk:
         )
         self.id, self.secret = record.id, record.secret
 
-    async def beat(self, *, full: bool = True, obey: bool = True) -> Answer:
+    async def beat(self, *, full: bool = True, obey: bool = True) -> HeartbeatResult:
         answer = await self.cluster.term.heartbeats.report(
             self.id,
             self.secret,
@@ -133,14 +133,14 @@ class MiniCluster:
         self.before_frame: Callable[[int, tuple[int, int]], None] = lambda kind, key: None
         self.term_number = 0
 
-    async def lead(self, *, background: bool = False, settled: Callable[[], Any] | None = None) -> Term:
+    async def lead(self, *, background: bool = False, settled: Callable[[], Any] | None = None) -> LeaderTerm:
         """Start a new MDS leader that knows only the persisted state."""
         if self.term_number:
             self.store.leader = False
             self.term.close()
         self.term_number += 1
         self.store = MemoryStore(self.pairs)
-        self.term = Term(
+        self.term = LeaderTerm(
             self.config,
             self.clock,
             self.store,
@@ -148,7 +148,7 @@ class MiniCluster:
             self,
             rng=random.Random(self.term_number),
             on_event=lambda event, fields: self.events.append((event, fields)),
-            settled=settled,
+            wait_for_leadership=settled,
         )
         await self.term.start(background=background)
         return self.term
@@ -179,7 +179,9 @@ class MiniCluster:
             for key, holders in self.holders.items():
                 if disk.id in holders and key in self.groups:
                     epoch, members, leader = self.groups[key]
-                    disk.replicas[key] = Replica(leader=leader == disk.id, term=epoch, epoch=epoch, voters=members)
+                    disk.replicas[key] = ReplicaReport(
+                        leader=leader == disk.id, term=epoch, epoch=epoch, voters=members
+                    )
 
     def lose(self, disk: Disk) -> None:
         """Take a chunkserver offline and move its leaderships to other members."""
@@ -209,14 +211,14 @@ class MiniCluster:
         """Run heartbeats and scheduler rounds until no operation is running."""
         for _ in range(rounds):
             await self.beats()
-            if not self.term.scheduling.round() and not self.term.core.operators.running:
+            if not self.term.scheduler_loop.run_once() and not self.term.context.operations.running:
                 await self.beats()
                 return
 
     def words(self) -> tuple[str, list[str]]:
         """Return the cluster health and its reason codes."""
-        reasons = health.judge(self.term.core)
-        return health.word(reasons), [reason.code for reason in reasons]
+        reasons = health.evaluate(self.term.context)
+        return health.overall_health(reasons), [reason.code for reason in reasons]
 
     async def with_pool(self, disks: int = 3, copysets: int = 6, capacity: int = 100 * GiB, **more: int) -> None:
         await self.add_disks(disks, capacity=capacity)

@@ -9,10 +9,10 @@ import pytest
 
 from curve_storage import proto
 from curve_storage.errors import PermissionDenied, Unauthenticated
-from curve_storage.mds.api.authorization import RULES, admit
-from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, Role, identify
+from curve_storage.mds.api.authorization import RULES, authorize
+from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, CallerRole, identify
 
-NODE = Caller(Role.NODE, "n1.example.com")
+NODE = Caller(CallerRole.NODE, "n1.example.com")
 
 
 def test_every_call_of_the_mds_has_a_rule() -> None:
@@ -25,10 +25,10 @@ def test_every_call_of_the_mds_has_a_rule() -> None:
 
 @pytest.mark.parametrize("caller", [NODE, SERVER])
 def test_method_without_rule_requires_administrator(caller: Caller) -> None:
-    assert admit(ADMINISTRATOR, "/curve.mds.v1.Admin/New", None) == ADMINISTRATOR
+    assert authorize(ADMINISTRATOR, "/curve.mds.v1.Admin/New", None) == ADMINISTRATOR
     for peer, on_behalf in ((caller, None), (ADMINISTRATOR, caller.uri)):
         with pytest.raises(PermissionDenied, match="does not allow New"):
-            admit(peer, "/curve.mds.v1.Admin/New", on_behalf)
+            authorize(peer, "/curve.mds.v1.Admin/New", on_behalf)
 
 
 @pytest.mark.parametrize(

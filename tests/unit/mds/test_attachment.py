@@ -20,7 +20,7 @@ from curve_storage.errors import (
     PermissionDenied,
     Unavailable,
 )
-from curve_storage.mds.view.reports import Online
+from curve_storage.mds.view.reports import OnlineState
 from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
 from curve_storage.wire.messages import MessageType
 
@@ -61,11 +61,11 @@ async def test_fencing_reaches_every_copyset_before_the_answer(pooled: Cluster) 
     await attach(pooled, "/a", "n1")
     opened = await open_(pooled, "/a")
     await allocate(pooled, opened)
-    used = set(pooled.term.core.tables.volume_copysets[made.id])
+    used = set(pooled.term.context.tables.volume_copysets[made.id])
     assert len(used) == 6 and not pooled.fences()  # epoch 1 needs no fence
 
     stored: list[int] = []
-    pooled.before_frame = lambda kind, key: stored.append(pooled.term.core.tables.entries[made.id].epoch)
+    pooled.before_frame = lambda kind, key: stored.append(pooled.term.context.tables.entries[made.id].epoch)
     taken = await attach(pooled, "/a", "n2", force=True)
     assert set(pooled.fences()) == {(made.id, 2, key) for key in used}
     assert set(stored) == {2}  # the epoch was durable before the first frame left
@@ -93,7 +93,7 @@ async def test_fence_without_quorum_names_copyset_and_completes_on_retry(pooled:
     assert caught.value.todo
     # The epoch has grown, and nobody gets in before the fence is complete, not even after a change of leader.
     await pooled.lead()
-    assert pooled.term.core.tables.entries[made.id].epoch == 2
+    assert pooled.term.context.tables.entries[made.id].epoch == 2
     with pytest.raises(Unavailable):
         await open_(pooled, "/a")
     with pytest.raises(Fenced):
@@ -116,7 +116,7 @@ async def test_a_new_copyset_is_fenced_before_its_first_segment(pooled: Cluster)
     opened = await open_(pooled, "/a")
     assert not pooled.fences()
     present: list[int] = []
-    pooled.before_frame = lambda kind, key: present.append(len(pooled.term.core.tables.segments.get(made.id, ())))
+    pooled.before_frame = lambda kind, key: present.append(len(pooled.term.context.tables.segments.get(made.id, ())))
     await allocate(pooled, opened)
     assert len(pooled.fences()) == 6 and set(present) == {0}
     await allocate(pooled, opened, GiB)
@@ -221,14 +221,14 @@ async def test_mds_pause_does_not_count_towards_liveness_timeouts(pooled: Cluste
     await pooled.term.namespace.create_volume("/a", GiB)
     await open_(pooled, "/a")
     await pooled.beats(1)
-    monitor, presence = pooled.term.core.monitor, pooled.term.presence
+    monitor, presence = pooled.term.context.monitor, pooled.term.node_liveness
     await pooled.term.namespace.create_volume("/b", GiB)
     await pooled.term.attachments.attach("/b", 0, node="n1", read_only=False, force=False, timeout=5)
-    presence.hear("n1")
+    presence.record_contact("n1")
     pooled.clock.advance(31)
     pooled.term.resume(30)
     assert presence.holders()["n1"].silent == pytest.approx(1)
-    assert {monitor.online(each, pooled.clock.monotonic()) for each in monitor.servers} == {Online.ONLINE}
+    assert {monitor.online(each, pooled.clock.monotonic()) for each in monitor.servers} == {OnlineState.ONLINE}
     assert not await pooled.term.sessions.expire()
     pooled.clock.advance(30)
     assert await pooled.term.sessions.expire()
@@ -253,13 +253,13 @@ async def test_segment_allocation_is_idempotent_and_balanced(pooled: Cluster) ->
     second = await allocate(pooled, opened, 2 * GiB)
     ids = [chunk for segment in (both[0], second) for chunk, _ in segment.chunks()]
     assert len(set(ids)) == 2 * CHUNKS_PER_SEGMENT
-    tally = pooled.term.core.tables.chunks_in
+    tally = pooled.term.context.tables.chunks_in
     assert sum(tally.values()) == 2 * CHUNKS_PER_SEGMENT
     assert max(tally.values()) - min(tally.values()) <= 2
     with pytest.raises(OutOfRange):
         await allocate(pooled, opened, 3 * GiB)
     entry = pooled.term.namespace.find_volume("/a", 0)
-    assert pooled.term.core.tables.allocated(entry.id) == 2 * GiB
+    assert pooled.term.context.tables.allocated(entry.id) == 2 * GiB
 
 
 @pytest.mark.parametrize("width", [1, 4])
@@ -304,18 +304,18 @@ async def test_deallocated_segments_are_deleted_with_the_volume(pooled: Cluster)
     first = await allocate(pooled, opened)
     for _ in range(2):  # repeated
         await term.segments.deallocate(made.id, 0, session=opened.session.id, epoch=1)
-    assert term.segments.get(made.id, 0) is None and term.core.tables.allocated(made.id) == 0
+    assert term.segments.get(made.id, 0) is None and term.context.tables.allocated(made.id) == 0
     again = await allocate(pooled, opened)
     ids = [{chunk for chunk, _ in segment.chunks()} for segment in (first, again)]
     assert not ids[0] & ids[1]
     # No delete may be sent while the volume exists, because that would fence its writers.
-    assert await term.cleaner.round() == 0 and not pooled.frames
+    assert await term.garbage_collector.run_once() == 0 and not pooled.frames
     await term.attachments.close(made.id, opened.session.id)
     await term.namespace.delete("/a", 0, force=True)
-    assert await term.cleaner.round() == 1
+    assert await term.garbage_collector.run_once() == 1
     deleted = {c for kind, _, body in pooled.frames if kind == MessageType.DELETE_VOLUME for c in body["chunks"]}
     assert deleted == ids[0] | ids[1]
-    assert not term.core.tables.freed
+    assert not term.context.tables.freed
 
 
 async def test_removal_waits_for_the_copysets_and_then_frees(pooled: Cluster) -> None:
@@ -327,18 +327,18 @@ async def test_removal_waits_for_the_copysets_and_then_frees(pooled: Cluster) ->
     for disk in pooled.disks:
         disk.up = False
     await term.namespace.delete("/a", 0, force=True)
-    assert await term.cleaner.round() == 0
-    assert term.core.tables.allocated(made.id) == 2 * GiB
-    assert made.id in term.cleaner.waiting
+    assert await term.garbage_collector.run_once() == 0
+    assert term.context.tables.allocated(made.id) == 2 * GiB
+    assert made.id in term.garbage_collector.blocked
     for disk in pooled.disks:
         disk.up = True
     await pooled.lead()  # the removal is taken up by the next leader
     await pooled.beats(1)
-    assert await pooled.term.cleaner.round() == 1
+    assert await pooled.term.garbage_collector.run_once() == 1
     deleted = {c for kind, _, body in pooled.frames if kind == MessageType.DELETE_VOLUME for c in body["chunks"]}
     assert deleted == {chunk for s in segments for chunk, _ in s.chunks()}
-    assert made.id not in pooled.term.core.tables.entries
-    assert not pooled.term.core.tables.chunks_in
+    assert made.id not in pooled.term.context.tables.entries
+    assert not pooled.term.context.tables.chunks_in
     assert not [key for key in pooled.pairs if f"{made.id:016x}" in key]
 
 
@@ -415,5 +415,5 @@ async def test_invalid_session_id_is_rejected_without_losing_leadership(pooled: 
 async def test_unencodable_record_does_not_end_leadership(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", GiB)
     with pytest.raises(OverflowError):
-        await pooled.term.core.state.commit(replace(made, generation=1 << 64))
+        await pooled.term.context.state.commit(replace(made, generation=1 << 64))
     await pooled.term.namespace.create_volume("/b", GiB)

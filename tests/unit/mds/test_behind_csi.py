@@ -17,14 +17,14 @@ from curve_csi.block.controller import ControllerService
 from curve_csi.kube.nodes import FixedNodes
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
-from curve_csi.server.interceptor import RequestLog
+from curve_csi.server.interceptor import CsiInterceptor
 from curve_storage.clock import ManualClock
 from curve_storage.mds.api.cluster_service import add_services
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.units import GiB
 
 Cluster = Any  # conftest.MiniCluster
@@ -34,10 +34,10 @@ DRIVER = "block.csi.curve.io"
 class Leading:
     """A stub election in which this MDS is the only member and the leader."""
 
-    def __init__(self, term: Term, address: str) -> None:
+    def __init__(self, term: LeaderTerm, address: str) -> None:
         self._term, self._address = term, address
 
-    def term(self) -> Term:
+    def term(self) -> LeaderTerm:
         return self._term
 
     def leader(self) -> tuple[str, str]:
@@ -83,7 +83,7 @@ def clock() -> ManualClock:
 
 @pytest.fixture
 async def driver(pooled: Cluster, tmp_path: Path) -> AsyncIterator[Driver]:
-    back, front = make_server(), make_server(interceptors=[RequestLog()])
+    back, front = create_server(), create_server(interceptors=[CsiInterceptor()])
     address = f"unix:{tmp_path / 'mds.sock'}"
     add_services(back, Leading(pooled.term, address))
     listen(back, address)
@@ -107,7 +107,7 @@ async def driver(pooled: Cluster, tmp_path: Path) -> AsyncIterator[Driver]:
 async def test_reported_capacity_is_what_can_be_created(
     driver: Driver, pooled: Cluster, over_provisioning: float
 ) -> None:
-    core = pooled.term.core
+    core = pooled.term.context
     core.config = core.config.model_copy(update={"over_provisioning": over_provisioning})
     await driver.create("first", 7 * GiB)
     for name in ("second", "third"):
@@ -135,8 +135,8 @@ async def test_oversized_expansion_can_be_retried_with_smaller_size(driver: Driv
 async def test_command_in_attach_error_releases_volume_from_lost_node(driver: Driver, pooled: Cluster) -> None:
     volume = await driver.create("held", GiB)
     first = await driver.attach(volume, "n1")
-    entry = next(e for e in pooled.term.core.tables.entries.values() if e.name == "held")
-    await pooled.term.core.state.commit(msgspec.structs.replace(entry, generation=1))  # opened for writing there
+    entry = next(e for e in pooled.term.context.tables.entries.values() if e.name == "held")
+    await pooled.term.context.state.commit(msgspec.structs.replace(entry, generation=1))  # opened for writing there
     with pytest.raises(aio.AioRpcError) as refused:
         await driver.attach(volume, "n2")
     assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION

@@ -9,7 +9,7 @@ import pytest
 
 from curve_storage.clock import ManualClock
 from curve_storage.mds import health
-from curve_storage.mds.view.cluster_time import CommonTime, agreed
+from curve_storage.mds.view.cluster_time import ClusterClock, majority_offset
 from curve_storage.units import GiB
 
 YEAR_MS = 365 * 86_400_000
@@ -24,18 +24,18 @@ Cluster = Any
     ],
 )  # fmt: skip
 def test_clock_correction_requires_majority(offsets: list[float], correction: float) -> None:
-    assert agreed(offsets) == correction
+    assert majority_offset(offsets) == correction
 
 
 def test_clock_majority_is_counted_over_all_servers() -> None:
     own = ManualClock()
-    time = CommonTime(own)
-    time.hear("s1", own.wall() + 7200, lambda: 3)
+    time = ClusterClock(own)
+    time.record_sample("s1", own.wall() + 7200, lambda: 3)
     assert time.correction == 0
-    time.hear("s2", own.wall() + 7200, lambda: 3)
+    time.record_sample("s2", own.wall() + 7200, lambda: 3)
     assert time.correction == 7200
     own.advance(601)
-    time.hear("s3", own.wall(), lambda: 3)
+    time.record_sample("s3", own.wall(), lambda: 3)
     assert time.correction == 7200, "the others were silent: what they said still holds"
 
 
@@ -47,23 +47,23 @@ def test_clock_correction_is_recomputed_once_per_second_in_large_cluster() -> No
         looks += 1
         return 1000
 
-    time = CommonTime(own)
+    time = ClusterClock(own)
     for number in range(1000):
-        time.hear(f"s{number}", own.wall() + 7200, count)
+        time.record_sample(f"s{number}", own.wall() + 7200, count)
     assert looks < 50
     own.advance(1)
-    time.hear("s0", own.wall() + 7200, count)
+    time.record_sample("s0", own.wall() + 7200, count)
     assert time.correction == 7200
 
 
 def test_stale_clock_reports_are_ignored() -> None:
     own = ManualClock()
-    time = CommonTime(own)
-    time.hear("s1", own.wall() + 7200)
-    assert time.wall() == own.wall() + 7200 and time.wrong() == {"": -7200}
+    time = ClusterClock(own)
+    time.record_sample("s1", own.wall() + 7200)
+    assert time.wall() == own.wall() + 7200 and time.skewed_servers() == {"": -7200}
     own.advance(601)
-    time.hear("s2", own.wall())
-    assert time.wall() == own.wall() and not time.wrong()
+    time.record_sample("s2", own.wall())
+    assert time.wall() == own.wall() and not time.skewed_servers()
 
 
 async def tell(cluster: Cluster, ahead_ms: int, disks: Any = None) -> None:
@@ -79,18 +79,18 @@ async def test_an_mds_that_is_a_year_ahead_does_not_empty_the_recycle_bin(pooled
     await pooled.term.namespace.delete("/a", 0, force=False)
     pooled.clock.ahead = YEAR_MS / 1000  # the next leader's
     await pooled.lead()
-    await pooled.term.cleaner.round()
-    assert volume.id in pooled.term.core.tables.entries, "before any chunkserver was heard"
+    await pooled.term.garbage_collector.run_once()
+    assert volume.id in pooled.term.context.tables.entries, "before any chunkserver was heard"
     for _ in range(2):
         await tell(pooled, -YEAR_MS)
-        await pooled.term.cleaner.round()
-    assert volume.id in pooled.term.core.tables.entries
-    (reason,) = health.judge(pooled.term.core)
+        await pooled.term.garbage_collector.run_once()
+    assert volume.id in pooled.term.context.tables.entries
+    (reason,) = health.evaluate(pooled.term.context)
     assert reason.code == "clock_wrong" and "leading MDS (m1) is 31536000 s ahead" in reason.message
     pooled.clock.advance(pooled.config.recycle_retention + 1)
     await tell(pooled, -YEAR_MS)
-    await pooled.term.cleaner.round()
-    assert volume.id not in pooled.term.core.tables.entries, "its time is up by the others' clocks"
+    await pooled.term.garbage_collector.run_once()
+    assert volume.id not in pooled.term.context.tables.entries, "its time is up by the others' clocks"
 
 
 async def test_chunkservers_receive_cluster_time_once_it_is_known(pooled: Cluster) -> None:
@@ -107,9 +107,9 @@ async def test_chunkservers_receive_cluster_time_once_it_is_known(pooled: Cluste
 async def test_the_status_names_the_server_whose_clock_is_wrong(pooled: Cluster) -> None:
     await tell(pooled, 0)
     await tell(pooled, 7_200_000, pooled.disks[1:2])
-    (reason,) = health.judge(pooled.term.core)
+    (reason,) = health.evaluate(pooled.term.context)
     assert reason.code == "clock_wrong" and "server server-2 is 7200 s ahead of the others" in reason.message
-    assert pooled.term.core.time.correction == 0
+    assert pooled.term.context.time.correction == 0
 
 
 async def test_the_first_upgraded_chunkserver_does_not_set_the_time_of_all(pooled: Cluster) -> None:
@@ -118,9 +118,9 @@ async def test_the_first_upgraded_chunkserver_does_not_set_the_time_of_all(poole
     await pooled.term.namespace.delete("/a", 0, force=False)
     await pooled.beats()
     await tell(pooled, YEAR_MS, pooled.disks[2:])
-    await pooled.term.cleaner.round()
-    assert volume.id in pooled.term.core.tables.entries, "it is in the recycle bin for its time"
-    assert pooled.term.core.time.correction == 0
+    await pooled.term.garbage_collector.run_once()
+    assert volume.id in pooled.term.context.tables.entries, "it is in the recycle bin for its time"
+    assert pooled.term.context.time.correction == 0
 
 
 async def test_recycle_bin_is_not_purged_while_clocks_disagree(pooled: Cluster) -> None:
@@ -131,5 +131,5 @@ async def test_recycle_bin_is_not_purged_while_clocks_disagree(pooled: Cluster) 
     await pooled.lead()
     pooled.clock.advance(60.0)
     await tell(pooled, -YEAR_MS, pooled.disks[:1])
-    await pooled.term.cleaner.round()
-    assert volume.id in pooled.term.core.tables.entries
+    await pooled.term.garbage_collector.run_once()
+    assert volume.id in pooled.term.context.tables.entries

@@ -12,7 +12,7 @@ import pytest
 from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.view.builder import READWRITE
 from curve_storage.proto import mds_pb2
-from curve_storage.replica_server.disk.metadata_version import MetadataMark
+from curve_storage.replica_server.disk.metadata_version import MetadataVersionFile
 
 Cluster = Any
 HOUR = 3_600_000
@@ -62,10 +62,10 @@ async def test_clock_errors_neither_trigger_nor_hide_rollback_detection(
             if not day:
                 file.write_bytes(b"rotten")
                 continue
-            mark = MetadataMark(file, io)
+            mark = MetadataVersionFile(file, io)
             await at(pooled, day * DAY, mark.kept_ms)
             await disk.register()
-            await mark.keep(mds_pb2.MetadataMark(term=1), day * DAY)
+            await mark.store(mds_pb2.MetadataMark(term=1), day * DAY)
             await at(pooled, day * DAY, mark.kept_ms)
             await disk.beat()
     await disk.register()

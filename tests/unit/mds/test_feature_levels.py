@@ -10,11 +10,11 @@ import pytest
 from curve_storage.errors import FailedPrecondition, NewerVersion, Unavailable
 from curve_storage.feature_level import LEVEL, Feature, FeatureLevel
 from curve_storage.mds import health
-from curve_storage.mds.feature_level import Levels
+from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import LevelRecord
 from curve_storage.mds.topology.registry import Registration
-from curve_storage.mds.view.builder import Groups
-from curve_storage.mds.view.reports import Beat
+from curve_storage.mds.view.builder import LazyCopysetViews
+from curve_storage.mds.view.reports import ServerReport
 
 DAY = 86400.0
 
@@ -26,8 +26,8 @@ async def registered(cluster: object, levels: list[int]) -> None:
         )
 
 
-def levels_of(cluster: object, members: Mapping[str, int]) -> Levels:
-    return Levels(cluster.term.core, lambda: members)  # type: ignore[attr-defined]
+def levels_of(cluster: object, members: Mapping[str, int]) -> FeatureLevelManager:
+    return FeatureLevelManager(cluster.term.context, lambda: members)  # type: ignore[attr-defined]
 
 
 async def pass_time(cluster: object, work: Callable[[], object], seconds: float, step: float = 600.0) -> None:
@@ -40,36 +40,36 @@ async def test_level_rises_a_day_after_the_last_daemon_was_upgraded(cluster) -> 
     await registered(cluster, [LEVEL, LEVEL, 0])
     members = {"m1": LEVEL, "m2": 0}
     levels = levels_of(cluster, members)
-    await pass_time(cluster, levels.round, 3 * DAY)
-    assert cluster.term.core.tables.level == 1
+    await pass_time(cluster, levels.run_once, 3 * DAY)
+    assert cluster.term.context.tables.level == 1
     assert "MDS m2, chunkserver 3 (s3)" in levels.note()
     with pytest.raises(FailedPrecondition, match="not supported by MDS m2"):
         await levels.raise_now()
     members["m2"] = LEVEL
-    await pass_time(cluster, levels.round, DAY)
-    assert cluster.term.core.tables.level == 1, "one chunkserver has not come back yet"
+    await pass_time(cluster, levels.run_once, DAY)
+    assert cluster.term.context.tables.level == 1, "one chunkserver has not come back yet"
     await registered(cluster, [LEVEL, LEVEL, LEVEL])
-    await pass_time(cluster, levels.round, DAY - 3600)
-    assert cluster.term.core.tables.level == 1
+    await pass_time(cluster, levels.run_once, DAY - 3600)
+    assert cluster.term.context.tables.level == 1
     assert "until then a rollback to the previous release is possible" in levels.note()
-    await pass_time(cluster, levels.round, 2 * 3600)
-    assert cluster.term.core.tables.level == LEVEL
-    assert levels.note() == "" and levels.prospect() is None
+    await pass_time(cluster, levels.run_once, 2 * 3600)
+    assert cluster.term.context.tables.level == LEVEL
+    assert levels.note() == "" and levels.pending_level() is None
 
 
 async def test_level_countdown_survives_failover_except_via_old_release(cluster) -> None:  # type: ignore[no-untyped-def]
     await registered(cluster, [LEVEL])
     members = {"m1": LEVEL}
-    await pass_time(cluster, levels_of(cluster, members).round, DAY / 2)
+    await pass_time(cluster, levels_of(cluster, members).run_once, DAY / 2)
     await cluster.lead()
     levels = levels_of(cluster, members)
-    await levels.round()
-    assert levels.prospect().left == pytest.approx(DAY / 2, abs=DAY / 20)  # type: ignore[union-attr]
+    await levels.run_once()
+    assert levels.pending_level().left == pytest.approx(DAY / 2, abs=DAY / 20)  # type: ignore[union-attr]
     await cluster.lead()  # this one does not look at levels, as release 0.1
     await cluster.lead()
     levels = levels_of(cluster, members)
-    await levels.round()
-    assert levels.prospect().left == DAY  # type: ignore[union-attr]
+    await levels.run_once()
+    assert levels.pending_level().left == DAY  # type: ignore[union-attr]
 
 
 async def test_level_can_be_held_back_and_raised_by_hand(cluster) -> None:  # type: ignore[no-untyped-def]
@@ -77,21 +77,21 @@ async def test_level_can_be_held_back_and_raised_by_hand(cluster) -> None:  # ty
     with pytest.raises(Unavailable, match="not discovered the other MDSs"):
         await levels_of(cluster, {}).raise_now()
     levels = levels_of(cluster, {"m1": LEVEL})
-    await cluster.term.scheduling.switch("level", False)
-    await pass_time(cluster, levels.round, 3 * DAY)
-    assert cluster.term.core.tables.level == 1 and "increase is disabled" in levels.note()
+    await cluster.term.scheduler_loop.set_enabled("level", False)
+    await pass_time(cluster, levels.run_once, 3 * DAY)
+    assert cluster.term.context.tables.level == 1 and "increase is disabled" in levels.note()
     await levels.raise_now()
-    assert cluster.term.core.tables.level == LEVEL
+    assert cluster.term.context.tables.level == LEVEL
     await levels.raise_now()
     await cluster.lead()
-    assert cluster.term.core.tables.level == LEVEL, "it is stored"
+    assert cluster.term.context.tables.level == LEVEL, "it is stored"
 
 
 async def test_chunkserver_below_cluster_level_is_rejected_with_remedy(pooled) -> None:  # type: ignore[no-untyped-def]
     disk = pooled.disks[0]
-    disk.state = Beat()
+    disk.state = ServerReport()
     term = pooled.term
-    await term.core.state.commit(LevelRecord(level=LEVEL))
+    await term.context.state.commit(LevelRecord(level=LEVEL))
     with pytest.raises(
         FailedPrecondition, match=f"only feature level 1, but the cluster is at level {LEVEL}.*Upgrade it"
     ):
@@ -99,7 +99,13 @@ async def test_chunkserver_below_cluster_level_is_rejected_with_remedy(pooled) -
     with pytest.raises(FailedPrecondition, match="Upgrade it"):
         await disk.beat()
     answer = await term.heartbeats.report(
-        disk.id, disk.secret, address=disk.address, full=True, beat=Beat(level=LEVEL), replicas=(), mark=disk.mark
+        disk.id,
+        disk.secret,
+        address=disk.address,
+        full=True,
+        beat=ServerReport(level=LEVEL),
+        replicas=(),
+        mark=disk.mark,
     )
     assert answer.level == LEVEL
 
@@ -109,13 +115,13 @@ async def test_level_rises_with_the_first_pool_of_a_new_cluster(cluster, obstacl
     await registered(cluster, [LEVEL, LEVEL, 0 if obstacle == "old chunkserver" else LEVEL])
     levels = levels_of(cluster, {"m1": LEVEL, "m2": 0 if obstacle == "old MDS" else LEVEL})
     if obstacle == "disabled":
-        await cluster.term.scheduling.switch("level", False)
+        await cluster.term.scheduler_loop.set_enabled("level", False)
     await levels.raise_for_first_pool()
-    assert cluster.term.core.tables.level == (LEVEL if obstacle is None else 1)
+    assert cluster.term.context.tables.level == (LEVEL if obstacle is None else 1)
 
 
 async def test_mds_that_does_not_know_the_level_does_not_lead(cluster) -> None:  # type: ignore[no-untyped-def]
-    await cluster.term.core.state.commit(LevelRecord(level=LEVEL + 1))
+    await cluster.term.context.state.commit(LevelRecord(level=LEVEL + 1))
     with pytest.raises(
         NewerVersion, match=f"feature level {LEVEL + 1}, but this MDS supports only up to level {LEVEL}"
     ):
@@ -127,15 +133,15 @@ def test_features_are_disabled_below_their_level() -> None:
     assert not level.allows(Feature.STOP_AT_UNKNOWN)
     with pytest.raises(FailedPrecondition, match=r"feature level 2 is required .*, but the cluster is at level 1"):
         level.require(Feature.STOP_AT_UNKNOWN)
-    level.hear(2)
-    level.hear(0)  # an MDS of release 0.1
+    level.update(2)
+    level.update(0)  # an MDS of release 0.1
     assert level.allows(Feature.STOP_AT_UNKNOWN)
     assert max(feature.level for feature in Feature) == LEVEL
 
 
 async def test_halted_replicas_are_reported_and_not_made_leader(pooled) -> None:  # type: ignore[no-untyped-def]
-    core = pooled.term.core
-    assert health.counts(core).healthy == 6
+    core = pooled.term.context
+    assert health.count_copysets(core).healthy == 6
     disk = pooled.disks[0]
     why = "log entry 7: command 9 of format 1 is not known to this version"
     for key, replica in disk.replicas.items():
@@ -147,12 +153,12 @@ async def test_halted_replicas_are_reported_and_not_made_leader(pooled) -> None:
     disk.replicas = kept
     for each in pooled.disks:
         await each.beat(obey=False)
-    (reason,) = [reason for reason in health.judge(core) if reason.code == "replica_halted"]
+    (reason,) = [reason for reason in health.evaluate(core) if reason.code == "replica_halted"]
     assert f"6 replicas on chunkserver {disk.id}" in reason.message and "2025-12-17" in reason.message
     assert why in reason.message and "Upgrade that daemon" in reason.message
-    assert (health.counts(core).healthy, health.counts(core).available) == (0, 6)
+    assert (health.count_copysets(core).healthy, health.count_copysets(core).available) == (0, 6)
     assert not core.monitor.lost(next(iter(core.tables.copysets.values())), core.clock.monotonic()), (
         "nothing is rebuilt"
     )
-    groups = Groups(core.tables, core.monitor, core.clock.monotonic())
+    groups = LazyCopysetViews(core.tables, core.monitor, core.clock.monotonic())
     assert all(group.unreached == {disk.id} for group in groups.values()), "the scheduler of leaders passes over it"

@@ -16,10 +16,10 @@ from curve_storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-from curve_storage.mds.copyset_rpc import CopysetCaller, Target
+from curve_storage.mds.copyset_rpc import CopysetCaller, CopysetLocation
 from curve_storage.wire.messages import MessageType, group_id
 
-TARGET = Target({1: "a:1", 2: "b:1", 3: "c:1"}, 1)
+TARGET = CopysetLocation({1: "a:1", 2: "b:1", 3: "c:1"}, 1)
 
 
 class _Wire:
@@ -95,7 +95,7 @@ async def test_past_unreachability_does_not_trigger_leader_transfer() -> None:
                 raise NotLeader("another one leads", leader="1")
 
     leader = 1
-    caller = CopysetCaller(Wire(), lambda key: Target(TARGET.members, leader), clock)
+    caller = CopysetCaller(Wire(), lambda key: CopysetLocation(TARGET.members, leader), clock)
     await caller.fence(7, 2, [(1, 1)], 8.0)
     assert asked == [("a:1", MessageType.FENCE), ("b:1", MessageType.FENCE)]
     asked.clear()

@@ -15,7 +15,7 @@ MOUNT = pb.Mount(id=77, node="node1", path="/mnt")
 
 
 async def with_metaservers(cluster: Any) -> Any:
-    await cluster.term.core.state.commit(LevelRecord(level=LEVEL))
+    await cluster.term.context.state.commit(LevelRecord(level=LEVEL))
     await cluster.add_disks(3, kind=META)
     await cluster.term.topology.create_pool("files", copysets=2, kind=META)
     return cluster.term.filesystems
@@ -25,7 +25,7 @@ async def test_filesystem_create_reports_missing_prerequisites(cluster: Any) -> 
     known = cluster.term.filesystems
     with pytest.raises(FailedPrecondition, match="feature-level raise"):
         await known.create("a", "/store", {}, "")
-    await cluster.term.core.state.commit(LevelRecord(level=LEVEL))
+    await cluster.term.context.state.commit(LevelRecord(level=LEVEL))
     with pytest.raises(FailedPrecondition, match="no pool of metaservers"):
         await known.create("a", "/store", {}, "")
     for name, store in (("a/b", "/store"), ("", "/store"), ("a", ""), ("a", "relative"), ("a", "s3://")):
@@ -50,7 +50,7 @@ async def test_store_options_are_replaced_only_for_matching_filesystem(cluster: 
     known = await with_metaservers(cluster)
     first = await known.finish_creation((await known.create("a", "s3://b", {"region": "r", "key": "1"}, "")).id)
     await known.set_store_options(first.id, {"key": "2"})
-    assert known.ready("a").store_options == {"key": "2"}
+    assert known.find_ready("a").store_options == {"key": "2"}
     with pytest.raises(NotFound):
         await known.set_store_options(first.id + 1, {})
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from curve_storage.mds import health
 from curve_storage.mds.view.builder import PENDING, READWRITE
-from curve_storage.mds.view.reports import Online, Replica
+from curve_storage.mds.view.reports import OnlineState, ReplicaReport
 
 Cluster = Any
 
@@ -17,7 +17,7 @@ async def test_silent_chunkserver_is_reported_after_grace_period(pooled: Cluster
     await pooled.beats(11)
     word, codes = pooled.words()
     assert word == "unavailable" or "chunkserver_unstable" in codes
-    assert pooled.term.core.monitor.online(3, pooled.clock.monotonic()) is Online.UNSTABLE
+    assert pooled.term.context.monitor.online(3, pooled.clock.monotonic()) is OnlineState.UNSTABLE
 
 
 async def test_health_state_follows_chunkserver_failures(pooled: Cluster) -> None:
@@ -27,7 +27,7 @@ async def test_health_state_follows_chunkserver_failures(pooled: Cluster) -> Non
     await pooled.beats(6)
     word, codes = pooled.words()
     assert word == "unavailable" and codes[0] == "copyset_unavailable"
-    for reason in health.judge(pooled.term.core):
+    for reason in health.evaluate(pooled.term.context):
         assert len(reason.message) > 20
     for disk in pooled.disks:
         disk.up = True
@@ -42,7 +42,7 @@ async def test_drain_without_target_is_reported_as_stuck(pooled: Cluster) -> Non
     await pooled.term.topology.set_state(2, PENDING)
     await pooled.drive()
     assert pooled.words() == ("degraded", ["drain_stuck"])
-    (reason,) = health.judge(pooled.term.core)
+    (reason,) = health.evaluate(pooled.term.context)
     assert "chunkserver 2 " in reason.message and "curve chunkserver activate 2" in reason.message
     await pooled.term.topology.set_state(2, READWRITE)
     assert pooled.words() == ("healthy", [])
@@ -52,9 +52,9 @@ async def test_zone_change_does_not_leave_two_replicas_in_one_zone(cluster: Clus
     await cluster.with_pool(disks=6, copysets=12)
     moved = cluster.disks[0]
     moved.zone = cluster.disks[1].zone
-    version = cluster.term.core.tables.address_version
+    version = cluster.term.context.tables.address_version
     await moved.register()
-    assert cluster.term.core.tables.address_version == version, "nobody has to be told of an address"
+    assert cluster.term.context.tables.address_version == version, "nobody has to be told of an address"
     assert cluster.words() == ("degraded", ["zone_shared"])
     await cluster.lead()  # another MDS sees it, too
     await cluster.beats(12)
@@ -69,7 +69,7 @@ async def test_lost_disk_being_drained_is_reported_as_draining(cluster: Cluster)
     cluster.disks[0].up = False
     await cluster.beats(6)
     await cluster.term.topology.set_state(1, PENDING)
-    (reason,) = health.judge(cluster.term.core)
+    (reason,) = health.evaluate(cluster.term.context)
     assert reason.code == "chunkserver_unstable"
     assert "is being drained" in reason.message and "rebuilt elsewhere" not in reason.message
 
@@ -80,23 +80,23 @@ async def test_progressing_drain_is_healthy(cluster: Cluster) -> None:
     for _ in range(80):
         assert cluster.words() == ("healthy", [])
         await cluster.drive(1)
-    assert not cluster.term.core.tables.copysets_of.get(1)
+    assert not cluster.term.context.tables.copysets_of.get(1)
 
 
 async def test_disabled_scheduler_is_reported_when_needed(cluster: Cluster) -> None:
     await cluster.with_pool(disks=4, copysets=8)
     for name in ("recover", "copyset"):
-        await cluster.term.scheduling.switch(name, False)
+        await cluster.term.scheduler_loop.set_enabled(name, False)
     assert cluster.words() == ("healthy", [])
     lost = cluster.disks[0]
     cluster.lose(lost)
     await cluster.beats(6)
-    assert not any("rebuilt elsewhere" in reason.message for reason in health.judge(cluster.term.core))
+    assert not any("rebuilt elsewhere" in reason.message for reason in health.evaluate(cluster.term.context))
     await cluster.beats(700)
-    reasons = {reason.code: reason.message for reason in health.judge(cluster.term.core)}
+    reasons = {reason.code: reason.message for reason in health.evaluate(cluster.term.context)}
     assert "not being moved" in reasons["chunkserver_offline"]
     assert "curve scheduler enable recover" in reasons["scheduler_off"]
-    await cluster.term.scheduling.switch("recover", True)
+    await cluster.term.scheduler_loop.set_enabled("recover", True)
     assert "scheduler_off" not in cluster.words()[1]
 
 
@@ -105,11 +105,11 @@ async def test_leader_transfer_is_not_reported_as_outage(pooled: Cluster) -> Non
     key = min(pooled.groups)
     _, members, leader = pooled.groups[key]
     old = next(d for d in pooled.disks if d.id == leader)
-    old.replicas[key] = Replica(leader=False, term=2, epoch=1, voters=members)
+    old.replicas[key] = ReplicaReport(leader=False, term=2, epoch=1, voters=members)
     await old.beat(obey=False)
     assert pooled.words() == ("healthy", [])
-    record = pooled.term.core.tables.copysets[key]
-    assert not pooled.term.core.monitor.available(record, pooled.clock.monotonic())  # no new chunks go there
+    record = pooled.term.context.tables.copysets[key]
+    assert not pooled.term.context.monitor.is_available(record, pooled.clock.monotonic())  # no new chunks go there
     for _ in range(6):
         pooled.clock.advance(1.0)
         for disk in pooled.disks:

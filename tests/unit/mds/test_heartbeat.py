@@ -17,8 +17,8 @@ from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
 from curve_storage.mds.view.model import StepKind
-from curve_storage.mds.view.operations import Change
-from curve_storage.mds.view.reports import Beat, Disk, Replica
+from curve_storage.mds.view.operations import ChangeState
+from curve_storage.mds.view.reports import DiskState, ReplicaReport, ServerReport
 
 Cluster = Any
 
@@ -59,13 +59,13 @@ async def test_chunkserver_address_changes_are_propagated(pooled: Cluster) -> No
     one, two, _ = pooled.disks
     one.address, two.address = two.address, "10.0.9.9:8200"
     await one.beat()
-    assert pooled.term.core.tables.address_of(two.id) == ""  # its old one belongs to another now
+    assert pooled.term.context.tables.address_of(two.id) == ""  # its old one belongs to another now
     await two.beat()
     answer = await one.beat()
     assert answer.addresses[two.id] == "10.0.9.9:8200"
     assert answer.addresses[one.id] == one.address
     await pooled.lead()
-    assert pooled.term.core.tables.address_of(two.id) == "10.0.9.9:8200"
+    assert pooled.term.context.tables.address_of(two.id) == "10.0.9.9:8200"
 
 
 async def test_registration_rejects_conflicting_zone_or_poolset(cluster: Cluster) -> None:
@@ -85,14 +85,14 @@ async def test_pool_creation_names_what_is_missing_and_is_idempotent(cluster: Cl
     await cluster.add_disks(2)
     with pytest.raises(FailedPrecondition, match="3 zones"):
         await topology.create_pool("p")
-    assert not cluster.term.core.tables.pools
+    assert not cluster.term.context.tables.pools
     await cluster.add_disks(1)
     made = await topology.create_pool("p", copysets=5)
     assert (await topology.create_pool("p", copysets=5)) == made
     assert (await topology.create_pool("p")) == made
     with pytest.raises(AlreadyExists, match="copysets 5, not 6"):
         await topology.create_pool("p", copysets=6)
-    assert len(cluster.term.core.tables.copysets) == 5
+    assert len(cluster.term.context.tables.copysets) == 5
 
 
 async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
@@ -105,14 +105,14 @@ async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
     pool = decode(pool_key, cluster.pairs[pool_key])
     assert isinstance(pool, PoolRecord)
     await cluster.lead()
-    await cluster.term.core.state.commit(msgspec.structs.replace(pool, complete=False))
+    await cluster.term.context.state.commit(msgspec.structs.replace(pool, complete=False))
     await cluster.beats(2)
     assert "pool_incomplete" in cluster.words()[1]
     with pytest.raises(FailedPrecondition):
         await cluster.term.namespace.create_volume("/a", 1 << 30)
     again = await cluster.term.topology.create_pool("p", copysets=250)
     assert again.id == pool.id and again.complete
-    assert len(cluster.term.core.tables.copysets) == 250
+    assert len(cluster.term.context.tables.copysets) == 250
 
 
 # ---- orders
@@ -146,7 +146,7 @@ async def test_established_copyset_is_never_recreated(pooled: Cluster) -> None:
     await pooled.drive()
     # It left, was made anew as an empty replica, and was added: two changes of configuration.
     assert pooled.groups[key][:2] == (3, (1, 2, 3))
-    assert pooled.term.core.tables.copysets[key].epoch == 3
+    assert pooled.term.context.tables.copysets[key].epoch == 3
     assert pooled.words() == ("healthy", [])
 
 
@@ -154,18 +154,18 @@ async def test_membership_is_accepted_only_from_leader_with_newer_epoch(pooled: 
     await pooled.add_disks(1)
     key = min(pooled.groups)
     _, members, leader = pooled.groups[key]
-    before = pooled.term.core.tables.copysets[key].members
+    before = pooled.term.context.tables.copysets[key].members
     disk = next(d for d in pooled.disks if d.id == leader)
-    disk.replicas[key] = Replica(leader=True, term=9, epoch=1, voters=(1, 2, 4))
+    disk.replicas[key] = ReplicaReport(leader=True, term=9, epoch=1, voters=(1, 2, 4))
     await disk.beat(obey=False)
-    assert pooled.term.core.tables.copysets[key].members == before
+    assert pooled.term.context.tables.copysets[key].members == before
     other = next(d for d in pooled.disks if d.id in members and d.id != leader)
-    other.replicas[key] = Replica(leader=False, term=9, epoch=2, voters=(1, 2, 4))
+    other.replicas[key] = ReplicaReport(leader=False, term=9, epoch=2, voters=(1, 2, 4))
     await other.beat(obey=False)  # not from the leader
-    assert pooled.term.core.tables.copysets[key].members == before
-    disk.replicas[key] = Replica(leader=True, term=9, epoch=2, voters=(1, 2, 4))
+    assert pooled.term.context.tables.copysets[key].members == before
+    disk.replicas[key] = ReplicaReport(leader=True, term=9, epoch=2, voters=(1, 2, 4))
     await disk.beat(obey=False)
-    assert pooled.term.core.tables.copysets[key].members == (1, 2, 4)
+    assert pooled.term.context.tables.copysets[key].members == (1, 2, 4)
 
 
 async def test_uncommitted_membership_epoch_is_rolled_back(pooled: Cluster) -> None:
@@ -173,27 +173,27 @@ async def test_uncommitted_membership_epoch_is_rolled_back(pooled: Cluster) -> N
     await pooled.add_disks(1)
     key = min(pooled.groups)
     first, second = pooled.disks[:2]
-    first.replicas[key] = Replica(leader=True, term=8, epoch=2, voters=(1, 2, 3))  # it has dropped a learner
+    first.replicas[key] = ReplicaReport(leader=True, term=8, epoch=2, voters=(1, 2, 3))  # it has dropped a learner
     await first.beat(obey=False)
-    second.replicas[key] = Replica(leader=True, term=9, epoch=1, voters=(1, 2, 3), learners=(4,))
+    second.replicas[key] = ReplicaReport(leader=True, term=9, epoch=1, voters=(1, 2, 3), learners=(4,))
     await second.beat(obey=False)
-    assert pooled.term.core.tables.copysets[key].epoch == 1
-    second.replicas[key] = Replica(leader=True, term=9, epoch=2, voters=(1, 2, 4))
+    assert pooled.term.context.tables.copysets[key].epoch == 1
+    second.replicas[key] = ReplicaReport(leader=True, term=9, epoch=2, voters=(1, 2, 4))
     await second.beat(obey=False)
-    assert pooled.term.core.tables.copysets[key].members == (1, 2, 4)
+    assert pooled.term.context.tables.copysets[key].members == (1, 2, 4)
 
 
 async def test_old_disk_failure_is_not_stored_again_on_each_heartbeat(pooled: Cluster) -> None:
-    record = msgspec.structs.replace(pooled.term.core.tables.chunkservers[1], disk_failures=(20, 30, 40))
-    assert failing_disks.failed(record, 10, "by a clock that was behind", 50) is record
+    record = msgspec.structs.replace(pooled.term.context.tables.chunkservers[1], disk_failures=(20, 30, 40))
+    assert failing_disks.record_failure(record, 10, "by a clock that was behind", 50) is record
 
 
 async def test_leader_report_with_higher_term_wins(pooled: Cluster) -> None:
     key = min(pooled.groups)
-    monitor = pooled.term.core.monitor
+    monitor = pooled.term.context.monitor
     leader = monitor.leaders[key].leader
     new, stale = next(d for d in pooled.disks if d.id != leader), next(d for d in pooled.disks if d.id == leader)
-    new.replicas[key] = Replica(leader=True, term=5, epoch=1, voters=(1, 2, 3))
+    new.replicas[key] = ReplicaReport(leader=True, term=5, epoch=1, voters=(1, 2, 3))
     await new.beat(full=False, obey=False)
     await stale.beat(obey=False)  # still thinks that it leads, in term 1
     assert monitor.leaders[key].leader == new.id
@@ -204,21 +204,21 @@ async def test_orphan_replica_is_removed_only_after_leader_report(pooled: Cluste
     await pooled.add_disks(1)
     key = min(pooled.groups)
     ghost = pooled.disks[3]
-    ghost.replicas[key] = Replica(leader=False, term=1, epoch=1, voters=(1, 2, 3))
-    ghost.replicas[7, 7] = Replica(leader=False, term=1, epoch=1, voters=(1, 2, 4))  # of no known pool
+    ghost.replicas[key] = ReplicaReport(leader=False, term=1, epoch=1, voters=(1, 2, 3))
+    ghost.replicas[7, 7] = ReplicaReport(leader=False, term=1, epoch=1, voters=(1, 2, 4))  # of no known pool
     answer = await ghost.beat(obey=False)
     assert [(o.kind, o.copyset) for o in answer.orders] == [(OrderKind.REMOVE_REPLICA, key)]
 
     await pooled.lead()  # a new leader has not heard this copyset's leader yet
-    ghost.replicas[key] = Replica(leader=False, term=1, epoch=1, voters=(1, 2, 3))
+    ghost.replicas[key] = ReplicaReport(leader=False, term=1, epoch=1, voters=(1, 2, 3))
     assert not (await ghost.beat(obey=False)).orders
     leader = next(d for d in pooled.disks if d.id == pooled.groups[key][2])
-    leader.replicas[key] = Replica(
-        leader=True, term=1, epoch=1, voters=(1, 2, 3), learners=(4,), change=Change.RUNNING
+    leader.replicas[key] = ReplicaReport(
+        leader=True, term=1, epoch=1, voters=(1, 2, 3), learners=(4,), change=ChangeState.RUNNING
     )  # a change that the last MDS ordered is under way, and this is its new member
     await leader.beat(obey=False)
     assert not (await ghost.beat(obey=False)).orders
-    leader.replicas[key] = Replica(leader=True, term=1, epoch=1, voters=(1, 2, 3))
+    leader.replicas[key] = ReplicaReport(leader=True, term=1, epoch=1, voters=(1, 2, 3))
     await leader.beat(obey=False)
     assert [o.kind for o in (await ghost.beat(obey=False)).orders] == [OrderKind.REMOVE_REPLICA]
 
@@ -234,20 +234,20 @@ async def test_an_offline_chunkserver_is_replaced(cluster: Cluster) -> None:
     for _ in range(6):
         await cluster.beats()
     assert cluster.words() == ("degraded", ["chunkserver_unstable"])
-    assert not cluster.term.scheduling.round()  # it may come back
+    assert not cluster.term.scheduler_loop.run_once()  # it may come back
     cluster.clock.advance(cluster.config.heartbeat.offline_after - 3)
     await cluster.beats(5)
     assert "chunkserver_offline" in cluster.words()[1]
     await cluster.drive(80)
     assert not any(lost.id in members for _, members, _ in cluster.groups.values())
-    assert not cluster.term.core.tables.copysets_of[lost.id]
+    assert not cluster.term.context.tables.copysets_of[lost.id]
     lost.up = True
     answer = await lost.beat(obey=False)
     assert {o.copyset for o in answer.orders if o.kind is OrderKind.REMOVE_REPLICA} == held
     await cluster.drive()
     await cluster.lead()
     zones = {d.id: d.zone for d in cluster.disks}
-    for record in cluster.term.core.tables.copysets.values():
+    for record in cluster.term.context.tables.copysets.values():
         assert len({zones[m] for m in record.members}) == 3
 
 
@@ -257,7 +257,7 @@ async def test_interrupted_replacement_resumes_on_only_available_chunkserver(poo
     lost = next(d for d in pooled.disks if d.zone == pooled.disks[3].zone)
     key, (_, members, leader) = next(item for item in sorted(pooled.groups.items()) if item[1][2] != lost.id)
     lost.up = False
-    half = Replica(leader=False, term=2, epoch=1, voters=members, learners=(4,))
+    half = ReplicaReport(leader=False, term=2, epoch=1, voters=members, learners=(4,))
     pooled.disks[3].replicas[key] = half
     leads = next(d for d in pooled.disks if d.id == leader)
     leads.replicas[key] = replace(half, leader=True)
@@ -265,7 +265,7 @@ async def test_interrupted_replacement_resumes_on_only_available_chunkserver(poo
     for disk in pooled.disks:
         if disk.up:
             await disk.beat(obey=False)
-    steps = [step for step in pooled.term.scheduling.round() if step.copyset == key]
+    steps = [step for step in pooled.term.scheduler_loop.run_once() if step.copyset == key]
     assert [(step.kind, step.target, step.old) for step in steps] == [(StepKind.CHANGE_PEER, 4, lost.id)]
 
 
@@ -273,7 +273,7 @@ async def test_scheduler_does_not_wait_for_0_1_leader_to_cancel_copy(pooled: Clu
     """Release 0.1 does not support that order, so waiting would block the replacement of a lost member."""
     await pooled.add_disks(1)
     key, (_, members, leader) = min(pooled.groups.items())
-    half = Replica(leader=False, term=2, epoch=1, voters=members, learners=(4,))
+    half = ReplicaReport(leader=False, term=2, epoch=1, voters=members, learners=(4,))
     pooled.disks[3].replicas[key] = half
     leads = next(d for d in pooled.disks if d.id == leader)
     leads.replicas[key] = replace(half, leader=True)
@@ -281,7 +281,7 @@ async def test_scheduler_does_not_wait_for_0_1_leader_to_cancel_copy(pooled: Clu
         leads.state = replace(leads.state, level=level)
         for disk in pooled.disks:
             await disk.beat(obey=False)
-        assert [step.kind for step in pooled.term.scheduling.round() if step.copyset == key] == kinds
+        assert [step.kind for step in pooled.term.scheduler_loop.run_once() if step.copyset == key] == kinds
 
 
 async def test_one_copy_at_a_time_to_a_chunkserver(cluster: Cluster) -> None:
@@ -291,10 +291,10 @@ async def test_one_copy_at_a_time_to_a_chunkserver(cluster: Cluster) -> None:
     await cluster.beats(6)
     cluster.clock.advance(cluster.config.heartbeat.offline_after)
     await cluster.beats(1)
-    steps = cluster.term.scheduling.round()
+    steps = cluster.term.scheduler_loop.run_once()
     targets = [s.target for s in steps if s.kind is StepKind.CHANGE_PEER]
     assert targets and len(targets) == len(set(targets))
-    assert not [s for s in cluster.term.scheduling.round() if s.kind is StepKind.CHANGE_PEER]
+    assert not [s for s in cluster.term.scheduler_loop.run_once() if s.kind is StepKind.CHANGE_PEER]
 
 
 async def test_repeatedly_failing_disk_is_drained(cluster: Cluster) -> None:
@@ -303,24 +303,24 @@ async def test_repeatedly_failing_disk_is_drained(cluster: Cluster) -> None:
     bad = cluster.disks[0]
 
     async def fail(at: int) -> None:
-        bad.state = Beat(disk=Disk.ERROR, disk_message="I/O error", failed_ms=at, failure="I/O error")
+        bad.state = ServerReport(disk=DiskState.ERROR, disk_message="I/O error", failed_ms=at, failure="I/O error")
         await bad.beat(full=False)
-        bad.state = replace(bad.state, disk=Disk.NORMAL, disk_message="")
+        bad.state = replace(bad.state, disk=DiskState.NORMAL, disk_message="")
         await cluster.drive()
 
     def admin() -> int:
-        return int(cluster.term.core.tables.chunkservers[bad.id].admin)
+        return int(cluster.term.context.tables.chunkservers[bad.id].admin)
 
     week = 7 * 86_400_000
     for at in (1, 2, 2, week + 2, week + 3):
         cluster.clock.advance(max(0.0, at / 1000 - cluster.clock.wall()))
         await fail(at)
         assert admin() == READWRITE and cluster.words() == ("healthy", []), "the first ones are long past"
-    assert cluster.term.core.tables.copysets_of[bad.id]
+    assert cluster.term.context.tables.copysets_of[bad.id]
     await cluster.lead()  # another MDS knows the failures too
     await fail(week + 4)
-    assert admin() == PENDING and not cluster.term.core.tables.copysets_of.get(bad.id)
-    (reason,) = health.judge(cluster.term.core)
+    assert admin() == PENDING and not cluster.term.context.tables.copysets_of.get(bad.id)
+    (reason,) = health.evaluate(cluster.term.context)
     assert reason.code == "disk_error" and "failed 3 times" in reason.message
     assert f"curve chunkserver activate {bad.id}" in reason.message
     await cluster.term.topology.retire_drained()
@@ -334,42 +334,42 @@ async def test_simultaneous_failure_of_all_disks_drains_none(cluster: Cluster) -
     await cluster.with_pool(disks=6, copysets=8)
     for at in (10_000, 25_000, 50_000):
         for disk in cluster.disks:
-            disk.state = Beat(failed_ms=at + disk.number, failure="I/O error")
+            disk.state = ServerReport(failed_ms=at + disk.number, failure="I/O error")
             await disk.beat()
     await cluster.drive()
-    core = cluster.term.core
+    core = cluster.term.context
     assert {record.admin for record in core.tables.chunkservers.values()} == {READWRITE}
-    assert ["Other disks failed at the same time" in reason.message for reason in health.judge(core)] == [True] * 6
+    assert ["Other disks failed at the same time" in reason.message for reason in health.evaluate(core)] == [True] * 6
     for at in (10_000_000, 20_000_000, 30_000_000):
-        cluster.disks[0].state = Beat(failed_ms=at, failure="I/O error")
+        cluster.disks[0].state = ServerReport(failed_ms=at, failure="I/O error")
         await cluster.disks[0].beat()
     assert core.tables.chunkservers[cluster.disks[0].id].admin == PENDING, "it goes on alone"
     cluster.clock.advance(8 * 86_400 - cluster.clock.wall())
     await cluster.drive()
-    assert len([reason for reason in health.judge(core) if "Other disks failed" in reason.message]) == 0, "long past"
+    assert len([reason for reason in health.evaluate(core) if "Other disks failed" in reason.message]) == 0, "long past"
 
 
 async def test_administrator_can_reactivate_failed_disk(cluster: Cluster) -> None:
     await cluster.with_pool(disks=4, copysets=8)
     bad = cluster.disks[0]
     for at in (1, 2, 3):
-        bad.state = Beat(failed_ms=at, failure="I/O error")
+        bad.state = ServerReport(failed_ms=at, failure="I/O error")
         await bad.beat()
-    record = cluster.term.core.tables.chunkservers[bad.id]
+    record = cluster.term.context.tables.chunkservers[bad.id]
     assert record.admin == PENDING and record.disk_failures == (1, 2, 3)
     await cluster.term.topology.set_state(bad.id, READWRITE)
     await cluster.drive()
     assert cluster.words() == ("healthy", []), "the last failure is still shown by its heartbeats"
     for at in (4, 5):
-        bad.state = Beat(failed_ms=at, failure="I/O error")
+        bad.state = ServerReport(failed_ms=at, failure="I/O error")
         await bad.beat()
-    assert cluster.term.core.tables.chunkservers[bad.id].admin == READWRITE
+    assert cluster.term.context.tables.chunkservers[bad.id].admin == READWRITE
 
 
 async def test_a_disk_that_failed_and_stays_away_is_replaced_at_once(cluster: Cluster) -> None:
     await cluster.with_pool(disks=4, copysets=8)
     bad = cluster.disks[0]
-    bad.state = Beat(disk=Disk.ERROR, disk_message="I/O error", failed_ms=1, failure="I/O error")
+    bad.state = ServerReport(disk=DiskState.ERROR, disk_message="I/O error", failed_ms=1, failure="I/O error")
     await bad.beat(full=False)
     bad.up = False
     for key, (epoch, members, leader) in list(cluster.groups.items()):
@@ -377,7 +377,7 @@ async def test_a_disk_that_failed_and_stays_away_is_replaced_at_once(cluster: Cl
             cluster.groups[key] = (epoch, members, next(m for m in members if m != bad.id))
     cluster.sync()
     await cluster.drive()
-    assert not cluster.term.core.tables.copysets_of.get(bad.id)
+    assert not cluster.term.context.tables.copysets_of.get(bad.id)
     assert cluster.words() == ("degraded", ["disk_error"])
 
 
@@ -424,16 +424,16 @@ async def test_draining_lost_disk_starts_rebuild_immediately(pooled: Cluster) ->
     pooled.sync()
     await pooled.beats(12)
     await pooled.drive()
-    assert len(pooled.term.core.tables.copysets_of[lost.id]) == 6, "it may come back"
+    assert len(pooled.term.context.tables.copysets_of[lost.id]) == 6, "it may come back"
     await pooled.term.topology.set_state(lost.id, PENDING)
     await pooled.drive(80)
-    assert not pooled.term.core.tables.copysets_of[lost.id]
+    assert not pooled.term.context.tables.copysets_of[lost.id]
 
 
 async def test_new_leader_schedules_nothing_during_grace_period(pooled: Cluster) -> None:
     await pooled.lead()
     assert pooled.words()[1] == ["collecting_reports"]
-    assert not pooled.term.scheduling.round()
+    assert not pooled.term.scheduler_loop.run_once()
     pooled.clock.advance(6)  # longer than unhealthy_after, still within the grace period
     assert pooled.words()[1] == ["collecting_reports"]
     answer = await pooled.disks[0].beat(full=False)
@@ -448,16 +448,16 @@ async def test_rapid_leader_balancing_and_scheduler_switches(cluster: Cluster) -
     for key, (epoch, members, _) in list(cluster.groups.items()):
         cluster.groups[key] = (epoch, members, 1)
     cluster.sync()
-    await cluster.term.scheduling.switch("leader", False)
+    await cluster.term.scheduler_loop.set_enabled("leader", False)
     await cluster.beats(12)
-    assert not cluster.term.scheduling.round()
+    assert not cluster.term.scheduler_loop.run_once()
     await cluster.lead()  # the switch is remembered
     await cluster.beats(12)
-    assert not cluster.term.scheduling.enabled("leader")
-    assert not cluster.term.scheduling.round()
-    assert cluster.term.scheduling.rapid_leader(0) == 8
+    assert not cluster.term.scheduler_loop.enabled("leader")
+    assert not cluster.term.scheduler_loop.run_once()
+    assert cluster.term.scheduler_loop.rapid_leader(0) == 8
     await cluster.beats(2)
     led = [leader for _, _, leader in cluster.groups.values()]
     assert [led.count(n) for n in (1, 2, 3)] == [4, 4, 4]
     with pytest.raises(NotFound):
-        await cluster.term.scheduling.switch("nonsense", True)
+        await cluster.term.scheduler_loop.set_enabled("nonsense", True)

@@ -13,12 +13,12 @@ from curve_storage.errors import FailedPrecondition, Fenced, NoSpace, Unauthenti
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds import leader_term as term
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.health import judge
+from curve_storage.mds.health import evaluate
 from curve_storage.mds.state.store import MemoryStore
-from curve_storage.mds.topology.metadata_version import KEPT_TERMS, Mark, missing
+from curve_storage.mds.topology.metadata_version import KEPT_TERMS, MetadataMark, is_from_lost_history
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING
-from curve_storage.mds.view.reports import Beat, Disk
+from curve_storage.mds.view.reports import DiskState, ServerReport
 from curve_storage.units import GiB
 from curve_storage.wire.messages import MessageType
 
@@ -42,7 +42,7 @@ async def restore(cluster: Cluster, backup: dict[str, bytes]) -> None:
 
 async def changed(cluster: Cluster) -> None:
     """Run the background work and heartbeats that follow a metadata change."""
-    await cluster.term.lineage.stamp()
+    await cluster.term.version_guard.stamp()
     await cluster.beats(2)  # the first ones after a change of leader confirm it
 
 
@@ -53,7 +53,7 @@ async def refused(cluster: Cluster, path: str) -> None:
             await disk.beat()
     stored = dict(cluster.pairs)
     for work in (
-        cluster.term.lineage.confirmed(0),
+        cluster.term.version_guard.wait_confirmed(0),
         cluster.term.attachments.attach(path, 0, node="n9", read_only=False, force=True, timeout=1),
         cluster.term.namespace.create_volume("/new", GiB),
         cluster.term.namespace.delete(path, 0, force=True),
@@ -61,7 +61,7 @@ async def refused(cluster: Cluster, path: str) -> None:
         with pytest.raises(Unavailable, match="older than the data"):
             await work
     assert cluster.pairs == stored
-    (reason,) = judge(cluster.term.core)
+    (reason,) = evaluate(cluster.term.context)
     assert reason.critical
     assert "newest data directory" in reason.message
 
@@ -79,7 +79,7 @@ async def test_a_restored_backup_is_not_served(pooled: Cluster) -> None:
     await refused(pooled, "/a")
     await restore(pooled, newest)
     await pooled.beats()
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
     assert pooled.term.namespace.find_volume("/a", 0).attached_node == "n1"
 
 
@@ -110,7 +110,7 @@ async def test_leader_reloads_when_newest_metadata_returns(pooled: Cluster, monk
     for disk in pooled.disks:
         disk.up = True
     await pooled.beats()
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
     assert pooled.term.namespace.find_volume("/a", 0)
 
 
@@ -119,7 +119,7 @@ async def test_up_to_date_backup_is_served(pooled: Cluster) -> None:
     await changed(pooled)
     await restore(pooled, dict(pooled.pairs))
     await changed(pooled)
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
 
 
 async def test_a_backup_from_before_many_changes_of_leader_is_not_served(pooled: Cluster) -> None:
@@ -143,30 +143,32 @@ async def test_a_chunkserver_that_was_away_comes_back(pooled: Cluster) -> None:
         await changed(pooled)
     absent.up = True
     await pooled.beats()
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
 
 
 def test_metadata_versions_older_than_term_history_are_classified_correctly() -> None:
     terms = [(term, 10 * term) for term in range(100, 100 + KEPT_TERMS)]
     newest = terms[-1][1] + 3
     for mark, expected in (
-        (Mark("c", 100, 1000), False),
-        (Mark("c", 100, 1009), False),
-        (Mark("c", 100, 1010), True),  # in that term, but later than the next one began
-        (Mark("c", terms[-1][0], newest), False),
-        (Mark("c", terms[-1][0], newest + 1), True),
-        (Mark("c", 7, 999), False),  # of a term before those that are kept
-        (Mark("c", 7, 1000), True),
+        (MetadataMark("c", 100, 1000), False),
+        (MetadataMark("c", 100, 1009), False),
+        (MetadataMark("c", 100, 1010), True),  # in that term, but later than the next one began
+        (MetadataMark("c", terms[-1][0], newest), False),
+        (MetadataMark("c", terms[-1][0], newest + 1), True),
+        (MetadataMark("c", 7, 999), False),  # of a term before those that are kept
+        (MetadataMark("c", 7, 1000), True),
     ):
-        assert missing(terms, newest, mark) is expected, mark
-    assert missing(terms[1:], newest, Mark("c", 7, 999)), "all terms are known: this is none of them"
+        assert is_from_lost_history(terms, newest, mark) is expected, mark
+    assert is_from_lost_history(terms[1:], newest, MetadataMark("c", 7, 999)), (
+        "all terms are known: this is none of them"
+    )
 
 
 async def test_metadata_versions_from_other_clusters_or_old_releases_are_ignored(pooled: Cluster) -> None:
-    pooled.disks[0].mark = Mark()
-    pooled.disks[1].mark = Mark("another cluster", 5, 1 << 40)
+    pooled.disks[0].mark = MetadataMark()
+    pooled.disks[1].mark = MetadataMark("another cluster", 5, 1 << 40)
     await pooled.beats()
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
 
 
 async def test_disk_failure_report_does_not_confirm_metadata(pooled: Cluster) -> None:
@@ -178,39 +180,39 @@ async def test_disk_failure_report_does_not_confirm_metadata(pooled: Cluster) ->
     await restore(pooled, backup)
     pooled.clock.advance(20.0)
     for disk in pooled.disks[:2]:
-        beat = Beat(disk=Disk.ERROR, failed_ms=1, failure="I/O error", level=LEVEL)
+        beat = ServerReport(disk=DiskState.ERROR, failed_ms=1, failure="I/O error", level=LEVEL)
         await pooled.term.heartbeats.report(
             disk.id, disk.secret, address=disk.address, full=False, beat=beat, replicas=()
         )
     with pytest.raises(Unavailable, match="0 of 3 chunkservers have reported"):
-        await pooled.term.lineage.confirmed(0)
+        await pooled.term.version_guard.wait_confirmed(0)
     await refused(pooled, "/a")
 
 
 async def test_a_new_leader_waits_for_chunkservers(pooled: Cluster) -> None:
     await pooled.lead()
     with pytest.raises(Unavailable, match="0 of 3 chunkservers have reported"):
-        await pooled.term.lineage.confirmed(0)
+        await pooled.term.version_guard.wait_confirmed(0)
     await pooled.disks[0].beat()
     await pooled.disks[1].beat()
     with pytest.raises(Unavailable, match="2 of 3"):
-        await pooled.term.lineage.confirmed(0)  # the third may have seen more
+        await pooled.term.version_guard.wait_confirmed(0)  # the third may have seen more
     pooled.clock.advance(1.0)
-    await pooled.term.lineage.confirmed(0)  # it does not answer: two of three are enough
+    await pooled.term.version_guard.wait_confirmed(0)  # it does not answer: two of three are enough
 
 
 async def test_new_leader_stops_waiting_for_permanently_lost_chunkservers(pooled: Cluster) -> None:
     await pooled.lead()
     pooled.clock.advance(60.0)
     with pytest.raises(Unavailable, match="0 of 3"):
-        await pooled.term.lineage.confirmed(0)  # nobody could say whether the metadata are the newest
+        await pooled.term.version_guard.wait_confirmed(0)  # nobody could say whether the metadata are the newest
     await pooled.lead()
     await pooled.disks[0].beat()
     pooled.clock.advance(9.0)
     with pytest.raises(Unavailable, match="1 of 3"):
-        await pooled.term.lineage.confirmed(0)
+        await pooled.term.version_guard.wait_confirmed(0)
     pooled.clock.advance(1.0)
-    await pooled.term.lineage.confirmed(0)  # the copies of the others are to be made anew
+    await pooled.term.version_guard.wait_confirmed(0)  # the copies of the others are to be made anew
 
 
 async def test_new_disks_can_join_after_all_old_disks_are_lost(pooled: Cluster) -> None:
@@ -222,9 +224,9 @@ async def test_new_disks_can_join_after_all_old_disks_are_lost(pooled: Cluster) 
     await pooled.term.topology.register(fresh)
     pooled.clock.advance(pooled.config.heartbeat.offline_after - 1)
     with pytest.raises(Unavailable, match="0 of 3"):
-        await pooled.term.lineage.confirmed(0)
+        await pooled.term.version_guard.wait_confirmed(0)
     pooled.clock.advance(1.0)
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
 
 
 async def test_rejected_metadata_does_not_update_versions_on_disks(pooled: Cluster) -> None:
@@ -243,7 +245,7 @@ async def test_rejected_metadata_does_not_update_versions_on_disks(pooled: Clust
         await pooled.disks[1].beat()
     await restore(pooled, newest)
     await pooled.beats()
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
 
 
 async def test_leader_serves_when_etcd_is_too_full_for_version_update(
@@ -260,7 +262,7 @@ async def test_leader_serves_when_etcd_is_too_full_for_version_update(
         patch.setattr(MemoryStore, "commit", full)
         await pooled.lead()
         await pooled.beats(2)
-        await pooled.term.lineage.confirmed(0)
+        await pooled.term.version_guard.wait_confirmed(0)
         with pytest.raises(NoSpace):
             await pooled.term.namespace.create_volume("/b", GiB)
         assert [disk.mark for disk in pooled.disks] == before
@@ -279,7 +281,7 @@ async def test_session_ttl_starts_when_metadata_is_confirmed(pooled: Cluster) ->
     await pooled.lead()
     pooled.clock.advance(2 * pooled.config.session_ttl)
     await pooled.disks[0].beat()
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
     assert pooled.term.sessions.live_writers(entry.id)
 
 
@@ -327,7 +329,7 @@ async def test_older_metadata_is_served_when_administrator_accepts_it(pooled: Cl
     pooled.config = pooled.config.model_copy(update={"serve_older_metadata": True})
     await restore(pooled, old)
     await pooled.beats(2)
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
     pooled.config = pooled.config.model_copy(update={"serve_older_metadata": False})
     await pooled.lead()
     await pooled.beats()  # the disks have been told: these are the newest now
@@ -341,7 +343,7 @@ async def test_accepted_older_metadata_admits_disks_added_later(cluster: Cluster
     for number in (1, 2):
         await cluster.term.topology.set_state(number, PENDING)
     for _ in range(60):
-        cluster.term.scheduling.round()
+        cluster.term.scheduler_loop.run_once()
         await cluster.beats()
     assert not any({1, 2} & set(members) for _, members, _ in cluster.groups.values())
     for disk in cluster.disks[:2]:
@@ -354,7 +356,7 @@ async def test_accepted_older_metadata_admits_disks_added_later(cluster: Cluster
     for disk in cluster.disks[2:]:
         await disk.register()  # started again
     await cluster.beats(12)
-    assert not any(reason.critical for reason in judge(cluster.term.core))
+    assert not any(reason.critical for reason in evaluate(cluster.term.context))
 
 
 async def test_version_seen_by_only_one_disk_is_eventually_ignored(pooled: Cluster) -> None:
@@ -362,7 +364,7 @@ async def test_version_seen_by_only_one_disk_is_eventually_ignored(pooled: Clust
     await changed(pooled)
     old = dict(pooled.pairs)
     await pooled.term.namespace.create_volume("/lost", GiB)
-    await pooled.term.lineage.stamp()
+    await pooled.term.version_guard.stamp()
     away = pooled.disks[0]
     await away.beat()  # the only one that hears of it
     away.up = False
@@ -389,8 +391,8 @@ async def test_newer_version_is_not_ignored_while_most_disks_are_silent(pooled: 
     await changed(pooled)
     await restore(pooled, backup)
     pooled.clock.advance(10 * pooled.config.heartbeat.offline_after)
-    await pooled.term.lineage.confirmed(0)
-    await pooled.term.lineage.stamp()
+    await pooled.term.version_guard.wait_confirmed(0)
+    await pooled.term.version_guard.stamp()
     for disk in pooled.disks:
         with pytest.raises(Unavailable, match="older than the data"):
             await disk.beat()
@@ -405,7 +407,7 @@ async def test_newer_metadata_is_rejected_after_older_metadata_was_accepted(pool
     pooled.config = served.model_copy(update={"serve_older_metadata": True})
     await restore(pooled, old)
     await pooled.beats(2)
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
     await changed(pooled)
     pooled.config = served
     await pooled.lead()
@@ -415,13 +417,13 @@ async def test_newer_metadata_is_rejected_after_older_metadata_was_accepted(pool
 
 
 async def test_disk_missing_from_metadata_is_rejected(pooled: Cluster) -> None:
-    cluster = pooled.term.core.tables.cluster
+    cluster = pooled.term.context.tables.cluster
     assert cluster is not None
-    wish = Registration("uuid-9", "secret", "10.0.0.9:8200", "server-9", "zone-9", mark=Mark("another"))
+    wish = Registration("uuid-9", "secret", "10.0.0.9:8200", "server-9", "zone-9", mark=MetadataMark("another"))
     with pytest.raises(Unauthenticated, match="does not know"):
         await pooled.term.topology.register(wish)
     await pooled.beats()  # a disk put into the wrong machine harms nobody
-    wish = replace(wish, mark=Mark(cluster.cluster_id))
+    wish = replace(wish, mark=MetadataMark(cluster.cluster_id))
     with pytest.raises(Unavailable, match="is not in the metadata"):
         await pooled.term.topology.register(wish)
     with pytest.raises(Unavailable, match="is not in the metadata"):
@@ -433,7 +435,7 @@ async def test_registration_also_detects_metadata_rollback(pooled: Cluster) -> N
     await pooled.lead()
     for disk in pooled.disks:
         await disk.register()
-    await pooled.term.lineage.confirmed(0)
+    await pooled.term.version_guard.wait_confirmed(0)
     backup = dict(pooled.pairs)
     await pooled.term.namespace.create_volume("/b", GiB)
     await changed(pooled)
@@ -449,8 +451,8 @@ async def test_chunkservers_are_asked_to_report(pooled: Cluster, monkeypatch: py
         asked.append((address, type))
         raise Unavailable("not there")
 
-    monkeypatch.setattr(pooled.term.lineage, "_transport", type("Wire", (), {"call": staticmethod(call)}))
-    await pooled.term.lineage.ask()
+    monkeypatch.setattr(pooled.term.version_guard, "_transport", type("Wire", (), {"call": staticmethod(call)}))
+    await pooled.term.version_guard.request_reports()
     assert sorted(asked) == [(disk.address, MessageType.REPORT) for disk in pooled.disks]
 
 

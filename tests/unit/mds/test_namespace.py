@@ -88,7 +88,7 @@ async def test_concurrent_creates_do_not_overcommit_capacity(pooled: Cluster) ->
 async def test_disks_that_two_pools_share_are_counted_once(pooled: Cluster, replicas: int) -> None:
     await pooled.term.topology.create_pool("second", copysets=6, replicas=replicas)
     await pooled.beats(3)
-    assert pooled.term.core.left("default") == 100 * GiB
+    assert pooled.term.context.unprovisioned_bytes("default") == 100 * GiB
     await pooled.term.namespace.create_volume("/fits", 100 * GiB)
     with pytest.raises(NoSpace):
         await pooled.term.namespace.create_volume("/over", GiB)
@@ -106,7 +106,7 @@ async def test_recycle_bin_round_trip(pooled: Cluster) -> None:
     with pytest.raises(AlreadyExists):
         await namespace.recover("/d/a", 0, target_path="")
     back = await namespace.recover("", made.id, target_path="/d/old")
-    assert (back.id, pooled.term.core.tables.path(back)) == (made.id, "/d/old")
+    assert (back.id, pooled.term.context.tables.path(back)) == (made.id, "/d/old")
     assert (await namespace.recover("", made.id, target_path="/d/old")).id == made.id  # repeated
     with pytest.raises(NotFound):
         await namespace.recover("/never", 0, target_path="")
@@ -126,12 +126,12 @@ async def test_recycled_volume_is_purged_after_retention(pooled: Cluster) -> Non
     term = pooled.term
     made = await term.namespace.create_volume("/a", GiB)
     await term.namespace.delete("/a", 0, force=False)
-    await term.cleaner.round()
-    assert made.id in term.core.tables.entries
+    await term.garbage_collector.run_once()
+    assert made.id in term.context.tables.entries
     pooled.clock.advance(pooled.config.recycle_retention + 1)
-    await term.cleaner.round()
-    assert made.id not in term.core.tables.entries
-    assert made.id in term.cleaner.removed
+    await term.garbage_collector.run_once()
+    assert made.id not in term.context.tables.entries
+    assert made.id in term.garbage_collector.removed
 
 
 async def test_force_deletes_from_the_bin(pooled: Cluster) -> None:
@@ -139,7 +139,7 @@ async def test_force_deletes_from_the_bin(pooled: Cluster) -> None:
     made = await term.namespace.create_volume("/a", GiB)
     await term.namespace.delete("/a", 0, force=False)
     await term.namespace.delete("", made.id, force=True)
-    assert term.core.tables.entries[made.id].status == DELETING
+    assert term.context.tables.entries[made.id].status == DELETING
     with pytest.raises(FailedPrecondition, match="permanently removed"):
         await term.namespace.recover("", made.id, target_path="")
 
@@ -169,7 +169,7 @@ async def test_rename_is_idempotent_and_rejects_existing_target(pooled: Cluster)
         await namespace.rename("/d", 0, "/d/e/f")
     await namespace.rename("/c", 0, "/d/e/g")
     await namespace.rename("/d", 0, "/z")
-    assert pooled.term.core.tables.path(namespace.find("", made.id)) == "/z/e/g"
+    assert pooled.term.context.tables.path(namespace.find("", made.id)) == "/z/e/g"
 
 
 async def test_directory_create_and_delete(pooled: Cluster) -> None:
@@ -188,7 +188,7 @@ async def test_directory_listing_is_paginated(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     for path in ("/b/2", "/b/1", "/a", "/b.x", "/c/d/e"):
         await namespace.create_volume(path, GiB, create_parents=True)
-    path_of = pooled.term.core.tables.path
+    path_of = pooled.term.context.tables.path
     seen: list[str] = []
     while True:
         page, more = namespace.list_directory("/", recursive=True, limit=2, start_after=seen[-1] if seen else "")
@@ -230,12 +230,12 @@ async def test_everything_survives_a_change_of_leader(pooled: Cluster) -> None:
     old = pooled.term
     await pooled.lead()
     assert pooled.term.namespace.find("/d/a", 0) == made
-    assert [e.original_path for e in pooled.term.core.tables.recycled()] == ["/gone"]
+    assert [e.original_path for e in pooled.term.context.tables.recycled()] == ["/gone"]
     with pytest.raises(NotLeader):
         await old.namespace.create_volume("/late", GiB)
     await pooled.beats(1)
     new = await pooled.term.namespace.create_volume("/new", GiB)
-    assert new.id not in {made.id} | {e.id for e in pooled.term.core.tables.recycled()}
+    assert new.id not in {made.id} | {e.id for e in pooled.term.context.tables.recycled()}
 
 
 async def test_commit_with_unknown_outcome_ends_leadership(pooled: Cluster) -> None:
@@ -246,7 +246,7 @@ async def test_commit_with_unknown_outcome_ends_leadership(pooled: Cluster) -> N
         raise Unavailable("connection lost")
 
     await term.namespace.create_volume("/first", GiB)
-    term.core.state._store.commit = lost
+    term.context.state._store.commit = lost
     with pytest.raises(Unavailable, match="may or may not have been applied"):
         await term.namespace.create_volume("/a", GiB)
     assert term.ended.is_set()

@@ -8,12 +8,12 @@ import pytest
 
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.mds.state import records
-from curve_storage.mds.state.records import ChunkServerRecord, Entry, LevelRecord, decode, encode
+from curve_storage.mds.state.records import ChunkServerRecord, EntryRecord, LevelRecord, decode, encode
 from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.state.tables import ClusterState
 from tests.releases.kept import package
 
-ENTRY = Entry(id=16, parent=1, name="v", size=1 << 30)
+ENTRY = EntryRecord(id=16, parent=1, name="v", size=1 << 30)
 
 
 def sealed(key: str, body: bytes, version: int = 1) -> bytes:

@@ -21,7 +21,7 @@ async def written(cluster: Cluster, path: str, node: str) -> Any:
     await term.attachments.attach(path, 0, node=node, read_only=False, force=False, timeout=3, by="driver")
     opened = await term.attachments.open(path, 0, epoch=0, write=True, client="c", timeout=3)
     await term.segments.allocate(opened.entry.id, 0, session=opened.session.id, epoch=opened.session.epoch, timeout=3)
-    term.presence.hear_session(opened.entry, opened.session)
+    term.node_liveness.record_session_contact(opened.entry, opened.session)
     return opened
 
 
@@ -29,10 +29,10 @@ async def test_only_the_named_volumes_of_a_silent_node_are_fenced(pooled: Cluste
     a, b, c = [await written(pooled, *each) for each in (("/a", "n1"), ("/b", "n1"), ("/c", "n2"))]
     await pooled.beats(29)
     with pytest.raises(FailedPrecondition, match="silent for only 29 s"):
-        await pooled.term.presence.fence("n1", 1, [a.entry.id], 3)  # never sooner than a session ends
+        await pooled.term.node_liveness.fence("n1", 1, [a.entry.id], 3)  # never sooner than a session ends
     await pooled.beats(1)
     for _ in range(2):
-        await pooled.term.presence.fence("n1", 30, [a.entry.id, c.entry.id], 3)
+        await pooled.term.node_liveness.fence("n1", 30, [a.entry.id, c.entry.id], 3)
         assert {each[:2] for each in pooled.fences()} == {(a.entry.id, 2)}
     term = await pooled.lead()
     await pooled.beats(1)
@@ -40,18 +40,18 @@ async def test_only_the_named_volumes_of_a_silent_node_are_fenced(pooled: Cluste
         await term.attachments.refresh(a.entry.id, a.session.id)
     for other in (b, c):
         await term.attachments.refresh(other.entry.id, other.session.id)
-    assert len(term.presence.holders()["n1"].volumes) == 2, "it stays the holder"
+    assert len(term.node_liveness.holders()["n1"].volumes) == 2, "it stays the holder"
 
 
 async def test_node_silence_restarts_after_leader_change(pooled: Cluster) -> None:
     opened = await written(pooled, "/a", "n1")
     await pooled.beats(40)
-    assert pooled.term.presence.holders()["n1"].silent == 40
+    assert pooled.term.node_liveness.holders()["n1"].silent == 40
     term = await pooled.lead()
     await pooled.beats(5)
-    assert term.presence.holders()["n1"].silent <= 5
+    assert term.node_liveness.holders()["n1"].silent <= 5
     with pytest.raises(FailedPrecondition):
-        await term.presence.fence("n1", 30, [opened.entry.id], 3)
+        await term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
 
 
 async def test_remote_reader_or_new_attachment_does_not_prove_node_alive(pooled: Cluster) -> None:
@@ -59,10 +59,10 @@ async def test_remote_reader_or_new_attachment_does_not_prove_node_alive(pooled:
     await pooled.beats(10)
     term = pooled.term
     reader = await term.attachments.open("/a", 0, epoch=0, write=False, client="c", timeout=3)
-    term.presence.hear_session(reader.entry, reader.session)
+    term.node_liveness.record_session_contact(reader.entry, reader.session)
     await term.namespace.create_volume("/b", GiB)
     await term.attachments.attach("/b", 0, node="n1", read_only=False, force=False, timeout=3)
-    assert term.presence.holders()["n1"].silent == 10
+    assert term.node_liveness.holders()["n1"].silent == 10
 
 
 async def test_failed_node_fence_is_completed_on_retry(pooled: Cluster) -> None:
@@ -71,10 +71,10 @@ async def test_failed_node_fence_is_completed_on_retry(pooled: Cluster) -> None:
     for disk in pooled.disks:
         disk.up = False
     with pytest.raises(Unavailable):
-        await pooled.term.presence.fence("n1", 30, [opened.entry.id], 0.5)
+        await pooled.term.node_liveness.fence("n1", 30, [opened.entry.id], 0.5)
     for disk in pooled.disks:
         disk.up = True
-    await pooled.term.presence.fence("n1", 30, [opened.entry.id], 3)
+    await pooled.term.node_liveness.fence("n1", 30, [opened.entry.id], 3)
     assert {each[:2] for each in pooled.fences()} == {(opened.entry.id, 2)}
 
 
@@ -87,8 +87,8 @@ async def test_attached_by_label_is_cleared_on_release(pooled: Cluster) -> None:
 
 async def test_mount_of_unadopted_filesystem_is_listed_without_name(pooled: Cluster) -> None:
     term = pooled.term
-    await term.core.state.commit(MountRecord(id=7, filesystem=9, node="", path=""))
-    (node,) = convert.nodes(term.core, term.presence.holders(), 0).nodes
+    await term.context.state.commit(MountRecord(id=7, filesystem=9, node="", path=""))
+    (node,) = convert.nodes(term.context, term.node_liveness.holders(), 0).nodes
     assert (node.name, node.mounts[0].filesystem) == ("", "")
 
 
@@ -97,9 +97,9 @@ async def test_a_node_that_was_lost_before_it_opened_cannot_take_the_volume_back
     term, attachments = pooled.term, pooled.term.attachments
     await term.namespace.create_volume("/a", GiB)
     old = await attachments.attach("/a", 0, node="n1", read_only=False, force=False, timeout=3)
-    term.presence.holders()
+    term.node_liveness.holders()
     await pooled.beats(30)
-    await term.presence.fence("n1", 30, [old.id], 3)
+    await term.node_liveness.fence("n1", 30, [old.id], 3)
     await attachments.release("/a", 0, node="n1")
     new = await attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=3)
     opened = await attachments.open("/a", 0, epoch=new.epoch, write=True, client="c", timeout=3, host="two")

@@ -10,15 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from curve_storage.errors import FailedPrecondition, NoSpace
-from curve_storage.mds.topology.placement import Candidate, copyset_count, generate, plan
-from curve_storage.mds.view.capacity import check_promise, usable
+from curve_storage.mds.topology.placement import PlacementCandidate, copyset_count, generate, plan
+from curve_storage.mds.view.capacity import check_provisioning, usable_bytes
 from curve_storage.mds.volumes.allocation import SegmentAllocator, copyset_weight
 from curve_storage.units import GiB
 
 
-def candidates(*per_zone: int) -> list[Candidate]:
+def candidates(*per_zone: int) -> list[PlacementCandidate]:
     return [
-        Candidate(zone * 100 + n, f"z{zone}", f"s{zone}-{n // 2}")
+        PlacementCandidate(zone * 100 + n, f"z{zone}", f"s{zone}-{n // 2}")
         for zone, count in enumerate(per_zone, 1)
         for n in range(count)
     ]
@@ -46,11 +46,11 @@ def test_even_zones_give_an_even_load(sizes: tuple[int, ...]) -> None:
     count = len(nodes) * 8
     made = generate(nodes, replicas=3, zones=3, count=count, rng=random.Random(5))
     assert max(made.load.values()) - min(made.load.values()) <= 1
-    assert made.least_scatter >= min(len(nodes) - sizes[0], 12)
+    assert made.min_scatter_width >= min(len(nodes) - sizes[0], 12)
 
 
 def test_one_zone_uses_different_servers_where_it_can() -> None:
-    nodes = [Candidate(n, "z", f"s{n % 3}") for n in range(6)]
+    nodes = [PlacementCandidate(n, "z", f"s{n % 3}") for n in range(6)]
     made = generate(nodes, replicas=3, zones=1, count=40, rng=random.Random(1))
     assert all(len({nodes[m].server for m in members}) == 3 for members in made.copysets)
 
@@ -75,7 +75,7 @@ def test_placement_error_names_missing_zones() -> None:
 
 def test_the_scatter_width_is_reached() -> None:
     made = plan(candidates(9, 9, 9), **arguments(scatter=14))  # type: ignore[arg-type]
-    assert made.least_scatter >= 14
+    assert made.min_scatter_width >= 14
     assert len(made.copysets) >= copyset_count(27, 3, 4, 14)
 
 
@@ -130,12 +130,14 @@ def test_copyset_weight_is_set_by_fullest_member() -> None:
 def test_usable_capacity_accounts_for_zones_and_replicas(
     zones: list[int], replicas: int, distinct: int, result: int
 ) -> None:
-    assert usable(zones, replicas, distinct) == result
+    assert usable_bytes(zones, replicas, distinct) == result
 
 
 def test_provisioning_is_limited_by_capacity_and_overprovisioning_ratio() -> None:
     def check(wanted: int, ratio: float = 1.0) -> None:
-        check_promise(poolset="p", capacity=10 * GiB, promised=8 * GiB, wanted=wanted, over_provisioning=ratio)
+        check_provisioning(
+            poolset="p", capacity=10 * GiB, provisioned=8 * GiB, requested=wanted, over_provisioning=ratio
+        )
 
     check(2 * GiB)
     check(7 * GiB, 1.5)

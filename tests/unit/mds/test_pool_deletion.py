@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, InUse, NotFound
 from curve_storage.mds.restore.pools import unrecorded
-from curve_storage.mds.state.records import LevelRecord, Segment, pack_ids
+from curve_storage.mds.state.records import LevelRecord, SegmentRecord, pack_ids
 from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.units import GiB
 
 
 async def second_pool(cluster: Any) -> Any:
-    await cluster.term.core.state.commit(LevelRecord(level=2))
+    await cluster.term.context.state.commit(LevelRecord(level=2))
     pool = await cluster.term.topology.create_pool("second", copysets=4)
     await cluster.beats(3)
     return pool
@@ -28,20 +28,22 @@ def holders(cluster: Any, pool: int) -> set[int]:
 async def test_deleted_pool_replicas_are_removed_after_mds_failover(pooled: Any) -> None:
     pool = await second_pool(pooled)
     await pooled.term.namespace.create_volume("/a", GiB)
-    await delete_pool(pooled.term.core, "second")
-    await delete_pool(pooled.term.core, "second")  # a repeated request succeeds
+    await delete_pool(pooled.term.context, "second")
+    await delete_pool(pooled.term.context, "second")  # a repeated request succeeds
     assert len(holders(pooled, pool.id)) == 3
-    assert not unrecorded(pooled.term.core.tables, pooled.term.core.monitor), "a restore would bring the pool back"
+    assert not unrecorded(pooled.term.context.tables, pooled.term.context.monitor), (
+        "a restore would bring the pool back"
+    )
     await pooled.lead()
     await pooled.beats(3)
     assert not holders(pooled, pool.id)
-    assert [each.name for each in pooled.term.core.tables.pools.values()] == ["default"]
+    assert [each.name for each in pooled.term.context.tables.pools.values()] == ["default"]
     assert pooled.words() == ("healthy", [])
     assert (await second_pool(pooled)).id != pool.id
 
 
 async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
-    core = pooled.term.core
+    core = pooled.term.context
     with pytest.raises(FailedPrecondition, match="feature level 2"):  # version 0.1.0 would misread the tombstone
         await delete_pool(core, "default")
     await core.state.commit(LevelRecord(level=2))
@@ -53,13 +55,15 @@ async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
     pool = await second_pool(pooled)
     with core.allocating_in(pool.id), pytest.raises(InUse, match="data in it"):
         await delete_pool(core, "second")
-    await core.state.commit(Segment(volume=volume.id, index=0, pool=pool.id, first_chunk=1, copysets=pack_ids([1])))
+    await core.state.commit(
+        SegmentRecord(volume=volume.id, index=0, pool=pool.id, first_chunk=1, copysets=pack_ids([1]))
+    )
     with pytest.raises(InUse, match="data in it"):
         await delete_pool(core, "second")
 
 
 async def test_an_interrupted_deletion_can_only_be_continued(pooled: Any) -> None:
-    pool, core = await second_pool(pooled), pooled.term.core
+    pool, core = await second_pool(pooled), pooled.term.context
     await core.state.commit(replace(pool, complete=False, deleting=True), delete=[core.tables.copysets[pool.id, 1]])
     with pytest.raises(FailedPrecondition, match="being deleted"):
         await pooled.term.topology.create_pool("second", copysets=4)

@@ -48,16 +48,16 @@ async def test_non_block_pools_require_feature_level_2(cluster: Any) -> None:
 
 
 async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
-    await cluster.term.core.state.commit(LevelRecord(level=LEVEL))
+    await cluster.term.context.state.commit(LevelRecord(level=LEVEL))
     await cluster.add_disks(4)
     await cluster.add_disks(4, capacity=900 * GiB, kind=META)
     assert len({disk.id for disk in cluster.disks}) == 8, "ids are raft's node ids: one counter"
     blocks, metas = ({d.id for d in cluster.disks if d.kind == kind} for kind in (BLOCK, META))
-    core, topology = cluster.term.core, cluster.term.topology
+    core, topology = cluster.term.context, cluster.term.topology
 
     await topology.create_pool("files", copysets=4, kind=META)
     with pytest.raises(FailedPrecondition, match="no pool"):
-        core.left("default")
+        core.unprovisioned_bytes("default")
     assert convert.poolsets(core) == []
     await topology.create_pool("default", copysets=6)
     with pytest.raises(AlreadyExists, match="kind"):
@@ -66,7 +66,7 @@ async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
     pools = {pool.name: pool for pool in core.tables.pools.values()}
     assert set(core.members_of_pool(pools["default"])) <= blocks
     assert set(core.members_of_pool(pools["files"])) <= metas
-    assert core.left("default") == core.pool_capacity(pools["default"]) < 400 * GiB
+    assert core.unprovisioned_bytes("default") == core.pool_capacity(pools["default"]) < 400 * GiB
     assert [pool.kind for pool in convert.pools(core)] == [META, BLOCK]
 
     # One disk of each kind is lost for good: its replicas go to others of that kind, however empty the rest is.
@@ -79,14 +79,14 @@ async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
     cluster.clock.advance(cluster.config.heartbeat.offline_after + 1)
     for _ in range(40):
         await cluster.beats()
-        cluster.term.scheduling.round()
+        cluster.term.scheduler_loop.run_once()
     for key, record in core.tables.copysets.items():
         assert set(record.members) <= (blocks if key[0] == pools["default"].id else metas), key
         assert not down & set(record.members), key
 
 
 async def test_disk_cannot_change_its_kind(cluster: Any) -> None:
-    await cluster.term.core.state.commit(LevelRecord(level=LEVEL))
+    await cluster.term.context.state.commit(LevelRecord(level=LEVEL))
     await cluster.add_disks(1)
     disk = cluster.disks[0]
     disk.kind = META

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from curve_storage.errors import Corruption, NoSpace, NotLeader
-from curve_storage.mds.state.records import Entry, encode
-from curve_storage.mds.state.store import Copy, MemoryStore
+from curve_storage.mds.state.records import EntryRecord, encode
+from curve_storage.mds.state.store import MemberCopy, MemoryStore
 from curve_storage.mds.state.tables import ClusterState
 from curve_storage.telemetry import metrics
 
-OLD = Entry(id=16, parent=1, name="a", size=1 << 30, epoch=1)
-NEW = Entry(id=16, parent=1, name="a", size=1 << 30, epoch=2)
+OLD = EntryRecord(id=16, parent=1, name="a", size=1 << 30, epoch=1)
+NEW = EntryRecord(id=16, parent=1, name="a", size=1 << 30, epoch=2)
 KEY = NEW.key
 
 
@@ -19,7 +19,7 @@ def rotten(value: bytes) -> bytes:
     return value[:-1] + bytes([value[-1] ^ 4])
 
 
-def store(*others: Copy) -> MemoryStore:
+def store(*others: MemberCopy) -> MemoryStore:
     """Create a store whose queried member has a corrupt copy at revision 1."""
     made = MemoryStore({KEY: rotten(encode(NEW))})
     made.others[KEY] = list(others)
@@ -37,7 +37,7 @@ async def load(from_store: MemoryStore) -> ClusterState:
 
 
 async def test_corrupt_record_is_repaired_from_intact_copy_and_counted() -> None:
-    damaged = store(Copy("b", 1, rotten(encode(NEW))), Copy("c", 1, encode(NEW)))
+    damaged = store(MemberCopy("b", 1, rotten(encode(NEW))), MemberCopy("c", 1, encode(NEW)))
     before = repaired()
     assert (await load(damaged)).tables.entries == {16: NEW}
     assert damaged.pairs[KEY] == encode(NEW) and not damaged.others
@@ -47,21 +47,21 @@ async def test_corrupt_record_is_repaired_from_intact_copy_and_counted() -> None
 
 
 async def test_repair_uses_newest_intact_copy() -> None:
-    damaged = store(Copy("b", 2, encode(NEW)), Copy("c", 1, encode(OLD)))
+    damaged = store(MemberCopy("b", 2, encode(NEW)), MemberCopy("c", 1, encode(OLD)))
     assert (await load(damaged)).tables.entries == {16: NEW}
 
 
 @pytest.mark.parametrize(
     "others",
     [
-        [Copy("b", 0, encode(OLD)), Copy("c", 0, encode(OLD))],
-        [Copy("b", 2, rotten(encode(NEW))), Copy("c", 1, encode(OLD))],
-        [Copy("b", 1, rotten(encode(NEW)))],
+        [MemberCopy("b", 0, encode(OLD)), MemberCopy("c", 0, encode(OLD))],
+        [MemberCopy("b", 2, rotten(encode(NEW))), MemberCopy("c", 1, encode(OLD))],
+        [MemberCopy("b", 1, rotten(encode(NEW)))],
         [],
     ],
     ids=["others are older", "the newest of the others is damaged", "all damaged", "no other member"],
 )
-async def test_load_fails_without_intact_copy_of_newest_revision(others: list[Copy]) -> None:
+async def test_load_fails_without_intact_copy_of_newest_revision(others: list[MemberCopy]) -> None:
     damaged = store(*others)
     pairs = dict(damaged.pairs)
     with pytest.raises(Corruption) as caught:
@@ -75,15 +75,15 @@ async def test_key_present_on_one_member_makes_next_load_use_another_member() ->
     nobody_else = store()
     with pytest.raises(Corruption):
         await load(nobody_else)
-    assert nobody_else.turns == 1
-    everybody = store(Copy("b", 1, rotten(encode(NEW))))
+    assert nobody_else.member_switches == 1
+    everybody = store(MemberCopy("b", 1, rotten(encode(NEW))))
     with pytest.raises(Corruption):
         await load(everybody)
-    assert everybody.turns == 0
+    assert everybody.member_switches == 0
 
 
 async def test_a_full_store_does_not_keep_an_intact_copy_from_being_served() -> None:
-    damaged = store(Copy("b", 1, encode(NEW)))
+    damaged = store(MemberCopy("b", 1, encode(NEW)))
     before = repaired()
 
     async def full(puts: object, deletes: object) -> None:
@@ -95,7 +95,7 @@ async def test_a_full_store_does_not_keep_an_intact_copy_from_being_served() -> 
 
 
 async def test_only_the_leader_repairs() -> None:
-    damaged = store(Copy("b", 1, encode(NEW)))
+    damaged = store(MemberCopy("b", 1, encode(NEW)))
     damaged.leader = False
     with pytest.raises(NotLeader):
         await load(damaged)

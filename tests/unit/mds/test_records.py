@@ -15,15 +15,15 @@ from curve_storage.mds.state.records import (
     ChunkServerRecord,
     ClusterRecord,
     CopysetRecord,
-    Counter,
-    Entry,
-    Freed,
+    CounterRecord,
+    EntryRecord,
+    EtcdRecord,
+    FreedSegmentRecord,
     LevelRecord,
     PoolRecord,
-    Record,
     SchedulerRecord,
-    Segment,
-    Session,
+    SegmentRecord,
+    SessionRecord,
     decode,
     encode,
     pack_ids,
@@ -31,18 +31,18 @@ from curve_storage.mds.state.records import (
 from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.state.tables import ClusterState, Tables
 
-RECORDS: list[Record] = [
-    Entry(id=16, parent=1, name="ä", size=1 << 40, labels={"a": "b"}, epoch=7, attached_node="n"),
-    Entry(id=17, parent=1, name="d", directory=True),
-    Segment(volume=16, index=3, pool=1, first_chunk=65, copysets=pack_ids([1, 2] * 32)),
-    Freed(volume=16, first_chunk=1, pool=1, copysets=pack_ids([1] * 64)),
-    Session(id="w.1.1.0123456789abcdef", volume=16, write=True, epoch=1, generation=1),
+RECORDS: list[EtcdRecord] = [
+    EntryRecord(id=16, parent=1, name="ä", size=1 << 40, labels={"a": "b"}, epoch=7, attached_node="n"),
+    EntryRecord(id=17, parent=1, name="d", directory=True),
+    SegmentRecord(volume=16, index=3, pool=1, first_chunk=65, copysets=pack_ids([1, 2] * 32)),
+    FreedSegmentRecord(volume=16, first_chunk=1, pool=1, copysets=pack_ids([1] * 64)),
+    SessionRecord(id="w.1.1.0123456789abcdef", volume=16, write=True, epoch=1, generation=1),
     ChunkServerRecord(
         id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", physical_pool="p", poolset="default"
     ),
     PoolRecord(id=1, name="p", physical_pool="p", poolset="default", replicas=3, copysets=2, scatter_width=2, zones=3),
     CopysetRecord(pool=1, id=2, members=(1, 2, 3), epoch=4, established=True),
-    Counter(name="entry", reserved=1000),
+    CounterRecord(name="entry", reserved=1000),
     ClusterRecord(cluster_id="c"),
     SchedulerRecord(name="leader", enabled=False),
     LevelRecord(level=2),
@@ -50,12 +50,12 @@ RECORDS: list[Record] = [
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda r: type(r).__name__)
-def test_round_trip(record: Record) -> None:
+def test_round_trip(record: EtcdRecord) -> None:
     assert decode(record.key, encode(record)) == record
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda r: type(r).__name__)
-def test_every_flipped_byte_is_found_and_named(record: Record) -> None:
+def test_every_flipped_byte_is_found_and_named(record: EtcdRecord) -> None:
     good = encode(record)
     for position in range(len(good)):
         bad = bytearray(good)
@@ -109,19 +109,21 @@ def test_indices_equal_those_of_a_fresh_load(changes: list[tuple[int, int, int, 
     """Whatever is put and removed in whatever order, the indices are what loading the result gives."""
     tables = Tables()
     for kind, number, other, removed, size in changes:
-        record: Record
+        record: EtcdRecord
         if kind == 0:
-            record = Entry(id=number, parent=other, name=str(number), size=size, poolset="p")
+            record = EntryRecord(id=number, parent=other, name=str(number), size=size, poolset="p")
         elif kind == 1:
-            record = Segment(volume=number, index=size, pool=1, first_chunk=number, copysets=pack_ids([other] * 3))
+            record = SegmentRecord(
+                volume=number, index=size, pool=1, first_chunk=number, copysets=pack_ids([other] * 3)
+            )
         elif kind == 2:
             record = CopysetRecord(pool=1, id=number, members=(other, other + 1, size + 10))
         elif kind == 3:
-            record = Session(id=str(other), volume=number, write=True, epoch=1, generation=size)
+            record = SessionRecord(id=str(other), volume=number, write=True, epoch=1, generation=size)
         elif kind == 4:
-            record = Freed(volume=number, first_chunk=other, pool=1, copysets=b"")
+            record = FreedSegmentRecord(volume=number, first_chunk=other, pool=1, copysets=b"")
         else:
-            record = Counter(name=str(other), reserved=size)
+            record = CounterRecord(name=str(other), reserved=size)
         present = tables.find(record)
         if removed and present is not None:
             tables.remove(present)

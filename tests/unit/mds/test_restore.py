@@ -23,17 +23,24 @@ from curve_storage.errors import (
 )
 from curve_storage.mds.api import convert
 from curve_storage.mds.restore import filesystems, load_backup, writer_claims
-from curve_storage.mds.restore.inventory import Survey
-from curve_storage.mds.state.records import DELETING, FilesystemRecord, MountRecord, RestoreRecord, Segment, pack_ids
+from curve_storage.mds.restore.inventory import ClusterInventory
+from curve_storage.mds.state.records import (
+    DELETING,
+    FilesystemRecord,
+    MountRecord,
+    RestoreRecord,
+    SegmentRecord,
+    pack_ids,
+)
 from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.state.tables import Tables
 from curve_storage.mds.topology.registry import Registration
 from curve_storage.mds.view.builder import PENDING
 from curve_storage.mds.volumes import chunk_ids
-from curve_storage.mds.volumes.attachment import Opened
+from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.proto import filesystems_pb2, mds_pb2
 from curve_storage.units import GiB
-from curve_storage.wire.inventory import DELETED, HeldPartition, Inventory, VolumeWriter
+from curve_storage.wire.inventory import DELETED, Inventory, PartitionInventory, VolumeWriter
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.token import Keyring
 
@@ -43,7 +50,7 @@ else:
     Cluster = Any
 
 
-class Scene:
+class RestoreHarness:
     """A cluster whose copysets record their chunks and writers and answer inventory requests."""
 
     def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
@@ -66,20 +73,20 @@ class Scene:
 
     @property
     def term(self) -> Any:
-        self.cluster.term.core.signer = self.keyring
+        self.cluster.term.context.signer = self.keyring
         return self.cluster.term
 
     @property
     def found(self) -> list[tuple[str, int]]:
-        return sorted(self.term.core.tables.findings)
+        return sorted(self.term.context.tables.findings)
 
-    async def opened(self, path: str, size: int = GiB, node: str = "n1") -> Opened:
+    async def opened(self, path: str, size: int = GiB, node: str = "n1") -> OpenedVolume:
         if self.term.namespace.lookup([path[1:]]) is None:
             await self.term.namespace.create_volume(path, size)
         await self.term.attachments.attach(path, 0, node=node, read_only=False, force=True, timeout=1)
         return await self.term.attachments.open(path, 0, epoch=0, write=True, client="c", timeout=1)
 
-    async def write(self, opened: Opened, index: int, *chunks: int) -> Segment:
+    async def write(self, opened: OpenedVolume, index: int, *chunks: int) -> SegmentRecord:
         volume, session = opened.entry.id, opened.session
         segment = await self.term.segments.allocate(
             volume, index * GiB, session=session.id, epoch=session.epoch, timeout=1
@@ -89,20 +96,20 @@ class Scene:
             self.writers[volume] = VolumeWriter(volume, session.epoch, session.epoch, session.generation)
         return segment
 
-    def claim(self, opened: Opened, *segments: Segment) -> mds_pb2.ClaimVolumeRequest:
+    def claim(self, opened: OpenedVolume, *segments: SegmentRecord) -> mds_pb2.ClaimVolumeRequest:
         """Build a writer's claim request. Call this before the metadata is lost."""
-        entry = self.term.core.tables.entries[opened.entry.id]
+        entry = self.term.context.tables.entries[opened.entry.id]
         told = [
             mds_pb2.ClaimedSegment(
                 index=s.index, pool_id=s.pool, first_chunk=s.first_chunk, copyset_ids=s.copyset_ids()
             )
             for s in segments
         ]
-        volume = convert.volume(self.term.core, self.term.sessions, entry)
+        volume = convert.volume(self.term.context, self.term.sessions, entry)
         return mds_pb2.ClaimVolumeRequest(volume=volume, session=opened.session.id, token=opened.token, segments=told)
 
     async def say(self, request: mds_pb2.ClaimVolumeRequest) -> None:
-        await self.term.recovery.claim(writer_claims.proven(self.term.core, self.term.sessions, request), 0)
+        await self.term.restore.claim(writer_claims.validate_claim(self.term.context, self.term.sessions, request), 0)
 
     async def interrupt(self, work: Awaitable[None], after: int) -> None:
         """Run `work` and fail over to another MDS after `after` commits."""
@@ -119,31 +126,31 @@ class Scene:
 
     async def begin(self, backup: Mapping[str, bytes], *, skip: bool = False) -> None:
         cluster = self.cluster
-        await cluster.term.lineage.stamp()
+        await cluster.term.version_guard.stamp()
         await cluster.beats(2)
         cluster.pairs.clear()
         await cluster.lead()
         await load_backup.load(
-            self.term.core, load_backup.check(backup), backup, RestoreRecord(id=1, skip_unreachable=skip)
+            self.term.context, load_backup.verify_backup(backup), backup, RestoreRecord(id=1, skip_unreachable=skip)
         )
         await cluster.lead()
         for disk in cluster.disks:
             if disk.up:
                 await disk.register()
         await cluster.beats(int(cluster.config.heartbeat.grace) + 1)
-        await self.term.recovery.begin()
+        await self.term.restore.begin()
 
     async def restore(self, backup: Mapping[str, bytes], *said: mds_pb2.ClaimVolumeRequest, skip: bool = False) -> None:
         await self.begin(backup, skip=skip)
         for request in said:
             await self.say(request)
         with pytest.raises(Unavailable, match="being restored"):
-            await self.term.lineage.confirmed(0)
-        await self.term.recovery.end()
+            await self.term.version_guard.wait_confirmed(0)
+        await self.term.restore.end()
         # The result must be persisted and pass the rollback check of a new leader.
         await self.cluster.lead()
         await self.cluster.beats(2)
-        await self.term.lineage.confirmed(0)
+        await self.term.version_guard.wait_confirmed(0)
 
 
 @pytest.fixture
@@ -152,8 +159,8 @@ def clock() -> ManualClock:
 
 
 @pytest.fixture
-def scene(pooled: Cluster, monkeypatch: pytest.MonkeyPatch) -> Scene:
-    return Scene(pooled, monkeypatch)
+def scene(pooled: Cluster, monkeypatch: pytest.MonkeyPatch) -> RestoreHarness:
+    return RestoreHarness(pooled, monkeypatch)
 
 
 def test_chunk_id_encodes_segment_index() -> None:
@@ -162,7 +169,7 @@ def test_chunk_id_encodes_segment_index() -> None:
     assert first + 63 < 1 << 62 and chunk_ids.index_of((3 << 30) << 20) is None
 
 
-async def test_live_writer_keeps_its_segments_after_restore(scene: Scene) -> None:
+async def test_live_writer_keeps_its_segments_after_restore(scene: RestoreHarness) -> None:
     await scene.opened("/a")
     backup = dict(scene.cluster.pairs)
     await scene.term.namespace.extend("/a", 0, 4 * GiB)
@@ -171,10 +178,10 @@ async def test_live_writer_keeps_its_segments_after_restore(scene: Scene) -> Non
     await scene.restore(backup, scene.claim(opened, written, unwritten))
     entry = (await scene.term.attachments.refresh(opened.entry.id, opened.session.id)).entry
     assert (entry.attached_node, entry.size, scene.found) == ("n2", 4 * GiB, [])
-    assert scene.term.core.tables.segments[entry.id] == {1: written, 2: unwritten}
+    assert scene.term.context.tables.segments[entry.id] == {1: written, 2: unwritten}
 
 
-async def test_a_silent_writer_is_fenced_everywhere_and_its_data_are_found(scene: Scene) -> None:
+async def test_a_silent_writer_is_fenced_everywhere_and_its_data_are_found(scene: RestoreHarness) -> None:
     opened = await scene.opened("/a")
     backup = dict(scene.cluster.pairs)
     await scene.term.namespace.extend("/a", 0, 4 * GiB)
@@ -184,7 +191,7 @@ async def test_a_silent_writer_is_fenced_everywhere_and_its_data_are_found(scene
     found = scene.term.segments.get(volume, 2 * GiB).chunks()
     assert [found[5], found[9]] == [segment.chunks()[5], segment.chunks()[9]]
     fenced = {key for _, epoch, key in scene.cluster.fences() if epoch > opened.session.epoch}
-    assert fenced == scene.term.core.tables.copysets.keys() and scene.found == [("volume_grown", volume)]
+    assert fenced == scene.term.context.tables.copysets.keys() and scene.found == [("volume_grown", volume)]
     await scene.say(request)
     with pytest.raises(Fenced):
         await scene.term.attachments.refresh(volume, opened.session.id)
@@ -192,14 +199,14 @@ async def test_a_silent_writer_is_fenced_everywhere_and_its_data_are_found(scene
     assert (await again).session.epoch > opened.session.epoch, "its node may open it as it was attached"
 
 
-async def test_a_volume_that_was_released_since_can_be_attached_elsewhere(scene: Scene) -> None:
+async def test_a_volume_that_was_released_since_can_be_attached_elsewhere(scene: RestoreHarness) -> None:
     await scene.opened("/a")
     await scene.restore(dict(scene.cluster.pairs))
     await scene.term.attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=1)
 
 
 @pytest.mark.parametrize("of_a_store", [False, True])
-async def test_an_attachment_that_nobody_claims_is_reported(scene: Scene, of_a_store: bool) -> None:
+async def test_an_attachment_that_nobody_claims_is_reported(scene: RestoreHarness, of_a_store: bool) -> None:
     """Object server volumes are exempt, because those servers reattach by themselves."""
     await scene.opened("/a")
     await scene.term.namespace.update("/a", 0, throttle=None, labels={"object-store": "f" * of_a_store})
@@ -211,7 +218,7 @@ async def test_an_attachment_that_nobody_claims_is_reported(scene: Scene, of_a_s
     assert not scene.term.namespace.find_volume("/a", 0).attached_node
 
 
-async def test_claim_is_accepted_only_from_last_writer_for_its_own_volume(scene: Scene) -> None:
+async def test_claim_is_accepted_only_from_last_writer_for_its_own_volume(scene: RestoreHarness) -> None:
     old, other = await scene.opened("/a"), await scene.opened("/b")
     foreign = await scene.write(other, 0, 0)
     backup, stale = dict(scene.cluster.pairs), scene.claim(old)
@@ -225,7 +232,7 @@ async def test_claim_is_accepted_only_from_last_writer_for_its_own_volume(scene:
             await scene.say(request)
 
 
-async def test_writer_with_unverifiable_token_is_fenced(scene: Scene) -> None:
+async def test_writer_with_unverifiable_token_is_fenced(scene: RestoreHarness) -> None:
     """The keyring was lost with etcd, so the segments that the writer has cached are allocated again."""
     opened = await scene.opened("/a")
     backup = dict(scene.cluster.pairs)
@@ -237,7 +244,7 @@ async def test_writer_with_unverifiable_token_is_fenced(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("cut_short", [False, True])
-async def test_writer_without_written_chunks_can_claim_after_restore(scene: Scene, cut_short: bool) -> None:
+async def test_writer_without_written_chunks_can_claim_after_restore(scene: RestoreHarness, cut_short: bool) -> None:
     await scene.term.namespace.create_volume("/a", GiB)
     backup = dict(scene.cluster.pairs)
     opened = await scene.opened("/a")
@@ -250,7 +257,7 @@ async def test_writer_without_written_chunks_can_claim_after_restore(scene: Scen
     assert scene.term.segments.get(opened.entry.id, 0) == segment
 
 
-async def test_deallocated_segment_is_replaced_by_newer_allocation(scene: Scene) -> None:
+async def test_deallocated_segment_is_replaced_by_newer_allocation(scene: RestoreHarness) -> None:
     opened = await scene.opened("/a")
     old, session = await scene.write(opened, 0), opened.session
     backup = dict(scene.cluster.pairs)
@@ -258,16 +265,16 @@ async def test_deallocated_segment_is_replaced_by_newer_allocation(scene: Scene)
     new = await scene.write(opened, 0, 3)
     await scene.restore(backup)
     assert scene.term.segments.get(old.volume, 0).first_chunk == new.first_chunk
-    assert list(scene.term.core.tables.freed) == [(old.volume, old.first_chunk)]
+    assert list(scene.term.context.tables.freed) == [(old.volume, old.first_chunk)]
 
 
-async def test_unknown_volumes_are_recovered_and_their_ids_not_reused(scene: Scene) -> None:
+async def test_unknown_volumes_are_recovered_and_their_ids_not_reused(scene: RestoreHarness) -> None:
     backup = dict(scene.cluster.pairs)
     told, silent, unseen = [await scene.opened(path, 3 * GiB) for path in ("/told", "/silent", "/unseen")]
     await scene.write(silent, 1, 0)
     last = await scene.write(unseen, 0)
     await scene.restore(backup, scene.claim(told))
-    await scene.term.cleaner.round()
+    await scene.term.garbage_collector.run_once()
     assert scene.term.namespace.find_volume("/told", 0).size == 3 * GiB
     assert scene.term.namespace.find_volume(f"/lost+found/{silent.entry.id}", 0).size == 2 * GiB
     assert scene.found == [("volume_found", each.entry.id) for each in (told, silent)]
@@ -276,7 +283,7 @@ async def test_unknown_volumes_are_recovered_and_their_ids_not_reused(scene: Sce
     assert new.entry.id > unseen.entry.id and (await scene.write(new, 0)).first_chunk > last.first_chunk
 
 
-async def test_chunks_without_encoded_position_are_reported(scene: Scene) -> None:
+async def test_chunks_without_encoded_position_are_reported(scene: RestoreHarness) -> None:
     opened = await scene.opened("/a")
     volume, segment = opened.entry.id, await scene.write(opened, 0, 0)
     backup = {key: value for key, value in scene.cluster.pairs.items() if "/segment/" not in key}
@@ -284,10 +291,10 @@ async def test_chunks_without_encoded_position_are_reported(scene: Scene) -> Non
     await scene.restore(backup)
     assert scene.found == [("chunks_nameless", 0), ("data_unplaced", volume)]
     assert scene.term.segments.get(volume, 0).copyset_ids()[1] == 3, "its segment tells whose it is"
-    assert scene.term.core.tables.freed[volume, 77].copysets == pack_ids([1])
+    assert scene.term.context.tables.freed[volume, 77].copysets == pack_ids([1])
 
 
-async def test_restore_holds_recycle_bin_and_resumes_deletions(scene: Scene) -> None:
+async def test_restore_holds_recycle_bin_and_resumes_deletions(scene: RestoreHarness) -> None:
     namespace = scene.term.namespace
     kept, used, gone = [(await namespace.create_volume(path, GiB)).id for path in ("/kept", "/used", "/gone")]
     for volume in (kept, used):
@@ -297,10 +304,10 @@ async def test_restore_holds_recycle_bin_and_resumes_deletions(scene: Scene) -> 
     scene.writers[gone] = VolumeWriter(gone, DELETED, 0, 0)
     await scene.restore(backup, scene.claim(await scene.opened("/used")))
     assert await scene.term.namespace.purge(0) == 0 and scene.found == [("volume_recycled", kept)]
-    assert scene.term.namespace.find_volume("/used", 0) and scene.term.core.tables.entries[gone].status == DELETING
+    assert scene.term.namespace.find_volume("/used", 0) and scene.term.context.tables.entries[gone].status == DELETING
 
 
-async def test_restore_reconciles_added_and_removed_chunkservers_and_pools(scene: Scene) -> None:
+async def test_restore_reconciles_added_and_removed_chunkservers_and_pools(scene: RestoreHarness) -> None:
     cluster = scene.cluster
     backup = dict(cluster.pairs)
     await cluster.add_disks(3)
@@ -309,30 +316,30 @@ async def test_restore_reconciles_added_and_removed_chunkservers_and_pools(scene
     pool = await scene.term.topology.create_pool("second", copysets=4)
     await cluster.beats(3)
     cluster.lose(cluster.disks[0])
-    before = {key: set(each.members) for key, each in scene.term.core.tables.copysets.items()}
+    before = {key: set(each.members) for key, each in scene.term.context.tables.copysets.items()}
     await scene.restore(backup)
-    assert {key: set(each.members) for key, each in scene.term.core.tables.copysets.items()} == before
+    assert {key: set(each.members) for key, each in scene.term.context.tables.copysets.items()} == before
     assert scene.found == [("chunkserver_gone", 1), ("pool_found", pool.id)]
     await cluster.add_disks(1)
     assert cluster.disks[-1].id > 1000 and (await scene.term.topology.create_pool("third", copysets=3)).id > 1000
 
 
-async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: Scene) -> None:
+async def test_unresponsive_copyset_blocks_restore_unless_skipped(scene: RestoreHarness) -> None:
     cluster, backup = scene.cluster, dict(scene.cluster.pairs)
     for disk in cluster.disks[1:]:
         disk.up = False
     waiting = asyncio.create_task(scene.begin(backup))
-    while "--skip-unreachable" not in scene.term.core.restoring:
+    while "--skip-unreachable" not in scene.term.context.restore_status:
         assert not waiting.done()
         await asyncio.sleep(0.01)
     waiting.cancel()
     await scene.begin(backup, skip=True)
-    await scene.term.recovery.end()
+    await scene.term.restore.end()
     assert scene.found == [("copysets_skipped", 1)]
 
 
 @pytest.mark.parametrize("commits", range(1, 5))
-async def test_partially_restored_backup_is_never_served(scene: Scene, commits: int) -> None:
+async def test_partially_restored_backup_is_never_served(scene: RestoreHarness, commits: int) -> None:
     cluster = scene.cluster
     for number in range(101):
         await scene.term.namespace.create_directory(f"/d{number}")
@@ -341,27 +348,27 @@ async def test_partially_restored_backup_is_never_served(scene: Scene, commits: 
         await scene.term.namespace.delete(f"/d{number}", 0, force=False)
     await scene.term.namespace.create_directory("/d0")
     await scene.interrupt(
-        load_backup.load(scene.term.core, load_backup.check(backup), backup, RestoreRecord(id=1)), commits
+        load_backup.load(scene.term.context, load_backup.verify_backup(backup), backup, RestoreRecord(id=1)), commits
     )
     assert cluster.words() == ("unavailable", ["metadata_restoring"])
     with pytest.raises(Unavailable, match="interrupted"):
-        await scene.term.lineage.confirmed(0)
-    await load_backup.load(scene.term.core, load_backup.check(backup), backup, RestoreRecord(id=2))
+        await scene.term.version_guard.wait_confirmed(0)
+    await load_backup.load(scene.term.context, load_backup.verify_backup(backup), backup, RestoreRecord(id=2))
     await cluster.lead()
-    assert len(scene.term.core.tables.entries) == 101
+    assert len(scene.term.context.tables.entries) == 101
 
 
-async def test_restore_rejects_corrupt_foreign_or_unforced_backup(scene: Scene) -> None:
+async def test_restore_rejects_corrupt_foreign_or_unforced_backup(scene: RestoreHarness) -> None:
     cluster = scene.cluster
     await cluster.beats(2)
     backup = dict(cluster.pairs)
-    mine = load_backup.check(backup).cluster_id
+    mine = load_backup.verify_backup(backup).cluster_id
     with pytest.raises(Corruption, match="state/pool"):
-        load_backup.check({key: value[:-1] if "/pool/" in key else value for key, value in backup.items()})
+        load_backup.verify_backup({key: value[:-1] if "/pool/" in key else value for key, value in backup.items()})
     with pytest.raises(FailedPrecondition, match="--force"):
-        load_backup.admit(scene.term.core, mine, {mine}, force=False)
+        load_backup.check_restorable(scene.term.context, mine, {mine}, force=False)
     with pytest.raises(FailedPrecondition, match="belongs to cluster another"):
-        load_backup.admit(scene.term.core, "another", {mine}, force=True)
+        load_backup.check_restorable(scene.term.context, "another", {mine}, force=True)
 
     cluster.pairs.clear()
     await cluster.lead()
@@ -370,10 +377,10 @@ async def test_restore_rejects_corrupt_foreign_or_unforced_backup(scene: Scene) 
     assert cluster.words() == ("unavailable", ["metadata_lost"])
     with pytest.raises(Unavailable, match="lost the metadata"):
         await scene.term.topology.register(Registration("blank", "", "10.0.0.9:8200", "server-9", "zone-9"))
-    disks = await scene.term.lineage.clusters_of_disks()
+    disks = await scene.term.version_guard.clusters_of_disks()
     with pytest.raises(FailedPrecondition, match="belongs to cluster another"):
-        load_backup.admit(scene.term.core, "another", disks, force=True)
-    load_backup.admit(scene.term.core, mine, disks, force=False)
+        load_backup.check_restorable(scene.term.context, "another", disks, force=True)
+    load_backup.check_restorable(scene.term.context, mine, disks, force=False)
 
 
 def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:
@@ -386,11 +393,11 @@ def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:
     for number in (10, 11):
         tables.put(MountRecord(id=number, filesystem=1, node="n", path="/m"))
     held = [
-        HeldPartition(1, 0, False, [12], [11]),
-        HeldPartition(2, 0, True, [], []),
-        HeldPartition(3, 0, False, [], []),
+        PartitionInventory(1, 0, False, [12], [11]),
+        PartitionInventory(2, 0, True, [], []),
+        PartitionInventory(3, 0, False, [], []),
     ]
-    puts, deletes = filesystems.reconciled(tables, Survey(partitions=[((2, 5), each) for each in held]))
+    puts, deletes = filesystems.reconcile(tables, ClusterInventory(partitions=[((2, 5), each) for each in held]))
     for record in puts:
         tables.put(record)
     for record in deletes:
@@ -402,18 +409,18 @@ def test_restore_reconciles_filesystems_and_mounts_with_metaservers() -> None:
 
 
 @pytest.mark.parametrize("waits_for", ["chunkservers", "writers"])
-async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: Scene, waits_for: str) -> None:
+async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: RestoreHarness, waits_for: str) -> None:
     cluster, leading = scene.cluster, asyncio.Event()
     brief = {"session_ttl": 0.01, "heartbeat": cluster.config.heartbeat.model_copy(update={"grace": 0.01})}
     cluster.config = cluster.config.model_copy(update=brief)
     await scene.opened("/a")
-    await scene.term.core.state.commit(RestoreRecord(id=1))
+    await scene.term.context.state.commit(RestoreRecord(id=1))
     term = await cluster.lead(settled=leading.wait)
     if waits_for == "writers":
         leading.set()
         await cluster.beats()
-    restoring = asyncio.create_task(term.recovery.persist())
-    while waits_for not in term.core.restoring:
+    restoring = asyncio.create_task(term.restore.run())
+    while waits_for not in term.context.restore_status:
         await asyncio.sleep(0)
     leading.clear()
     cluster.clock.advance(20)
@@ -422,15 +429,15 @@ async def test_restore_timeout_excludes_time_with_uncertain_leader_lease(scene: 
     leading.set()
     await asyncio.sleep(0.05)
     restoring.cancel()
-    assert term.core.restoring.startswith(f"waiting for {waits_for}")
+    assert term.context.restore_status.startswith(f"waiting for {waits_for}")
 
 
-async def test_surviving_writer_can_reopen_with_original_attach_epoch(scene: Scene) -> None:
+async def test_surviving_writer_can_reopen_with_original_attach_epoch(scene: RestoreHarness) -> None:
     attached = (await scene.opened("/a")).session.epoch
     backup = dict(scene.cluster.pairs)
 
-    async def reopened(host: str) -> Opened:
-        found: Opened = await scene.term.attachments.open(
+    async def reopened(host: str) -> OpenedVolume:
+        found: OpenedVolume = await scene.term.attachments.open(
             "/a", 0, epoch=attached, write=True, client="c", timeout=1, host=host
         )
         return found
@@ -443,18 +450,18 @@ async def test_surviving_writer_can_reopen_with_original_attach_epoch(scene: Sce
     assert (await reopened("its clone")).session.epoch > opened.session.epoch
 
 
-async def test_a_volume_that_was_recovered_and_written_is_not_purged(scene: Scene) -> None:
+async def test_a_volume_that_was_recovered_and_written_is_not_purged(scene: RestoreHarness) -> None:
     volume = (await scene.term.namespace.create_volume("/a", GiB)).id
     await scene.term.namespace.delete("", volume, force=False)
     backup = dict(scene.cluster.pairs)
     await scene.term.namespace.recover("", volume, target_path="")
     await scene.write(await scene.opened("/a"), 0, 0)
     await scene.restore(backup)
-    await scene.term.core.state.commit(delete=scene.term.core.tables.findings.values())  # accepted
+    await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())  # accepted
     assert await scene.term.namespace.purge(0) == 0 and scene.term.namespace.find_volume("/a", 0).id == volume
 
 
-async def test_a_late_writer_does_not_take_the_volume_from_a_later_one(scene: Scene) -> None:
+async def test_a_late_writer_does_not_take_the_volume_from_a_later_one(scene: RestoreHarness) -> None:
     await scene.term.namespace.create_volume("/a", GiB)
     backup = dict(scene.cluster.pairs)
     await scene.opened("/a")
@@ -468,7 +475,7 @@ async def test_a_late_writer_does_not_take_the_volume_from_a_later_one(scene: Sc
         await scene.term.attachments.refresh(later.entry.id, request.session)
 
 
-async def test_without_a_restore_no_attachment_is_in_doubt(scene: Scene) -> None:
+async def test_without_a_restore_no_attachment_is_in_doubt(scene: RestoreHarness) -> None:
     attachments = scene.term.attachments
     await scene.write(await scene.opened("/a"), 0, 0)
     await attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1, host="old")
@@ -480,7 +487,7 @@ async def test_without_a_restore_no_attachment_is_in_doubt(scene: Scene) -> None
         await attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=1)
 
 
-async def test_a_session_from_after_the_restore_claims_nothing(scene: Scene) -> None:
+async def test_a_session_from_after_the_restore_claims_nothing(scene: RestoreHarness) -> None:
     await scene.restore(dict(scene.cluster.pairs))
     opened = await scene.opened("/a")
     request = scene.claim(opened)

@@ -13,16 +13,16 @@ from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.schedulers import copyset_balance, leader_balance, recover, replica_count
-from curve_storage.mds.state.records import ChunkServerRecord, CopysetRecord, Entry, Segment, pack_ids
-from curve_storage.mds.view.builder import PENDING, attention, view
-from curve_storage.mds.view.model import Step, StepKind, View
+from curve_storage.mds.state.records import ChunkServerRecord, CopysetRecord, EntryRecord, SegmentRecord, pack_ids
+from curve_storage.mds.view.builder import PENDING, build_view, find_suspect_copysets
+from curve_storage.mds.view.model import ClusterView, Step, StepKind
 from curve_storage.proto import mds_pb2 as pb
 
 Key = tuple[int, int]
 TOLERANCE = 0.05
 
 
-class Living(BigCluster):
+class SimulatedCluster(BigCluster):
     """Simulated chunkservers that execute orders immediately.
 
     `groups` holds each copyset's actual epoch and members, and `held` tracks which chunkservers have replicas.
@@ -38,13 +38,13 @@ class Living(BigCluster):
 
     async def start(self) -> None:
         await super().start()
-        for key, record in self.term.core.tables.copysets.items():
+        for key, record in self.term.context.tables.copysets.items():
             self.groups[key] = (record.epoch, record.members)
             for member in record.members:
                 self.held.setdefault(member, set()).add(key)
 
     def report(self, chunkserver: int, *, full: bool, changed: int = 0) -> bytes:
-        tables = self.term.core.tables
+        tables = self.term.context.tables
         keys = self.held.get(chunkserver, set())
         if not full:
             keys = keys & self.news.get(chunkserver, set())
@@ -66,8 +66,8 @@ class Living(BigCluster):
     async def round(self) -> None:
         """Simulate one second in which every chunkserver sends a heartbeat and executes its orders."""
         self.clock.advance(1)
-        for number in sorted(self.term.core.tables.chunkservers.keys() - self.silent):
-            reply = await self.beat(self.report(number, full=number in self.want_full))
+        for number in sorted(self.term.context.tables.chunkservers.keys() - self.silent):
+            reply = await self.process_heartbeat(self.report(number, full=number in self.want_full))
             self.want_full.discard(number)
             self.news.pop(number, None)
             if reply.want_full:
@@ -121,15 +121,17 @@ class Living(BigCluster):
         return found
 
 
-async def scrambled(seed: int, zones: int, per_zone: int, replicas: int) -> tuple[Living, set[int], set[int], set[int]]:
+async def scrambled(
+    seed: int, zones: int, per_zone: int, replicas: int
+) -> tuple[SimulatedCluster, set[int], set[int], set[int]]:
     """Build a cluster with two lost, one draining and three empty chunkservers, and random leaders.
 
     Returns the cluster and the lost, draining and new chunkservers.
     """
     rng = random.Random(seed)
-    cluster = Living(Size(zones, per_zone, replicas), seed)
+    cluster = SimulatedCluster(Size(zones, per_zone, replicas), seed)
     await cluster.start()
-    core = cluster.term.core
+    core = cluster.term.context
     numbers = sorted(core.tables.chunkservers)
     lost = {numbers[0], numbers[zones]}  # of one zone: no copyset loses its quorum
     (draining,) = rng.sample([n for n in numbers if n not in lost], 1)
@@ -165,24 +167,24 @@ def limits_raised(config: MdsConfig) -> MdsConfig:
     return config.model_copy(update={"schedulers": schedulers})
 
 
-def plain(cluster: BigCluster) -> View:
+def plain(cluster: BigCluster) -> ClusterView:
     """Build the scheduler's view by a full scan, without indexes."""
     indexed = lazy(cluster)
-    return View(indexed.nodes, dict(indexed.groups.items()), dict(indexed.steps), per_node=1)
+    return ClusterView(indexed.nodes, dict(indexed.groups.items()), dict(indexed.steps), per_node=1)
 
 
-def lazy(cluster: BigCluster) -> View:
-    core = cluster.term.core
-    return view(core.tables, core.monitor, core.operators.steps(), now=core.clock.monotonic(), per_node=1)
+def lazy(cluster: BigCluster) -> ClusterView:
+    core = cluster.term.context
+    return build_view(core.tables, core.monitor, core.operations.steps(), now=core.clock.monotonic(), per_node=1)
 
 
-def wanted(picture: View) -> list[list[Step]]:
+def wanted(picture: ClusterView) -> list[list[Step]]:
     return [
         recover.recover(picture),
-        replica_count.replica(picture),
+        replica_count.adjust_replica_counts(picture),
         copyset_balance.drain(picture),
         copyset_balance.balance(picture, TOLERANCE),
-        leader_balance.leaders(picture, 50),
+        leader_balance.balance_leaders(picture, 50),
     ]
 
 
@@ -192,7 +194,7 @@ async def test_schedulers_converge_from_degraded_large_cluster(
     seed: int, zones: int, per_zone: int, replicas: int
 ) -> None:
     cluster, lost, draining, new = await scrambled(seed, zones, per_zone, replicas)
-    core = cluster.term.core
+    core = cluster.term.context
     core.config = limits_raised(core.config)  # the number of rounds is not what is tested
     gone = lost | draining
     to_move = sum(len({*members} & gone) for _, members in cluster.groups.values())
@@ -201,7 +203,7 @@ async def test_schedulers_converge_from_degraded_large_cluster(
     quiet = 0
     for _ in range(400):
         loads = cluster.loads(set(core.tables.chunkservers))
-        steps = cluster.term.scheduling.round()
+        steps = cluster.term.scheduler_loop.run_once()
         for step in steps:
             if step.kind is StepKind.TRANSFER_LEADER:
                 continue
@@ -213,7 +215,7 @@ async def test_schedulers_converge_from_degraded_large_cluster(
                 assert loads[step.old] > loads[step.target] + 1, "moved although it makes nothing more even"
         for _ in range(3):
             await cluster.round()
-        quiet = 0 if steps or core.operators.running else quiet + 1
+        quiet = 0 if steps or core.operations.running else quiet + 1
         if quiet == 8:  # also after steps that had to wait
             break
     assert quiet == 8, "the schedulers do not come to rest"
@@ -233,7 +235,7 @@ async def test_schedulers_converge_from_degraded_large_cluster(
         for key, (_, members) in cluster.groups.items():
             if key[0] == pool:
                 assert all(led.get(m, 0) >= led[cluster.leader[key]] - 1 for m in members), "a leader could move"
-    assert not [r for r in health.judge(core) if r.code.startswith("copyset")]
+    assert not [r for r in health.evaluate(core) if r.code.startswith("copyset")]
     for number in using:  # nothing is left over
         assert cluster.held.get(number, set()) == {k for k, (_, members) in cluster.groups.items() if number in members}
 
@@ -241,16 +243,16 @@ async def test_schedulers_converge_from_degraded_large_cluster(
 @pytest.mark.parametrize("seed", range(6))
 async def test_indexes_match_full_scan(seed: int) -> None:
     cluster, *_ = await scrambled(seed, 6, 10, 12)
-    core = cluster.term.core
+    core = cluster.term.context
     rng = random.Random(seed)
     for turn in range(12):
         now = core.clock.monotonic()
-        noticed = attention(core.tables, core.monitor, now)
+        noticed = find_suspect_copysets(core.tables, core.monitor, now)
         replicas = {pool.id: pool.replicas for pool in core.tables.pools.values()}
-        whole = [key for key, r in core.tables.copysets.items() if core.monitor.healthy(r, now, replicas[key[0]])]
-        available = [r for r in core.tables.copysets.values() if core.monitor.available(r, now, patient=True)]
+        whole = [key for key, r in core.tables.copysets.items() if core.monitor.is_healthy(r, now, replicas[key[0]])]
+        available = [r for r in core.tables.copysets.values() if core.monitor.is_available(r, now, allow_handover=True)]
         assert noticed | set(whole) == core.tables.copysets.keys()
-        counts = health.counts(core)
+        counts = health.count_copysets(core)
         assert (counts.healthy, counts.available) == (len(whole), len(available))
         for pool in convert.pools(core):
             assert pool.copysets_healthy == len([key for key in whole if key[0] == pool.id])
@@ -261,16 +263,16 @@ async def test_indexes_match_full_scan(seed: int) -> None:
             ]
         held = {n: {k for k, r in core.tables.copysets.items() if n in r.members} for n in core.tables.chunkservers}
         assert all(core.tables.copysets_of.get(n, set()) == keys for n, keys in held.items())
-        assert core.tables.unsized == {k for k, r in core.tables.copysets.items() if len(r.members) != 3}
-        cluster.term.scheduling.round()
+        assert core.tables.wrong_replica_count == {k for k, r in core.tables.copysets.items() if len(r.members) != 3}
+        cluster.term.scheduler_loop.run_once()
         for _ in range(2):
             await cluster.round()
         disturb(cluster, rng, turn)
 
 
-def disturb(cluster: Living, rng: random.Random, turn: int) -> None:
+def disturb(cluster: SimulatedCluster, rng: random.Random, turn: int) -> None:
     """A chunkserver falls silent or comes back, a replica vanishes, a record appears with too few members."""
-    numbers = sorted(cluster.term.core.tables.chunkservers)
+    numbers = sorted(cluster.term.context.tables.chunkservers)
     if turn % 3 == 0:
         cluster.silent ^= {rng.choice(numbers)}
     elif turn % 3 == 1:
@@ -289,13 +291,13 @@ def disturb(cluster: Living, rng: random.Random, turn: int) -> None:
 async def test_chunks_are_counted_by_chunkserver_through_moves() -> None:
     cluster = BigCluster(Size(6, 5, 6))
     await cluster.start()
-    await cluster.everybody(full=True)
-    core = cluster.term.core
+    await cluster.heartbeat_round(full=True)
+    core = cluster.term.context
     rng = random.Random(1)
     for index in range(20):
-        pool, chosen = cluster.term.segments.choose(Entry(id=99, parent=1, name="a", poolset="default"))
+        pool, chosen = cluster.term.segments.choose(EntryRecord(id=99, parent=1, name="a", poolset="default"))
         ids = pack_ids([copyset for _, copyset in chosen])
-        segment = Segment(volume=99, index=index, pool=pool.id, first_chunk=64 * index + 64, copysets=ids)
+        segment = SegmentRecord(volume=99, index=index, pool=pool.id, first_chunk=64 * index + 64, copysets=ids)
         core.tables.put(segment)
         key = rng.choice(sorted(core.tables.copysets))
         record = core.tables.copysets[key]
@@ -314,25 +316,25 @@ async def test_scale_benchmark_produces_results() -> None:
     rows: list[tuple[str, float, str]] = []
     cluster = await measure(Size(6, 10, 30), rows.append)
     assert len(rows) >= 12 and all(row[2] for row in rows)
-    assert cluster.term.core.operators.running, "a lost chunkserver's copysets are being replaced"
+    assert cluster.term.context.operations.running, "a lost chunkserver's copysets are being replaced"
 
 
 async def test_unchanged_heartbeat_scans_no_copysets_and_gets_empty_reply() -> None:
     cluster = BigCluster(Size(6, 5, 30))
     await cluster.start()
     for _ in range(2):
-        await cluster.everybody(full=True)
+        await cluster.heartbeat_round(full=True)
     number = 7
-    silent = await cluster.beat(cluster.report(number, full=False))
+    silent = await cluster.process_heartbeat(cluster.report(number, full=False))
     assert not silent.addresses and not silent.orders and not silent.want_full
-    again = await cluster.beat(cluster.report(number, full=True))
+    again = await cluster.process_heartbeat(cluster.report(number, full=True))
     assert len(again.addresses) > 10, "who may not know them is told"
-    core = cluster.term.core
+    core = cluster.term.context
     key = sorted(core.tables.copysets_of[number])[0]
     record = core.tables.copysets[key]
     spare = next(n for n in core.tables.chunkservers if n not in record.members and n not in again.addresses)
     members = tuple(sorted({*record.members, spare} - {next(m for m in record.members if m != number)}))
     core.tables.put(CopysetRecord(pool=key[0], id=key[1], members=members, epoch=9, established=True))
-    told = await cluster.beat(cluster.report(number, full=False))
+    told = await cluster.process_heartbeat(cluster.report(number, full=False))
     assert spare in told.addresses
-    assert not (await cluster.beat(cluster.report(number, full=False))).addresses
+    assert not (await cluster.process_heartbeat(cluster.report(number, full=False))).addresses

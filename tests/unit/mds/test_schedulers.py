@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from curve_storage.mds.schedulers.copyset_balance import balance, drain
-from curve_storage.mds.schedulers.leader_balance import leaders
-from curve_storage.mds.schedulers.recover import recover, stuck
-from curve_storage.mds.schedulers.replica_count import replica
-from curve_storage.mds.topology.placement import Candidate, generate
-from curve_storage.mds.view.model import Group, Node, Step, StepKind, View
+from curve_storage.mds.schedulers.leader_balance import balance_leaders
+from curve_storage.mds.schedulers.recover import find_stuck_recoveries, recover
+from curve_storage.mds.schedulers.replica_count import adjust_replica_counts
+from curve_storage.mds.topology.placement import PlacementCandidate, generate
+from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step, StepKind
 
 Key = tuple[int, int]
 
@@ -25,18 +25,19 @@ class Simulated:
     def __init__(self, zones: list[int], per_node: int, seed: int) -> None:
         self.rng = random.Random(seed)
         nodes = [
-            Candidate(number, f"z{zone}", f"s{number}")
+            PlacementCandidate(number, f"z{zone}", f"s{number}")
             for number, zone in enumerate((z for z, count in enumerate(zones) for _ in range(count)), 1)
         ]
         made = generate(nodes, replicas=3, zones=3, count=len(nodes) * per_node // 3, rng=self.rng)
-        self.nodes = {n.id: Node(n.id, n.zone, n.server) for n in nodes}
-        self.groups: dict[Key, Group] = {
-            (1, number): Group((1, number), members, members[0]) for number, members in enumerate(made.copysets, 1)
+        self.nodes = {n.id: ChunkServerView(n.id, n.zone, n.server) for n in nodes}
+        self.groups: dict[Key, CopysetView] = {
+            (1, number): CopysetView((1, number), members, members[0])
+            for number, members in enumerate(made.copysets, 1)
         }
         self.moves = 0
 
-    def view(self) -> View:
-        return View(dict(self.nodes), dict(self.groups), per_node=2)
+    def view(self) -> ClusterView:
+        return ClusterView(dict(self.nodes), dict(self.groups), per_node=2)
 
     def do(self, steps: list[Step]) -> None:
         copies: dict[int, int] = {}
@@ -94,18 +95,18 @@ class Simulated:
             assert len(group.members) == len(zones) == 3, f"{group.key}: {group.members} in {zones}"
 
 
-def even(view: View) -> list[Step]:
+def even(view: ClusterView) -> list[Step]:
     return balance(view, 0.05)
 
 
-def lead(view: View) -> list[Step]:
-    return leaders(view, 1000)
+def lead(view: ClusterView) -> list[Step]:
+    return balance_leaders(view, 1000)
 
 
 @pytest.mark.parametrize(("zones", "per_node"), [([1, 1, 1], 30), ([2, 2, 2], 24), ([70, 70, 70], 24), ([5] * 12, 12)])
 def test_a_fresh_pool_needs_no_moves(zones: list[int], per_node: int) -> None:
     cluster = Simulated(zones, per_node, 1)
-    assert cluster.settle(recover, replica, drain, even) == 0
+    assert cluster.settle(recover, adjust_replica_counts, drain, even) == 0
     before = cluster.led()
     cluster.settle(lead)
     after = cluster.led()
@@ -141,14 +142,14 @@ def test_leader_moves_are_limited_and_none_is_wasted() -> None:
     cluster = Simulated([1, 1, 1], 60, 3)
     for key, group in cluster.groups.items():
         cluster.groups[key] = replace(group, leader=1)
-    steps = leaders(cluster.view(), 8)
+    steps = balance_leaders(cluster.view(), 8)
     assert len(steps) == 8 and all(step.target != 1 for step in steps)
     needed = 60 - 20
     total = 0
     while steps:
         total += len(steps)
         cluster.do(steps)
-        steps = leaders(cluster.view(), 8)
+        steps = balance_leaders(cluster.view(), 8)
     assert total == needed and set(cluster.led().values()) == {20}
 
 
@@ -156,7 +157,7 @@ def test_leadership_avoids_recently_restarted_and_draining_chunkservers() -> Non
     cluster = Simulated([1, 1, 1], 30, 3)
     for key, group in cluster.groups.items():
         cluster.groups[key] = replace(group, leader=1)
-    cluster.nodes[2] = replace(cluster.nodes[2], settled=False)
+    cluster.nodes[2] = replace(cluster.nodes[2], warmed_up=False)
     cluster.nodes[3] = replace(cluster.nodes[3], draining=True)
     assert not lead(cluster.view())
     cluster.nodes[1] = replace(cluster.nodes[1], draining=True)
@@ -174,7 +175,7 @@ def test_recovery_of_a_lost_chunkserver(zones: list[int]) -> None:
     for key, group in cluster.groups.items():
         if group.leader == lost:
             cluster.groups[key] = replace(group, leader=next(m for m in group.members if m != lost))
-    cluster.settle(recover, replica)
+    cluster.settle(recover, adjust_replica_counts)
     assert cluster.moves == held  # exactly what was lost was copied
     assert not any(lost in g.members for g in cluster.groups.values())
     cluster.check_places()
@@ -209,7 +210,7 @@ def test_copysets_without_recovery_target_are_reported_as_stuck() -> None:
     for key, group in cluster.groups.items():
         cluster.groups[key] = replace(group, leader=1)
     assert not recover(cluster.view())
-    assert len(stuck(cluster.view())) == 6
+    assert len(find_stuck_recoveries(cluster.view())) == 6
 
 
 def test_lost_replica_is_removed_to_free_space_on_full_disk() -> None:
@@ -227,10 +228,10 @@ def test_lost_replica_is_removed_and_added_again() -> None:
     (step,) = recover(cluster.view())
     assert (step.kind, step.target) == (StepKind.REMOVE_PEER, 2)
     cluster.do([step])
-    cluster.groups[key] = replace(cluster.groups[key], lost=frozenset(), ghosts=frozenset({2}))
-    assert not replica(cluster.view())  # its old replica has to be deleted first
-    cluster.groups[key] = replace(cluster.groups[key], ghosts=frozenset())
-    (step,) = replica(cluster.view())
+    cluster.groups[key] = replace(cluster.groups[key], lost=frozenset(), stale_holders=frozenset({2}))
+    assert not adjust_replica_counts(cluster.view())  # its old replica has to be deleted first
+    cluster.groups[key] = replace(cluster.groups[key], stale_holders=frozenset())
+    (step,) = adjust_replica_counts(cluster.view())
     assert (step.kind, step.target) == (StepKind.ADD_PEER, 2)
     cluster.do([step])
     cluster.check_places()
@@ -243,7 +244,7 @@ def test_interrupted_replacement_reuses_existing_learner() -> None:
     here = {cluster.nodes[m].zone for m in group.members[:2]}
     learner = max(n.id for n in cluster.nodes.values() if n.zone not in here and n.online)
     cluster.groups[key] = replace(group, leader=group.members[0], learners=frozenset({learner}))
-    assert not [step for step in replica(cluster.view()) if step.copyset == key]  # it will be needed
+    assert not [step for step in adjust_replica_counts(cluster.view()) if step.copyset == key]  # it will be needed
     (step,) = [step for step in recover(cluster.view()) if step.copyset == key]
     assert (step.kind, step.target, step.old) == (StepKind.CHANGE_PEER, learner, group.members[2])
 
@@ -253,7 +254,7 @@ def test_unneeded_learner_is_removed() -> None:
     key, group = next(iter(cluster.groups.items()))
     learner = min(set(cluster.nodes) - set(group.members))
     cluster.groups[key] = replace(group, learners=frozenset({learner}))
-    (step,) = replica(cluster.view())
+    (step,) = adjust_replica_counts(cluster.view())
     assert (step.copyset, step.kind, step.target) == (key, StepKind.REMOVE_PEER, learner)
 
 
@@ -265,7 +266,7 @@ def test_draining_empties_and_moves_nothing_else() -> None:
         if group.leader == 3:
             steps = [s for s in drain(cluster.view()) if s.copyset == group.key]
             assert all(s.kind is StepKind.TRANSFER_LEADER for s in steps)
-    cluster.settle(recover, replica, drain)
+    cluster.settle(recover, adjust_replica_counts, drain)
     assert not any(3 in g.members for g in cluster.groups.values())
     assert cluster.moves == held
     cluster.check_places()
@@ -274,7 +275,7 @@ def test_draining_empties_and_moves_nothing_else() -> None:
 def test_a_new_chunkserver_gets_its_share_and_no_more_is_moved() -> None:
     cluster = Simulated([10, 10, 10], 30, 9)
     for zone, number in (("z0", 101), ("z1", 102), ("z2", 103)):
-        cluster.nodes[number] = Node(number, zone, f"s{number}")
+        cluster.nodes[number] = ChunkServerView(number, zone, f"s{number}")
     cluster.settle(even)
     cluster.check_places()
     loads = cluster.loads()
@@ -295,7 +296,7 @@ def test_balancing_terminates_and_respects_zones_from_any_start(zones: list[int]
     for key in cluster.groups:  # any start: random zones, random members, crowded on few
         chosen = cluster.rng.sample(sorted(by_zone), 3)
         members = tuple(sorted(min(cluster.rng.choices(by_zone[z], k=2)) for z in chosen))
-        cluster.groups[key] = Group(key, members, members[0])
+        cluster.groups[key] = CopysetView(key, members, members[0])
     before = cluster.loads()
     cluster.settle(even)
     cluster.check_places()
@@ -308,7 +309,7 @@ def test_balancing_terminates_and_respects_zones_from_any_start(zones: list[int]
 
 def test_balancing_pauses_while_a_chunkserver_is_lost() -> None:
     cluster = Simulated([3, 3, 3], 12, 10)
-    cluster.nodes[50] = Node(50, "z0", "s50")
+    cluster.nodes[50] = ChunkServerView(50, "z0", "s50")
     assert even(cluster.view())
     cluster.nodes[1] = replace(cluster.nodes[1], online=False, offline=True)
     assert not even(cluster.view())
@@ -323,47 +324,56 @@ def test_surplus_replica_is_removed_from_duplicated_zone() -> None:
         if n.zone == cluster.nodes[group.members[0]].zone and n.id not in group.members
     )
     cluster.groups[key] = replace(group, members=(*group.members, twin), leader=group.members[1])
-    (step,) = replica(cluster.view())
+    (step,) = adjust_replica_counts(cluster.view())
     assert step.kind is StepKind.REMOVE_PEER and cluster.nodes[step.target].zone == cluster.nodes[twin].zone
     cluster.do([step])
     cluster.check_places()
 
 
 def test_leadership_is_not_given_to_a_member_that_some_client_does_not_reach() -> None:
-    nodes = {number: Node(number, f"z{number}", f"s{number}") for number in (1, 2, 3)}
-    groups = {(1, n): Group((1, n), (1, 2, 3), 2, unreached=frozenset({1})) for n in range(1, 7)}
-    steps = leaders(View(nodes, groups), limit=10)
+    nodes = {number: ChunkServerView(number, f"z{number}", f"s{number}") for number in (1, 2, 3)}
+    groups = {(1, n): CopysetView((1, n), (1, 2, 3), 2, unreached=frozenset({1})) for n in range(1, 7)}
+    steps = balance_leaders(ClusterView(nodes, groups), limit=10)
     assert steps and {step.target for step in steps} == {3}
 
 
 @pytest.mark.parametrize(("zones", "target"), [(2, 4), (3, 3)])
 def test_recovery_reuses_zone_instead_of_too_small_disk_if_pool_allows(zones: int, target: int) -> None:
-    nodes = [Node(1, "a", per_copyset=10), Node(2, "b"), Node(3, "c", free=5), Node(4, "a", free=100)]
-    group = Group((1, 1), (1, 2, 9), 1, zones=zones)
-    view = View({node.id: node for node in nodes}, {group.key: group}, tried={group.key: {3: 1000}})
+    nodes = [
+        ChunkServerView(1, "a", per_copyset=10),
+        ChunkServerView(2, "b"),
+        ChunkServerView(3, "c", free=5),
+        ChunkServerView(4, "a", free=100),
+    ]
+    group = CopysetView((1, 1), (1, 2, 9), 1, zones=zones)
+    view = ClusterView({node.id: node for node in nodes}, {group.key: group}, failed_attempts={group.key: {3: 1000}})
     assert [step.target for step in recover(view)] == [target]
 
 
 @pytest.mark.parametrize(("capacity", "targets"), [(20, [3]), (19, [])])
 def test_recovery_uses_disk_of_same_size_as_full_members(capacity: int, targets: list[int]) -> None:
-    nodes = [Node(1, "a", per_copyset=10), Node(2, "b", per_copyset=10), Node(3, "c", free=5, capacity=capacity)]
-    groups = [Group((1, 1), (1, 2, 3), 1), Group((1, 2), (1, 2, 9), 1)]
-    view = View({node.id: node for node in nodes}, {group.key: group for group in groups})
+    nodes = [
+        ChunkServerView(1, "a", per_copyset=10),
+        ChunkServerView(2, "b", per_copyset=10),
+        ChunkServerView(3, "c", free=5, capacity=capacity),
+    ]
+    groups = [CopysetView((1, 1), (1, 2, 3), 1), CopysetView((1, 2), (1, 2, 9), 1)]
+    view = ClusterView({node.id: node for node in nodes}, {group.key: group for group in groups})
     assert [step.target for step in recover(view)] == targets
 
 
 @pytest.mark.parametrize(("offline", "lost"), [(1, 2), (2, 1)])
 def test_damaged_replica_is_rebuilt_in_place_when_other_member_has_no_replacement(offline: int, lost: int) -> None:
-    nodes = {n: Node(n, f"z{n}", online=n != offline, offline=n == offline) for n in range(1, 6)}
-    group = Group((1, 1), (1, 2, 3, 4, 5), 3, replicas=5, zones=5, lost=frozenset({lost}))
-    steps = recover(View(nodes, {group.key: group}))
+    nodes = {n: ChunkServerView(n, f"z{n}", online=n != offline, offline=n == offline) for n in range(1, 6)}
+    group = CopysetView((1, 1), (1, 2, 3, 4, 5), 3, replicas=5, zones=5, lost=frozenset({lost}))
+    steps = recover(ClusterView(nodes, {group.key: group}))
     assert [(step.kind, step.target) for step in steps] == [(StepKind.REMOVE_PEER, lost)]
 
 
 @pytest.mark.parametrize(("chunks", "targets"), [(5, [3]), (6, [])])
 def test_replica_size_is_estimated_from_its_share_of_chunks(chunks: int, targets: list[int]) -> None:
-    nodes = [Node(n, f"z{n}", free=80, capacity=100, per_copyset=10, chunks=20) for n in (1, 2)]
-    nodes.append(Node(3, "z3", free=5, capacity=5))
-    group = Group((1, 1), (1, 2, 9), 1, chunks=chunks)
-    view = View({node.id: node for node in nodes}, {group.key: group})
+    nodes = [ChunkServerView(n, f"z{n}", free=80, capacity=100, per_copyset=10, chunks=20) for n in (1, 2)]
+    nodes.append(ChunkServerView(3, "z3", free=5, capacity=5))
+    group = CopysetView((1, 1), (1, 2, 9), 1, chunks=chunks)
+    view = ClusterView({node.id: node for node in nodes}, {group.key: group})
     assert [step.target for step in recover(view)] == targets

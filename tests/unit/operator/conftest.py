@@ -13,19 +13,19 @@ import pytest
 
 from curve_operator import names
 from curve_operator.api.cluster_status import ClusterStatus
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.cluster.secrets import authority_data
-from curve_operator.controllers.cluster.status import make_status
+from curve_operator.controllers.cluster.status import build_status
 from curve_operator.kube.secrets import encode
 from curve_operator.model.actions import (
     Apply,
     ConfirmDeletion,
     CreatePool,
     Delete,
-    Disown,
     IssueCertificate,
     Plan,
+    RemoveOwners,
     Scale,
     SetAdminState,
     SetFinalizers,
@@ -37,13 +37,13 @@ from curve_operator.model.observed import (
     ChunkserverView,
     FilesystemView,
     MdsView,
-    Observed,
+    ObservedCluster,
     PoolView,
     StoreView,
     ready_since,
 )
 from curve_operator.model.placement import Node
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
 from curve_operator.planning import manifests
@@ -85,11 +85,11 @@ class World:
         self._addresses = 0
 
     @property
-    def settings(self) -> Settings:
-        return interpret(self.resource, default_image=IMAGE)
+    def settings(self) -> ClusterSettings:
+        return parse_cluster(self.resource, default_image=IMAGE)
 
-    def observed(self) -> Observed:
-        return Observed(
+    def observed(self) -> ObservedCluster:
+        return ObservedCluster(
             self.resource,
             self.objects,
             self.pods,
@@ -111,7 +111,7 @@ class World:
         settings, observed = self.settings, self.observed()
         plan, where = make_plan(settings, observed, self.now)
         self.carry_out(plan)
-        status = make_status(settings, observed, plan, where, self.now)
+        status = build_status(settings, observed, plan, where, self.now)
         self.resource["status"] = status.dump()
         return plan
 
@@ -122,7 +122,7 @@ class World:
     def status(self) -> ClusterStatus:
         return ClusterStatus.model_validate(self.resource["status"])
 
-    def _do(self, settings: Settings, action: Any) -> None:
+    def _do(self, settings: ClusterSettings, action: Any) -> None:
         match action:
             case Delete(kind="Pod", name=name):
                 self.pods = [pod for pod in self.pods if pod["metadata"]["name"] != name]
@@ -133,7 +133,7 @@ class World:
                 self.pods = [pod for pod in self.pods if pod["owner"] != name]
                 if (kind, name) == ("StatefulSet", settings.mds_service):
                     self.mds = NO_MDS
-            case Disown(kind=kind, name=name, owners=owners):
+            case RemoveOwners(kind=kind, name=name, owners=owners):
                 metadata = self.objects[kind, name]["metadata"]
                 metadata["ownerReferences"] = [
                     each for each in metadata["ownerReferences"] if each["uid"] not in owners
@@ -182,7 +182,7 @@ class World:
             case SetFinalizers(finalizers=finalizers):
                 self.resource["metadata"]["finalizers"] = list(finalizers)
 
-    def _secret(self, settings: Settings, name: str, values: dict[str, bytes], history: str = "") -> None:
+    def _secret(self, settings: ClusterSettings, name: str, values: dict[str, bytes], history: str = "") -> None:
         manifest = {
             "apiVersion": "v1",
             "kind": "Secret",
@@ -272,7 +272,7 @@ class World:
                     format_percent=100,
                     disk_path="/data",
                     version="0.1.0",
-                    silent=ready_since(pod) is None,
+                    missed_heartbeats=ready_since(pod) is None,
                     copysets=9 * pool,
                 )
             )

@@ -9,19 +9,19 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.components import etcd
-from curve_operator.components.base import Situation
-from curve_operator.components.daemon_placement import place
+from curve_operator.components.base import PlanContext
+from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
-from curve_operator.controllers.cluster.etcd_cleanup import plan_leftovers
-from curve_operator.etcd.member_list import claim
-from curve_operator.etcd.member_sync import EMPTIED
+from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
+from curve_operator.etcd.member_list import claim_name
+from curve_operator.etcd.member_sync import DATA_LOST_MESSAGE
 from curve_operator.model.actions import Apply, ChangeEtcd, Delete, Plan
-from curve_operator.model.etcd_status import NO_ETCD, Answer, EtcdView, Listed
-from curve_operator.model.observed import MdsView, Observed, PoolView
-from curve_operator.planning.rollout import keep
+from curve_operator.model.etcd_status import NO_ETCD, EtcdView, MemberStatus, ReportedMember
+from curve_operator.model.observed import MdsView, ObservedCluster, PoolView
+from curve_operator.planning.rollout import plan_objects
 
 
-class PretendedEtcd:
+class FakeEtcd:
     """A simulated etcd cluster.
 
     `data` holds the members with a non-empty directory or PVC, and `sizes` holds (size, used) of large databases.
@@ -29,7 +29,7 @@ class PretendedEtcd:
 
     def __init__(self, world: Any) -> None:
         self.world = world
-        self.members: dict[str, Listed] = {}
+        self.members: dict[str, ReportedMember] = {}
         self.data: set[str] = set()
         self.running: set[str] = set()
         self.leader = ""
@@ -94,12 +94,12 @@ class PretendedEtcd:
         world.later(seconds=seconds)
         self._kubelets()
         settings, observed = world.settings, self.observed()
-        here, self.plan = Situation(settings, observed, place(settings, observed), world.now), Plan()
+        here, self.plan = PlanContext(settings, observed, place_daemons(settings, observed), world.now), Plan()
         if self.budgets:
-            keep(self.plan, etcd.objects(here), observed.get)
+            plan_objects(self.plan, etcd.objects(here), observed.get)
             plan_budget(here, self.plan)
         etcd.advance(here, self.plan, {})
-        plan_leftovers(settings, observed, here.roster, self.plan)
+        plan_etcd_cleanup(settings, observed, here.membership, self.plan)
         assert sum(isinstance(action, ChangeEtcd) for action in self.plan.actions) <= 1
         for action in self.plan.actions:
             if dies and dies.random() < 0.5:
@@ -114,13 +114,15 @@ class PretendedEtcd:
                 self._wipe(action.manifest["metadata"]["name"].removesuffix("-wipe"))
                 world.objects["Job", action.manifest["metadata"]["name"]]["status"] = {"succeeded": 1}
 
-    def observed(self) -> Observed:
+    def observed(self) -> ObservedCluster:
         view = NO_ETCD
         if self.majority:
             self.leader = self.leader if self.leader in self.running else min(self.running.intersection(self.voters))
-            answers = {name: Answer(name, name == self.leader, *self.sizes.get(name, (0, 0))) for name in self.running}
+            answers = {
+                name: MemberStatus(name, name == self.leader, *self.sizes.get(name, (0, 0))) for name in self.running
+            }
             view = EtcdView("", tuple(self.members.values()), answers, tuple(sorted(self.alarms)))
-        claims = tuple(map(claim, self.data)) if self.world.settings.etcd.claim is not None else ()
+        claims = tuple(map(claim_name, self.data)) if self.world.settings.etcd.claim is not None else ()
         return replace(self.world.observed(), etcd=view, claims=claims)
 
     def _kubelets(self) -> None:
@@ -139,7 +141,7 @@ class PretendedEtcd:
             world.run(name, ready=name in self.running.intersection(self.voters) - self.forgotten and self.majority)
             if name in refused:
                 world.pods[-1]["status"]["containerStatuses"] = [
-                    {"name": "etcd", "state": {"terminated": {"message": EMPTIED}}}
+                    {"name": "etcd", "state": {"terminated": {"message": DATA_LOST_MESSAGE}}}
                 ]
             elif name in self.started and name in self.running:
                 state = {"running": {"startedAt": self.started[name].isoformat()}}
@@ -162,9 +164,9 @@ class PretendedEtcd:
         self.data.add(name)
         return True
 
-    def _listed(self, name: str, *, learner: bool) -> Listed:
+    def _listed(self, name: str, *, learner: bool) -> ReportedMember:
         self._ids += 1
-        return Listed(self._ids, name, learner, started=False)
+        return ReportedMember(self._ids, name, learner, started=False)
 
     def _wipe(self, name: str) -> None:
         assert name not in self.members and self.majority

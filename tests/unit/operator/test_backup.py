@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from curve_operator.clients.mds import look
+from curve_operator.clients.mds import fetch_mds_view
 from curve_operator.controllers.cluster import backup
-from curve_storage.cli.backup_store import name_of, newest_of
+from curve_storage.cli.backup_store import backup_name, newest_of
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import mds_pb2
 
@@ -66,7 +66,7 @@ async def test_unusable_backup_pvc_is_reported(backed: Any, handle: str | None, 
         spec = {"volumeName": "pv", "csi": {"volumeHandle": (handle or "").format(observed.cluster_id)}}
         return handle and {"spec": spec}
 
-    why = (await backup.with_claim(SimpleNamespace(get=get), backed.settings, observed)).backup_claim
+    why = (await backup.check_backup_claim(SimpleNamespace(get=get), backed.settings, observed)).backup_claim_error
     assert words in why and bool(why) == bool(words)
 
 
@@ -79,7 +79,7 @@ async def test_chunkserver_list_from_restored_backup_is_not_trusted(code: str) -
         return mds_pb2.StatusReply(cluster_id="c", reasons=[mds_pb2.Reason(code=code, message="of a backup")])
 
     mds = SimpleNamespace(topology=SimpleNamespace(ListChunkServers=servers), admin=SimpleNamespace(GetStatus=status))
-    view = await look(mds, want_names=False)
+    view = await fetch_mds_view(mds, want_names=False)
     assert not view.known and view.error == "of a backup"
 
 
@@ -89,7 +89,7 @@ def test_the_restore_takes_no_backup_of_another_cluster(backed: Any) -> None:
         "containers"
     ]
     assert "--cluster=c-1" in container["command"]
-    old, mine, other = (name_of(cluster, wall) for wall, cluster in enumerate(("c-1", "c-1", "c-2")))
+    old, mine, other = (backup_name(cluster, wall) for wall, cluster in enumerate(("c-1", "c-1", "c-2")))
     assert newest_of([other, mine, old], "c-1", "here") == newest_of([mine, old, "notes"], "", "here") == mine
     with pytest.raises(InvalidArgument, match="c-1, c-2"):
         newest_of([mine, other], "", "here")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from curve_operator import names
-from curve_operator.model.actions import ConfirmDeletion, Delete, Disown, Scale
+from curve_operator.model.actions import ConfirmDeletion, Delete, RemoveOwners, Scale
 from curve_operator.model.observed import NO_MDS
 from curve_operator.status.events import transitions
 from tests.unit.operator.plan_view import applied
@@ -42,7 +42,7 @@ class TestDeletion:
         world.settle()
         assert not [key for key, item in world.objects.items() if item["metadata"].get("ownerReferences")]
         for item in world.objects.values():
-            assert names.KEEP.items() <= item["metadata"]["annotations"].items()
+            assert names.ARGOCD_ANNOTATIONS.items() <= item["metadata"]["annotations"].items()
 
     @pytest.mark.parametrize("state", ["running", "paused", "invalid", "deleting"])
     def test_objects_of_an_earlier_version_lose_their_owner(self, world: Any, state: str) -> None:
@@ -58,7 +58,7 @@ class TestDeletion:
             world.register(pool=True, volumes=1, volume_names=("/a",))
             self.delete(world)
         plan = world.step()
-        assert {type(action) for action in plan.actions} == {Disown}
+        assert {type(action) for action in plan.actions} == {RemoveOwners}
         assert {str(item["metadata"]["ownerReferences"]) for item in world.objects.values()} == {str([other])}
         assert not world.step().actions
 
@@ -127,7 +127,7 @@ class TestDeletion:
             kind = "Failed" if number == 0 else "Complete"
             world.objects["Job", job]["status"] = {"conditions": [{"type": kind, "status": "True", "message": "m"}]}
         plan = world.step()
-        assert [finding for finding in plan.findings if finding.type == "DataRemoved" and not finding.ok]
+        assert [finding for finding in plan.conditions if finding.type == "DataRemoved" and not finding.ok]
         world.step()
         assert self.released(world)
         assert {kind for kind, _ in world.objects} == {"Job"}  # those go with the resource

@@ -16,7 +16,7 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(main, "check_device", lambda _device: None)
     path = tmp_path / "device"
-    path.write_bytes(bytes(3 * main.HEAD))
+    path.write_bytes(bytes(3 * main.HEAD_BYTES))
     # blkid exits silently both for a read error and for a blank device.
     tool(path, "blkid", "exit 2")
     return path
@@ -38,7 +38,7 @@ def test_a_device_whose_end_cannot_be_read_is_not_blank(device: Path, monkeypatc
         return pread(descriptor, length, offset)
 
     monkeypatch.setattr(os, "pread", failing)
-    with pytest.raises(main.Refused, match=r"cannot be examined.*Input/output error"):
+    with pytest.raises(main.DiskSetupError, match=r"cannot be examined.*Input/output error"):
         main.probe(device)
 
 
@@ -50,5 +50,5 @@ def test_device_with_transient_read_error_is_not_blank(device: Path) -> None:
 def test_formatting_that_has_failed_is_tried_again(device: Path) -> None:
     tool(device, "mkfs.ext4", f"printf half 1<> {device}; exit 1")
     for _ in range(2):
-        with pytest.raises(main.Refused, match=r"mkfs\.ext4 .* failed"):
-            main._ours(device, wipe=False)
+        with pytest.raises(main.DiskSetupError, match=r"mkfs\.ext4 .* failed"):
+            main._ensure_formatted(device, wipe=False)

@@ -18,7 +18,7 @@ def termination(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "termination-log"
     path.write_text("")
     monkeypatch.setattr(main, "TERMINATION_LOG", path)
-    monkeypatch.setattr(main, "OWNER", tmp_path / "owner.json")
+    monkeypatch.setattr(main, "OWNER_FILE", tmp_path / "owner.json")
     monkeypatch.setenv("NODE_NAME", "node-7")
     return path
 
@@ -26,7 +26,7 @@ def termination(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def prepare(folder: Path, cluster: str = "u1", name: str = "", cluster_id: str = "") -> int:
     """Run `prepare`. Pods from older releases have no `name` or `cluster_id`."""
     if name or cluster_id:
-        main.OWNER.write_text(json.dumps({"name": name, "clusterId": cluster_id}))
+        main.OWNER_FILE.write_text(json.dumps({"name": name, "clusterId": cluster_id}))
     return main.main(["prepare", "--cluster", cluster, "--mount", str(folder)])
 
 
@@ -71,15 +71,15 @@ def test_directory_with_data_and_torn_marker_is_rejected(folder: Path) -> None:
     assert prepare(folder) == 1
 
 
-@pytest.mark.parametrize("name", [main.MARKER, main.COPY])
+@pytest.mark.parametrize("name", [main.MARKER, main.MARKER_COPY])
 def test_any_flipped_bit_of_a_marker_leaves_the_disk_usable(folder: Path, name: str) -> None:
     assert prepare(folder) == 0
     (folder / "store").mkdir()
     good = (folder / name).read_bytes()
     for bit in range(8 * len(good)):
-        rotten = bytearray(good)
-        rotten[bit // 8] ^= 1 << bit % 8
-        (folder / name).write_bytes(rotten)
+        corrupted = bytearray(good)
+        corrupted[bit // 8] ^= 1 << bit % 8
+        (folder / name).write_bytes(corrupted)
         assert prepare(folder) == 0
         assert (folder / name).read_bytes() == good
 
@@ -97,7 +97,7 @@ def test_data_of_an_earlier_resource_is_taken_over(folder: Path) -> None:
 def test_data_of_another_cluster_are_neither_taken_nor_wiped(folder: Path, termination: Path, name: str) -> None:
     assert prepare(folder, "u1", name="ns/demo") == 0
     register(folder, "c-1")
-    main.OWNER.unlink()
+    main.OWNER_FILE.unlink()
     assert prepare(folder, "u2", name=name, cluster_id="c-2" if name else "") == 1
     text = termination.read_text()
     assert "belongs to another CurveCluster, ns/demo" in text and "node-7" in text and "spec.storage" in text

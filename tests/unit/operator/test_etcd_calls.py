@@ -11,7 +11,7 @@ from grpc import aio
 
 from curve_operator.clients import etcd
 from curve_operator.model.actions import ChangeEtcd
-from curve_operator.model.etcd_status import Answer, EtcdView, Listed
+from curve_operator.model.etcd_status import EtcdView, MemberStatus, ReportedMember
 
 
 async def test_membership_change_is_retried_on_another_member() -> None:
@@ -27,13 +27,13 @@ async def test_membership_change_is_retried_on_another_member() -> None:
 
         methods = {"MemberAdd": grpc.unary_unary_rpc_method_handler(add)}
         servers.append(aio.server(handlers=[grpc.method_handlers_generic_handler("etcdserverpb.Cluster", methods)]))
-        answers[name] = Answer(f"127.0.0.1:{servers[-1].add_insecure_port('127.0.0.1:0')}")
+        answers[name] = MemberStatus(f"127.0.0.1:{servers[-1].add_insecure_port('127.0.0.1:0')}")
         await servers[-1].start()
-    view = EtcdView(members=tuple(Listed(number, name) for number, name in enumerate("abc")), answers=answers)
+    view = EtcdView(members=tuple(ReportedMember(number, name) for number, name in enumerate("abc")), statuses=answers)
     settings = SimpleNamespace(tls=False, etcd=SimpleNamespace(peer_port=1), etcd_url=lambda name, port: name)
     action = ChangeEtcd("add", answers["a"].address, "d", 0, "")
     try:
-        assert await etcd.change(cast(Any, settings), cast(Any, SimpleNamespace(etcd=view)), action)
+        assert await etcd.apply_change(cast(Any, settings), cast(Any, SimpleNamespace(etcd=view)), action)
         assert asked == ["a", "b"]
     finally:
         for server in servers:

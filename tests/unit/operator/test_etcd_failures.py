@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 
 from curve_operator import names
-from curve_operator.etcd.member_list import recalled
+from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.model.observed import NO_MDS, MdsView
-from tests.unit.operator.fake_etcd import PretendedEtcd
+from tests.unit.operator.fake_etcd import FakeEtcd
 
 A, B, C = (f"demo-etcd-{letter}" for letter in "abc")
 
 
 @pytest.fixture
 def start(make_world: Any) -> Any:
-    def made(nodes: int = 3, **etcd: Any) -> PretendedEtcd:
+    def made(nodes: int = 3, **etcd: Any) -> FakeEtcd:
         spec = {"storage": {"directories": [{}]}, "nodes": [f"n{index}" for index in range(nodes)], "etcd": etcd}
-        return PretendedEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes))
+        return FakeEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes))
 
     return made
 
@@ -36,7 +36,9 @@ def test_data_from_previous_etcd_cluster_is_kept(start: Any, spec: Any) -> None:
     etcd.world.resource["status"] = status  # a pool on new disks
     etcd.run(15, 120)
     assert A not in etcd.members and len(etcd.running) == 3 and A in etcd.data
-    assert [(each.name, each.kept) for each in recalled(etcd.world.settings, etcd.observed()).former] == [(A, True)]
+    assert [(each.name, each.kept) for each in load_or_rebuild(etcd.world.settings, etcd.observed()).former] == [
+        (A, True)
+    ]
 
 
 def test_data_of_annotated_member_unknown_to_etcd_is_kept(start: Any) -> None:
@@ -111,13 +113,13 @@ def test_members_from_previous_release_move_only_after_rollback_is_ruled_out(sta
         for name in (A, B, C):
             del world.objects["StatefulSet", name]["spec"]["template"]["spec"]["containers"][0]["env"]
         etcd.run(8, 600)
-        assert not etcd.changes and etcd.plan.held and not etcd.plan.waiting and not etcd.plan.spread
+        assert not etcd.changes and etcd.plan.postponed and not etcd.plan.waiting and not etcd.plan.spread
     if end == "level":
         world.mds = replace(world.mds, level=2)
     elif end == "loss":
         etcd.empty(B)
     etcd.run(30, 120)
-    assert etcd.nodes() == ["n0", "n1", "n2"] and not etcd.plan.held
+    assert etcd.nodes() == ["n0", "n1", "n2"] and not etcd.plan.postponed
 
 
 def test_recreated_resource_asks_for_annotation_and_then_finds_its_members(start: Any) -> None:
@@ -140,7 +142,7 @@ def test_recreated_resource_asks_for_annotation_and_then_finds_its_members(start
     etcd.members, etcd.foreign, world.mds = members, empty, NO_MDS
     etcd.run(4)
     assert etcd.running == set(members) and etcd.foundings == 2
-    assert {each.name for each in recalled(world.settings, etcd.observed()).former if each.kept} == empty
+    assert {each.name for each in load_or_rebuild(world.settings, etcd.observed()).former if each.kept} == empty
 
 
 @pytest.mark.parametrize(("spec", "budget"), [({}, "demo-chunkserver"), ({"volumeClaim": {}}, "demo-etcd")])

@@ -10,9 +10,9 @@ import pytest
 
 from curve_operator import names
 from curve_operator.components import etcd as role
-from curve_operator.components.base import Situation
-from curve_operator.components.daemon_placement import place
-from curve_operator.components.disruption_budget import budget
+from curve_operator.components.base import PlanContext
+from curve_operator.components.daemon_placement import place_daemons
+from curve_operator.components.disruption_budget import compute_budget
 from curve_operator.controllers.cluster.deletion import wipe_jobs
 from curve_operator.controllers.cluster.status import _health
 from curve_operator.model.actions import Delete
@@ -20,7 +20,7 @@ from curve_operator.model.etcd_status import CORRUPT, NOSPACE
 from curve_operator.model.observed import NO_MDS
 from curve_operator.model.placement import Node
 from curve_storage.units import GiB, MiB
-from tests.unit.operator.fake_etcd import PretendedEtcd
+from tests.unit.operator.fake_etcd import FakeEtcd
 
 A, B, C = (f"demo-etcd-{letter}" for letter in "abc")
 CLAIMS: dict[str, Any] = {"volumeClaim": {}}
@@ -39,18 +39,18 @@ def start(make_world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
 
     monkeypatch.setattr(role, "workload", once)
 
-    def made(nodes: int = 3, zones: Any = None, **etcd: Any) -> PretendedEtcd:
+    def made(nodes: int = 3, zones: Any = None, **etcd: Any) -> FakeEtcd:
         spec = {"storage": {"directories": [{}]}, "nodes": [f"n{index}" for index in range(6)], "etcd": etcd}
-        return PretendedEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes, zones))
+        return FakeEtcd(make_world({**spec, "tls": {"enabled": False}}, nodes, zones))
 
     return made
 
 
-def steps(etcd: PretendedEtcd) -> list[str]:
+def steps(etcd: FakeEtcd) -> list[str]:
     return [step for step, _ in etcd.changes if step != "elect"]
 
 
-def said(etcd: PretendedEtcd) -> str:
+def said(etcd: FakeEtcd) -> str:
     return "; ".join(etcd.plan.waiting)
 
 
@@ -87,7 +87,7 @@ def test_a_dead_node_loses_its_member_in_time_and_is_cleaned_when_it_returns(
         not etcd.changes
         and f"{C} to recover; it will be replaced at 2026-01-01T00:11:15Z unless it is back" in said(etcd)
     )
-    assert etcd.plan.findings[-1].reason == "SomeMissing"
+    assert etcd.plan.conditions[-1].reason == "SomeMissing"
     etcd.edit(image="etcd:next")
     etcd.run(15, 60)
     assert etcd.nodes() == meanwhile and C in etcd.data
@@ -108,8 +108,8 @@ def test_a_former_member_on_a_dead_node_holds_up_no_drain(start: Any) -> None:
     etcd.run(15)
     world = etcd.world
     world.objects["StatefulSet", C] = role.workload(world.settings, C, "n2")  # its pod does not end there
-    here = Situation(world.settings, etcd.observed(), place(world.settings, etcd.observed()), world.now)
-    assert C not in etcd.members and budget(here) == (1, ())
+    here = PlanContext(world.settings, etcd.observed(), place_daemons(world.settings, etcd.observed()), world.now)
+    assert C not in etcd.members and compute_budget(here) == (1, ())
 
 
 def test_only_a_long_drain_moves_an_etcd_member(start: Any) -> None:
@@ -223,7 +223,7 @@ def test_the_alarm_of_a_full_etcd_is_disarmed_when_there_is_room(start: Any, use
     if used < 8 * GiB:
         assert steps(etcd) == ["defragment"] * 3 + ["disarm"]
     else:
-        assert etcd.alarms and "raise quota-backend-bytes" in etcd.plan.findings[-1].message
+        assert etcd.alarms and "raise quota-backend-bytes" in etcd.plan.conditions[-1].message
 
 
 @pytest.mark.parametrize("spec", [{}, CLAIMS])
@@ -234,13 +234,13 @@ def test_confirmed_rebootstrap_happens_once_and_keeps_old_data(start: Any, spec:
         for name in etcd.voters[1:]:
             etcd.empty(name)
         etcd.run(5, 600)
-        return re.findall(rf"{names.ANNOTATION_ETCD_ANEW}=(\w+)", said(etcd))[0]
+        return re.findall(rf"{names.ANNOTATION_RECREATE_ETCD}=(\w+)", said(etcd))[0]
 
-    etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_ANEW: "yes"}
+    etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_RECREATE_ETCD: "yes"}
     etcd.set_node("n2", ready=False)
     word = lose()
     assert etcd.foundings == 1
-    etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_ANEW: word}
+    etcd.world.resource["metadata"]["annotations"] = {names.ANNOTATION_RECREATE_ETCD: word}
     etcd.run(10, 60)
     assert etcd.foundings == 2 and len(etcd.running) == 3 and etcd.data == {A, *etcd.members}
     assert ("StatefulSet", A) not in etcd.world.objects

@@ -9,11 +9,11 @@ import pytest
 
 from curve_operator import names
 from curve_operator.clients.mds import describe_error
-from curve_operator.controllers.filesystem.observed import Answers
+from curve_operator.controllers.filesystem.observed import ReportedState
 from curve_operator.model.observed import NO_MDS, PoolView
 from curve_operator.status.events import transitions
 from curve_storage.errors import PermissionDenied, Unavailable
-from tests.support.filesystem_harness import EMPTY, Place
+from tests.support.filesystem_harness import EMPTY, FilesystemHarness
 
 ETCD_MEMBERS = ("demo-etcd-a", "demo-etcd-b", "demo-etcd-c")
 
@@ -104,13 +104,13 @@ def test_message_names_the_failed_node_of_an_unready_pod(world: Any) -> None:
 
 
 def test_file_system_with_an_unreachable_cluster_produces_one_warning_and_one_recovery() -> None:
-    place = Place()
+    place = FilesystemHarness()
     place.step()
     place.run()
     place.answers = EMPTY
     place.step()
     events = []
-    for reported in (Answers(error="the MDS is unreachable"), EMPTY):
+    for reported in (ReportedState(error="the MDS is unreachable"), EMPTY):
         before, place.answers = place.status.model_dump(mode="json", by_alias=True), reported
         place.step()
         events += [(event.type, event.reason) for event in transitions(before, place.status)]

@@ -15,7 +15,7 @@ from curve_operator.api.filesystem import FilesystemSpec
 from curve_operator.api.openapi import structural
 from curve_operator.controllers.cluster import deletion
 from curve_operator.controllers.cluster.plan import make_plan
-from curve_operator.controllers.cluster.status import make_status
+from curve_operator.controllers.cluster.status import build_status
 from tests.support.cluster_edits import FILESYSTEM_EDITS
 
 pytestmark = pytest.mark.timeout(600)  # hundreds of plans: seconds on a free machine
@@ -84,8 +84,8 @@ def render(make_world: Any, spec: Any) -> None:
     settings = replace(world.settings, problems=())
     observed = world.observed()
     plan, where = make_plan(settings, observed, world.now)
-    assert any(finding.type == "Accepted" and finding.ok for finding in plan.findings)
-    make_status(settings, observed, plan, where, world.now).dump()
+    assert any(finding.type == "Accepted" and finding.ok for finding in plan.conditions)
+    build_status(settings, observed, plan, where, world.now).dump()
     world.carry_out(plan)
     deletion.wipe_jobs(settings, world.observed())
 

@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 
 from curve_operator import names
-from curve_operator.controllers.filesystem.actions import Create, Remove, SetLimits
-from curve_operator.controllers.filesystem.observe import lies_in
-from curve_operator.controllers.filesystem.observed import Answers
-from curve_operator.model.actions import MarkClaim, SetFinalizers
-from curve_operator.runtime.watches import News
-from curve_storage.fs.protocol.model import Usage
-from tests.support.filesystem_harness import CLAIM, EMPTY, POD, RECORD, START, Place
+from curve_operator.controllers.filesystem.actions import CreateFilesystem, DeleteFilesystem, SetLimits
+from curve_operator.controllers.filesystem.observe import is_in_filesystem
+from curve_operator.controllers.filesystem.observed import ReportedState
+from curve_operator.model.actions import AnnotateClaim, SetFinalizers
+from curve_operator.runtime.watches import FilesystemEventFilter
+from curve_storage.fs.protocol.model import QuotaUsage
+from tests.support.filesystem_harness import CLAIM, EMPTY, POD, RECORD, START, FilesystemHarness
 from tests.unit.operator.plan_view import applied
 
 
 @pytest.fixture
-def made() -> Place:
-    place = Place()
+def made() -> FilesystemHarness:
+    place = FilesystemHarness()
     place.step()
     place.run()
     place.answers = EMPTY
@@ -31,10 +31,10 @@ def made() -> Place:
 
 
 def test_creation_order_is_cluster_then_store_then_filesystem() -> None:
-    place = Place()
-    place.answers = Answers(error="no pool yet")
+    place = FilesystemHarness()
+    place.answers = ReportedState(error="no pool yet")
     assert not place.step().actions and (place.status.phase, place.status.message) == ("Pending", "no pool yet")
-    place.answers = Answers(cluster_id="c-1")
+    place.answers = ReportedState(cluster_id="c-1")
     plan = place.step()
     assert isinstance(plan.actions[0], SetFinalizers) and not plan.calls
     assert "is not bound. It needs StorageClass curve-block" in place.status.message
@@ -42,28 +42,28 @@ def test_creation_order_is_cluster_then_store_then_filesystem() -> None:
     assert not names.labels("curve").items() <= place.objects[POD]["metadata"]["labels"].items()
     place.run()
     (call,) = place.step().calls
-    assert isinstance(call, Create) and call.store == RECORD.store
+    assert isinstance(call, CreateFilesystem) and call.store == RECORD.store
 
 
 def test_nothing_is_created_in_cluster_being_deleted() -> None:
-    place = Place()
+    place = FilesystemHarness()
     place.cluster["metadata"]["deletionTimestamp"] = START.isoformat()
     assert not place.step().actions
 
 
-def test_quota_and_usage(made: Place) -> None:
+def test_quota_and_usage(made: FilesystemHarness) -> None:
     assert not made.step().actions and not made.step().calls
     made.resource["spec"] = {"quota": {"size": "1Gi", "files": 10}}
-    made.answers = replace(EMPTY, usage=Usage(2048, 4))
+    made.answers = replace(EMPTY, usage=QuotaUsage(2048, 4))
     assert made.step().calls == [SetLimits("shared", 1 << 30, 11, "the quota differs from spec")]
     assert (made.status.used, made.status.files) == ("2 KiB", 3)
-    made.answers = Answers(error="silence")
+    made.answers = ReportedState(error="silence")
     made.step()
     assert (made.status.phase, made.status.files) == ("Unavailable", 3) and "holds 3 files" in made.status.in_use
 
 
 def test_usage_change_does_not_trigger_reconcile() -> None:
-    news, metadata = News(), {"uid": "u", "generation": 1}
+    news, metadata = FilesystemEventFilter(), {"uid": "u", "generation": 1}
     assert news({"metadata": metadata}, deleted=False)
     assert news({"metadata": metadata, "status": {"inUse": "it holds 1 files"}}, deleted=False)
     more = {"status": {"inUse": "it holds 2 files", "usedBytes": 9}}
@@ -72,14 +72,14 @@ def test_usage_change_does_not_trigger_reconcile() -> None:
     assert news(confirmed, deleted=False) and news(confirmed, deleted=True)
 
 
-def test_the_claim_grows_and_never_shrinks(made: Place) -> None:
+def test_the_claim_grows_and_never_shrinks(made: FilesystemHarness) -> None:
     made.resource["spec"] = {"objectServer": {"size": "1Ti"}}
     assert applied(made.step(), CLAIM[0]) == [CLAIM[1]]
     made.resource["spec"] = {"objectServer": {"size": "20Gi"}}
     assert not made.step().actions and "cannot shrink" in made.status.notes[0]
 
 
-def test_object_server_is_upgraded_after_cluster(made: Place) -> None:
+def test_object_server_is_upgraded_after_cluster(made: FilesystemHarness) -> None:
     made.cluster["spec"]["image"] = "curve:2"
     made.cluster["status"]["phase"] = "Updating"
     assert not made.step().actions
@@ -87,7 +87,7 @@ def test_object_server_is_upgraded_after_cluster(made: Place) -> None:
     assert applied(made.step()) == [POD[1]]
 
 
-def test_a_corrected_image_reaches_a_pod_that_never_became_ready(made: Place) -> None:
+def test_a_corrected_image_reaches_a_pod_that_never_became_ready(made: FilesystemHarness) -> None:
     made.objects[POD]["status"] = {"currentRevision": "bad", "updateRevision": "good"}
     made.pods = ({"metadata": {"name": "shared-objects-0", "labels": {"controller-revision-hash": "bad"}}},)
     made.objects["Pod", "shared-objects-0"] = made.pods[0]
@@ -95,7 +95,7 @@ def test_a_corrected_image_reaches_a_pod_that_never_became_ready(made: Place) ->
     assert ("Pod", "shared-objects-0") not in made.objects
 
 
-def test_deleted_pvc_keeps_its_pod_and_is_not_recreated_empty(made: Place) -> None:
+def test_deleted_pvc_keeps_its_pod_and_is_not_recreated_empty(made: FilesystemHarness) -> None:
     made.objects[CLAIM]["metadata"]["deletionTimestamp"] = START.isoformat()
     made.cluster["spec"]["image"] = "curve:2"
     assert not made.step().actions and "to Retain now" in made.status.message
@@ -106,22 +106,22 @@ def test_deleted_pvc_keeps_its_pod_and_is_not_recreated_empty(made: Place) -> No
 @pytest.mark.parametrize(
     ("answers", "words"),
     [
-        (Answers(cluster_id="c-1"), "was deleted in the MDS"),
-        (Answers(cluster_id="c-2"), "was created in cluster c-1"),
+        (ReportedState(cluster_id="c-1"), "was deleted in the MDS"),
+        (ReportedState(cluster_id="c-2"), "was created in cluster c-1"),
         (replace(EMPTY, record=replace(RECORD, store="s3://other")), "use another name"),
     ],
 )
-def test_lost_filesystem_is_not_recreated(made: Place, answers: Answers, words: str) -> None:
+def test_lost_filesystem_is_not_recreated(made: FilesystemHarness, answers: ReportedState, words: str) -> None:
     made.answers = answers
     assert not made.step().calls and made.status.phase == "Failed" and words in made.status.message
     made.delete()
     assert not made.step().calls, "somebody else's is deleted"
 
 
-def test_no_pvc_is_created_while_existence_of_data_is_unknown(made: Place) -> None:
+def test_no_pvc_is_created_while_existence_of_data_is_unknown(made: FilesystemHarness) -> None:
     """As after a restore from a backup, which brings finalizers and no status."""
     del made.objects[CLAIM], made.resource["status"]
-    made.answers = Answers(error="silence")
+    made.answers = ReportedState(error="silence")
     made.step()
     assert CLAIM not in made.objects
 
@@ -129,14 +129,14 @@ def test_no_pvc_is_created_while_existence_of_data_is_unknown(made: Place) -> No
 @pytest.mark.parametrize("confirmed", [False, True])
 @pytest.mark.parametrize("spec", [{}, {"s3": {"bucket": "b"}}])
 def test_a_claim_kept_for_one_cluster_is_neither_used_nor_deleted_in_another(
-    made: Place, spec: Any, *, confirmed: bool
+    made: FilesystemHarness, spec: Any, *, confirmed: bool
 ) -> None:
     """Both clusters number their objects from the start, so the second would overwrite the first's data."""
     made.resource["spec"] = {"objectServer": {"size": "1Ti"}}
-    made.answers = Answers(error="silence")
+    made.answers = ReportedState(error="silence")
     made.step()  # growing must not lose whose it is
-    place = Place()
-    place.resource["spec"], place.answers = spec, Answers(cluster_id="c-2")
+    place = FilesystemHarness()
+    place.resource["spec"], place.answers = spec, ReportedState(cluster_id="c-2")
     place.objects = {CLAIM: made.objects[CLAIM]}
     place.step()
     if not spec:
@@ -145,8 +145,8 @@ def test_a_claim_kept_for_one_cluster_is_neither_used_nor_deleted_in_another(
     assert place.released() and list(place.objects) == [CLAIM]
 
 
-def test_retained_pvc_is_reused_by_cluster_recreated_from_its_disks(made: Place) -> None:
-    place = Place()
+def test_retained_pvc_is_reused_by_cluster_recreated_from_its_disks(made: FilesystemHarness) -> None:
+    place = FilesystemHarness()
     place.objects, place.answers = {CLAIM: made.objects[CLAIM]}, EMPTY
     place.step()
     place.run()
@@ -155,18 +155,20 @@ def test_retained_pvc_is_reused_by_cluster_recreated_from_its_disks(made: Place)
 
 
 class TestDeletion:
-    def test_pvc_is_kept_when_same_named_filesystem_uses_another_store(self, made: Place) -> None:
+    def test_pvc_is_kept_when_same_named_filesystem_uses_another_store(self, made: FilesystemHarness) -> None:
         """As after a restore into another namespace: the store's address is another, the data are its own."""
-        made.answers = Answers(cluster_id="c-1", record=replace(RECORD, store="curve://shared-objects.old.svc:6900"))
+        made.answers = ReportedState(
+            cluster_id="c-1", record=replace(RECORD, store="curve://shared-objects.old.svc:6900")
+        )
         made.delete()
         assert made.released() and list(made.objects) == [CLAIM]
 
-    def test_empty_filesystem_is_deleted_before_its_store(self, made: Place) -> None:
+    def test_empty_filesystem_is_deleted_before_its_store(self, made: FilesystemHarness) -> None:
         made.delete()
         plan = made.step()
-        assert plan.calls == [Remove("shared", True, False, "the CurveFilesystem is being deleted")]
-        assert [type(action) for action in plan.actions] == [MarkClaim]
-        made.answers = Answers(cluster_id="c-1")
+        assert plan.calls == [DeleteFilesystem("shared", True, False, "the CurveFilesystem is being deleted")]
+        assert [type(action) for action in plan.actions] == [AnnotateClaim]
+        made.answers = ReportedState(cluster_id="c-1")
         assert made.released() and not made.objects
 
     @pytest.mark.parametrize(
@@ -174,19 +176,23 @@ class TestDeletion:
         [
             (EMPTY, ("pv-1",), "1 PersistentVolume(s) use the file system: pv-1"),
             (replace(EMPTY, record=replace(RECORD, mounts=("n1:/m",))), (), "mounted at n1:/m"),
-            (replace(EMPTY, usage=Usage(0, 2)), (), "holds 1 files"),
+            (replace(EMPTY, usage=QuotaUsage(0, 2)), (), "holds 1 files"),
             (replace(EMPTY, sharing=(replace(RECORD, name="own"),)), (), "use the same object store: own"),
-            (Answers(cluster_id="c-1", sharing=(replace(RECORD, name="own"),)), (), "use the same object store: own"),
+            (
+                ReportedState(cluster_id="c-1", sharing=(replace(RECORD, name="own"),)),
+                (),
+                "use the same object store: own",
+            ),
             (
                 replace(EMPTY, usage=None, usage_error="no leader"),
                 (),
                 "cannot check whether the file system is empty (no leader)",
             ),
-            (Answers(error="silence"), (), "cannot check whether the file system is empty (silence)"),
+            (ReportedState(error="silence"), (), "cannot check whether the file system is empty (silence)"),
         ],
     )
     def test_filesystem_deletion_blockers_are_reported(
-        self, made: Place, answers: Answers, volumes: tuple[str, ...], words: str
+        self, made: FilesystemHarness, answers: ReportedState, volumes: tuple[str, ...], words: str
     ) -> None:
         made.answers, made.volumes = answers, volumes
         made.delete()
@@ -198,42 +204,44 @@ class TestDeletion:
 
     @pytest.mark.parametrize("record", [None, replace(RECORD, state="creating")])
     @pytest.mark.parametrize("lost", ["nothing else", "status", "mark"])
-    def test_data_unknown_to_mds_is_deleted_only_when_confirmed(self, made: Place, record: Any, lost: str) -> None:
+    def test_data_unknown_to_mds_is_deleted_only_when_confirmed(
+        self, made: FilesystemHarness, record: Any, lost: str
+    ) -> None:
         """This happens after etcd is restored from an older backup. A restored resource also has no status."""
         if lost == "status":
             del made.resource["status"]
         if lost == "mark":
             del made.objects[CLAIM]["metadata"]["annotations"]
-        made.answers = Answers(cluster_id="c-1", record=record)
+        made.answers = ReportedState(cluster_id="c-1", record=record)
         assert not made.step().calls and made.status.phase == "Failed"
         assert "the MDS has no record" in made.status.in_use
         made.delete()
         assert not made.step().calls and not made.released() and CLAIM in made.objects
-        made.answers = Answers(cluster_id="c-1")
+        made.answers = ReportedState(cluster_id="c-1")
         made.delete(confirmed=True)
         assert made.released() and not made.objects
 
-    def test_filesystem_written_during_deletion_is_protected_again(self, made: Place) -> None:
+    def test_filesystem_written_during_deletion_is_protected_again(self, made: FilesystemHarness) -> None:
         made.delete()
         assert made.step().calls
-        made.answers = replace(EMPTY, usage=Usage(0, 2))
+        made.answers = replace(EMPTY, usage=QuotaUsage(0, 2))
         made.step()
-        made.answers = Answers(cluster_id="c-1")
+        made.answers = ReportedState(cluster_id="c-1")
         assert not made.released() and CLAIM in made.objects
 
     def test_pvc_is_deleted_if_filesystem_was_never_created(self) -> None:
-        place = Place()
+        place = FilesystemHarness()
         place.step()
         place.delete()
         assert place.released() and not place.objects
 
-    def test_pvc_is_kept_when_cluster_is_missing(self, made: Place) -> None:
-        made.cluster, made.answers = None, Answers(error="there is no cluster")
+    def test_pvc_is_kept_when_cluster_is_missing(self, made: FilesystemHarness) -> None:
+        made.cluster, made.answers = None, ReportedState(error="there is no cluster")
         made.delete()
         assert made.released() and list(made.objects) == [CLAIM]
 
-    def test_confirmed_deletion_waits_briefly_for_unreachable_cluster(self, made: Place) -> None:
-        made.answers = Answers(error="silence")
+    def test_confirmed_deletion_waits_briefly_for_unreachable_cluster(self, made: FilesystemHarness) -> None:
+        made.answers = ReportedState(error="silence")
         made.delete(confirmed=True)
         assert not made.released() and CLAIM in made.objects
         made.now += timedelta(minutes=3)
@@ -253,4 +261,4 @@ class TestDeletion:
 )
 def test_persistent_volumes_are_matched_to_their_filesystem(handle: str, attributes: Any, expected: bool) -> None:
     csi = {"driver": "fs.csi.curve.io", "volumeHandle": handle, "volumeAttributes": attributes}
-    assert lies_in({"spec": {"csi": csi}}, "c-1", "shared") is expected
+    assert is_in_filesystem({"spec": {"csi": csi}}, "c-1", "shared") is expected

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from curve_operator.controllers.filesystem import adoption, observe
-from curve_operator.controllers.filesystem.actions import Create, MakeVolume
-from curve_operator.controllers.filesystem.observed import Answers, Seen, Volume
-from curve_operator.controllers.filesystem.settings import read
+from curve_operator.controllers.filesystem.actions import CreateFilesystem, CreateVolume
+from curve_operator.controllers.filesystem.observed import ObservedFilesystem, ReportedState, StoreVolume
+from curve_operator.controllers.filesystem.settings import parse_filesystem
 from curve_storage.errors import (
     CurveError,
     DeadlineExceeded,
@@ -23,45 +23,47 @@ from curve_storage.errors import (
 )
 from curve_storage.proto import filesystems_pb2, mds_pb2, metadata_pb2
 from curve_storage.units import GiB
-from tests.support.filesystem_harness import CLAIM, EMPTY, ON_CLAIM, RECORD, Place
+from tests.support.filesystem_harness import CLAIM, EMPTY, ON_CLAIM, RECORD, FilesystemHarness
 
 S3 = {"s3": {"bucket": "data"}}
-NOTHING = Answers(cluster_id="c-1")
+NOTHING = ReportedState(cluster_id="c-1")
 FOUND = replace(NOTHING, found_filesystems=(5,))
 
 
-def waits(place: Place) -> bool:
+def waits(place: FilesystemHarness) -> bool:
     """Return whether the resource is waiting and its status explains both ways to proceed."""
     return not place.step().calls and all(each in place.status.message for each in ("adopt-fs ID shared", "accept ID"))
 
 
 @pytest.mark.parametrize("spec", [S3, ON_CLAIM, {}])
 def test_empty_filesystem_is_not_created_while_restored_ones_are_unadopted(spec: dict[str, Any]) -> None:
-    place = Place(spec)
-    place.answers = replace(NOTHING, volume=None if spec else Volume(7, "/object-stores/shared", 10 * GiB, "shared"))
+    place = FilesystemHarness(spec)
+    place.answers = replace(
+        NOTHING, volume=None if spec else StoreVolume(7, "/object-stores/shared", 10 * GiB, "shared")
+    )
     place.step()
     for each in place.objects.values():
         each["status"] = {"phase": "Bound", "readyReplicas": 2, "updatedReplicas": 2}
     place.answers = replace(place.answers, found_filesystems=(5,))
     assert waits(place)
     place.answers = replace(place.answers, found_filesystems=())
-    assert [type(call) for call in place.step().calls] == [Create]
+    assert [type(call) for call in place.step().calls] == [CreateFilesystem]
 
 
 @pytest.mark.parametrize("spec", [ON_CLAIM, {}])
 def test_empty_store_is_not_created_while_restored_filesystems_are_unadopted(spec: dict[str, Any]) -> None:
-    place = Place(spec)
+    place = FilesystemHarness(spec)
     place.answers = FOUND
     assert waits(place) and not place.objects
     place.answers = NOTHING
-    assert [type(call) for call in place.step().calls] == [MakeVolume] or CLAIM in place.objects
+    assert [type(call) for call in place.step().calls] == [CreateVolume] or CLAIM in place.objects
 
 
 def test_known_filesystem_continues_and_lost_one_requires_adoption() -> None:
-    place = Place(S3)
+    place = FilesystemHarness(S3)
     record = replace(RECORD, store="s3://data")
     place.answers = replace(FOUND, record=replace(record, state="creating"))
-    assert [type(call) for call in place.step().calls] == [Create]
+    assert [type(call) for call in place.step().calls] == [CreateFilesystem]
     place.answers = replace(EMPTY, record=record, found_filesystems=(6,))
     place.step()
     assert place.status.phase == "Ready"
@@ -72,10 +74,12 @@ def test_known_filesystem_continues_and_lost_one_requires_adoption() -> None:
 @pytest.mark.parametrize(("found", "number"), [((5,), "5"), ((5, 6), "ID")])
 def test_a_dedicated_claim_gets_its_adopt_command(found: tuple[int, ...], number: str) -> None:
     wanted: Any = SimpleNamespace(name="shared", store="curve://objects:6900", spec=SimpleNamespace(s3=None))
-    seen = Seen({}, None, None, replace(NOTHING, found_filesystems=found), {}, [], dedicated=("csi.pvc-1",))
-    advice = adoption.dedicated_claims(wanted, seen)
+    seen = ObservedFilesystem(
+        {}, None, None, replace(NOTHING, found_filesystems=found), {}, [], dedicated=("csi.pvc-1",)
+    )
+    advice = adoption.dedicated_claims_advice(wanted, seen)
     assert advice.endswith(f"curve metadata adopt-fs {number} csi.pvc-1 --store curve://objects:6900")
-    assert not adoption.dedicated_claims(wanted, replace(seen, dedicated=()))
+    assert not adoption.dedicated_claims_advice(wanted, replace(seen, dedicated=()))
 
 
 class Mds:
@@ -97,11 +101,11 @@ class Mds:
         return self._state
 
 
-async def asked(state: metadata_pb2.State | CurveError, spec: dict[str, Any] = S3) -> Answers:
+async def asked(state: metadata_pb2.State | CurveError, spec: dict[str, Any] = S3) -> ReportedState:
     resource = {"metadata": {"name": "shared", "namespace": "curve"}, "spec": spec}
     anything: Any = Mds(state)
-    seen = Seen(resource, {"status": {"clusterId": "c-1"}}, None, Answers())
-    return await observe._ask(anything, anything, read(resource), seen)
+    seen = ObservedFilesystem(resource, {"status": {"clusterId": "c-1"}}, None, ReportedState())
+    return await observe._query_cluster(anything, anything, parse_filesystem(resource), seen)
 
 
 @pytest.mark.parametrize("spec", [S3, ON_CLAIM])

@@ -7,9 +7,9 @@ from typing import Any
 
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.controllers.cluster.plan import make_plan
-from curve_operator.controllers.cluster.status import make_status
+from curve_operator.controllers.cluster.status import build_status
 from curve_operator.status.events import transitions
-from curve_operator.status.publisher import interrupted, with_standing
+from curve_operator.status.publisher import error_status, with_kstatus
 from curve_storage.errors import PermissionDenied
 
 
@@ -18,9 +18,9 @@ def told(world: Any, error: Exception | None = None) -> str:
     settings, observed = world.settings, world.observed()
     plan, where = make_plan(settings, observed, world.now)
     world.carry_out(plan)
-    made = make_status(settings, observed, plan, where, world.now)
-    status = with_standing(
-        world.resource, interrupted(ClusterStatus, world.resource, error, world.now) if error else made, world.now
+    made = build_status(settings, observed, plan, where, world.now)
+    status = with_kstatus(
+        world.resource, error_status(ClusterStatus, world.resource, error, world.now) if error else made, world.now
     )
     events = transitions(world.resource.get("status", {}), status)
     assert not [event for event in events if event.reason.startswith(("Reconciling", "Stalled"))]

@@ -11,7 +11,7 @@ from aiohttp import test_utils, web
 from kubernetes.aio.config import incluster_config
 
 from curve_operator.kube import client
-from curve_operator.kube.client import Kube, connect
+from curve_operator.kube.client import KubeClient, connect
 from curve_storage.errors import (
     Aborted,
     ConfigError,
@@ -41,7 +41,7 @@ async def respond(request: web.BaseRequest) -> web.Response:
 
 
 @pytest.fixture
-async def kube(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Kube]:
+async def kube(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[KubeClient]:
     """Connect as in a pod whose environment has a proxy that must not be used."""
     server = test_utils.RawTestServer(respond)
     await server.start_server(ssl=serving_context(tmp_path))
@@ -57,7 +57,7 @@ async def kube(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 async def test_rotated_token_is_used_after_a_minute(
-    kube: Kube, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kube: KubeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (await kube.get("v1", "Node", "n0") or {})["token"] == "bearer first"
     (tmp_path / "token").write_text("second")
@@ -65,13 +65,13 @@ async def test_rotated_token_is_used_after_a_minute(
     assert (await kube.get("v1", "Node", "n0") or {})["token"] == "bearer second"
 
 
-async def test_merge_patch_keeps_null_values(kube: Kube) -> None:
+async def test_merge_patch_keeps_null_values(kube: KubeClient) -> None:
     body = {"metadata": {"annotations": {"removed": None}}}
     echoed = await kube.patch("v1", "Pod", "p", "ns", body)
     assert (echoed["type"], echoed["body"]) == ("application/merge-patch+json", body)
 
 
-async def test_list_encodes_the_selector_and_the_continue_token(kube: Kube) -> None:
+async def test_list_encodes_the_selector_and_the_continue_token(kube: KubeClient) -> None:
     first, second = await kube.list("v1", "Pod", "ns", "a/b=c,d in (e)")
     assert (first["labelSelector"], second["continue"]) == ("a/b=c,d in (e)", CONTINUE_TOKEN)
 
@@ -79,12 +79,12 @@ async def test_list_encodes_the_selector_and_the_continue_token(kube: Kube) -> N
 @pytest.mark.parametrize(
     ("status", "error"), [(401, Unauthenticated), (403, PermissionDenied), (409, Aborted), (503, Unavailable)]
 )
-async def test_http_status_selects_the_error(kube: Kube, status: int, error: type[CurveError]) -> None:
+async def test_http_status_selects_the_error(kube: KubeClient, status: int, error: type[CurveError]) -> None:
     with pytest.raises(error, match="refused"):
         await kube.get("v1", "Node", str(status))
 
 
-async def test_hanging_request_times_out(kube: Kube, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hanging_request_times_out(kube: KubeClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "TIMEOUT", 0.05)
     with pytest.raises(DeadlineExceeded):
         await kube.get("v1", "Node", "hanging")

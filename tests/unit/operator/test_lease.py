@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from curve_operator.kube import leader_election as module
-from curve_operator.kube.leader_election import DURATION, STOP_AFTER, Lease, Sighting, decide
+from curve_operator.kube.leader_election import LEASE_DURATION, RENEW_DEADLINE, LeaderElector, LeaseObservation, decide
 from curve_storage.clock import ManualClock
 from curve_storage.errors import Aborted, AlreadyExists, Unavailable
 
@@ -50,21 +50,21 @@ class FakeApi:
         return self.object
 
 
-def candidate(api: FakeApi, name: str, start: float = 0.0) -> tuple[Lease, ManualClock]:
+def candidate(api: FakeApi, name: str, start: float = 0.0) -> tuple[LeaderElector, ManualClock]:
     clock = ManualClock(start)
-    return Lease(api, clock, name="l", namespace="n", identity=name), clock
+    return LeaderElector(api, clock, name="l", namespace="n", identity=name), clock
 
 
 async def test_second_candidate_waits_until_lease_expires() -> None:
     api = FakeApi()
     one, _ = candidate(api, "one")
     two, clock = candidate(api, "two", 5000)
-    assert await one.attempt() and one.held()
-    assert not await two.attempt() and not two.held()
-    clock.advance(DURATION - 0.1)
-    assert not await two.attempt()
+    assert await one.try_acquire_or_renew() and one.is_leader()
+    assert not await two.try_acquire_or_renew() and not two.is_leader()
+    clock.advance(LEASE_DURATION - 0.1)
+    assert not await two.try_acquire_or_renew()
     clock.advance(0.2)
-    assert await two.attempt() and two.held()
+    assert await two.try_acquire_or_renew() and two.is_leader()
     assert api.object is not None and api.object["spec"]["leaseTransitions"] == 1
 
 
@@ -72,13 +72,13 @@ async def test_renewal_resets_other_candidates_wait() -> None:
     api = FakeApi()
     one, first = candidate(api, "one")
     two, clock = candidate(api, "two")
-    assert await one.attempt()
-    assert not await two.attempt()
-    clock.advance(DURATION - 1)
-    first.advance(DURATION - 1)
-    assert await one.attempt()
+    assert await one.try_acquire_or_renew()
+    assert not await two.try_acquire_or_renew()
+    clock.advance(LEASE_DURATION - 1)
+    first.advance(LEASE_DURATION - 1)
+    assert await one.try_acquire_or_renew()
     clock.advance(2)
-    assert not await two.attempt()
+    assert not await two.try_acquire_or_renew()
 
 
 async def test_the_holder_stops_before_another_can_start() -> None:
@@ -86,70 +86,70 @@ async def test_the_holder_stops_before_another_can_start() -> None:
     api = FakeApi()
     one, first = candidate(api, "one")
     two, second = candidate(api, "two")
-    assert await one.attempt()
-    assert not await two.attempt()
-    assert STOP_AFTER < DURATION
+    assert await one.try_acquire_or_renew()
+    assert not await two.try_acquire_or_renew()
+    assert RENEW_DEADLINE < LEASE_DURATION
     for clock in (first, second):
-        clock.advance(STOP_AFTER)
-    assert not one.held()
-    assert not await two.attempt()
+        clock.advance(RENEW_DEADLINE)
+    assert not one.is_leader()
+    assert not await two.try_acquire_or_renew()
 
 
 async def test_release_hands_over_at_once() -> None:
     api = FakeApi()
     one, _ = candidate(api, "one")
     two, _ = candidate(api, "two")
-    assert await one.attempt()
+    assert await one.try_acquire_or_renew()
     await one.release()
-    assert not one.held()
-    assert await two.attempt()
+    assert not one.is_leader()
+    assert await two.try_acquire_or_renew()
     await one.release()
-    assert two.held()
+    assert two.is_leader()
 
 
 async def test_only_one_of_two_concurrent_candidates_wins() -> None:
     api = FakeApi()
     api.object = {"metadata": {"resourceVersion": "0"}, "spec": {}}
-    got = await asyncio.gather(*(candidate(api, name)[0].attempt() for name in "abcde"))
+    got = await asyncio.gather(*(candidate(api, name)[0].try_acquire_or_renew() for name in "abcde"))
     assert got.count(True) == 1
 
 
 async def test_renewal_loop_reports_lost_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "RENEW_EVERY", 0.001)
+    monkeypatch.setattr(module, "RENEW_INTERVAL", 0.001)
     api = FakeApi()
     one, clock = candidate(api, "one")
-    assert await one.attempt()
+    assert await one.try_acquire_or_renew()
     lost = asyncio.Event()
-    task = asyncio.create_task(one.keep(lost.set))
+    task = asyncio.create_task(one.keep_renewing(lost.set))
     api.down = True
     await asyncio.sleep(0.02)
     assert not lost.is_set(), "an API server that is away for a moment is no loss"
-    clock.advance(STOP_AFTER)
+    clock.advance(RENEW_DEADLINE)
     await asyncio.wait_for(lost.wait(), 30)
     await task
 
 
 async def test_a_renewal_that_hangs_is_given_up_before_another_can_lead(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "RENEW_EVERY", 0.001)
+    monkeypatch.setattr(module, "RENEW_INTERVAL", 0.001)
     api = FakeApi()
     one, clock = candidate(api, "one")
-    assert await one.attempt()
+    assert await one.try_acquire_or_renew()
     monkeypatch.setattr(api, "get", lambda *_: asyncio.Event().wait())
-    clock.advance(DURATION - 2.1)
+    clock.advance(LEASE_DURATION - 2.1)
     lost = asyncio.Event()
-    await asyncio.wait_for(one.keep(lost.set), 2.1)
+    await asyncio.wait_for(one.keep_renewing(lost.set), 2.1)
     assert lost.is_set()
 
 
 async def test_renewal_loop_detects_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "RENEW_EVERY", 0.001)
+    monkeypatch.setattr(module, "RENEW_INTERVAL", 0.001)
     api = FakeApi()
     one, _ = candidate(api, "one")
-    assert await one.attempt()
+    assert await one.try_acquire_or_renew()
     assert api.object is not None
     api.object["spec"]["holderIdentity"] = "two"
     lost = asyncio.Event()
-    await asyncio.wait_for(one.keep(lost.set), 30)
+    await asyncio.wait_for(one.keep_renewing(lost.set), 30)
     assert lost.is_set()
 
 
@@ -166,16 +166,16 @@ async def test_lease_never_has_two_holders(seed: int) -> None:
         api.down = chance.random() < 0.2
         one = chance.choice(members)[0]
         try:
-            await one.attempt()
+            await one.try_acquire_or_renew()
         except Unavailable:
             pass
-        assert sum(item.held() for item, _, _ in members) <= 1
+        assert sum(item.is_leader() for item, _, _ in members) <= 1
 
 
 def test_decide_is_pure() -> None:
-    assert decide(None, "a", Sighting(), 0)[0] == "create"
+    assert decide(None, "a", LeaseObservation(), 0)[0] == "create"
     held = {"spec": {"holderIdentity": "b", "renewTime": "t", "leaseDurationSeconds": 15}}
-    step, seen = decide(held, "a", Sighting(), 100)
+    step, seen = decide(held, "a", LeaseObservation(), 100)
     assert (step, seen.at) == ("wait", 100)
     assert decide(held, "a", seen, 116)[0] == "take"
     assert decide(held, "b", seen, 100)[0] == "renew"

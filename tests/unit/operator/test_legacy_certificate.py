@@ -118,8 +118,8 @@ def test_no_daemonset_pod_has_administrator_certificate(off: str) -> None:
         assert ("demo-admin-tls" in str(template)) == name.endswith("controller"), name
     (asking,) = (each for each in found["curve-csi-node"]["spec"]["containers"] if "signer" in str(each["args"]))
     (host,) = found["curve-volumehost"]["spec"]["containers"]
-    (folder,) = (each["value"] for each in host["env"] if each["name"] == "CURVE_NODE_CERTIFICATE_DIR")
-    assert f"--certificate-dir={folder}" in asking["args"]
+    (directory,) = (each["value"] for each in host["env"] if each["name"] == "CURVE_NODE_CERTIFICATE_DIR")
+    assert f"--certificate-dir={directory}" in asking["args"]
     for container in (asking, host):
         mounts = {each["mountPath"]: each for each in container["volumeMounts"]}
-        assert "/etc/curve" in mounts and not mounts[str(Path(folder).parent)].get("readOnly")
+        assert "/etc/curve" in mounts and not mounts[str(Path(directory).parent)].get("readOnly")

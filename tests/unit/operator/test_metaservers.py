@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from curve_operator import names
-from curve_operator.components.daemon_placement import place
+from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.controllers.cluster import deletion, path_conflicts
 from curve_operator.model.actions import CreatePool, Delete, RaiseFeatureLevel
 from curve_operator.model.observed import NO_MDS, FilesystemView, PoolView, StoreView
@@ -24,7 +24,7 @@ POOLS = (PoolView("default", 3, 24, 24, 3 << 40, 1 << 40), PoolView(names.META_P
 
 
 def places(world: Any) -> list[tuple[str, str]]:
-    return [(slot.node, slot.zone) for slot in place(world.settings, world.observed()).metaservers]
+    return [(slot.node, slot.zone) for slot in place_daemons(world.settings, world.observed()).metaservers]
 
 
 def serving(world: Any, **more: Any) -> None:
@@ -89,8 +89,8 @@ class TestPlaces:
         assert len(files.metaservers()) == 4
 
     def test_metaserver_directories_are_reserved_against_other_clusters(self, files: Any) -> None:
-        claims = path_conflicts.claims(files.settings, files.observed())
-        assert path_conflicts.Claim("n1", "/var/lib/curve/curve_demo/meta0", held=True) in claims
+        claims = path_conflicts.path_claims(files.settings, files.observed())
+        assert path_conflicts.PathClaim("n1", "/var/lib/curve/curve_demo/meta0", held=True) in claims
 
     @pytest.mark.parametrize(("disk", "more"), [("/var/lib/curve", {}), ("/data", {"dataDir": "/data/curve"})])
     def test_metaservers_are_added_when_data_dir_is_also_a_disk(self, make_world: Any, disk: str, more: Any) -> None:
@@ -101,7 +101,7 @@ class TestPlaces:
         world.resource["spec"] = {**spec, "metaserver": {}}
         world.register(pool=True, level=2)
         assert applied(world.step()) == world.metaservers() != []
-        paths = [slot.disk.path for slot in place(world.settings, world.observed()).metaservers]
+        paths = [slot.disk.path for slot in place_daemons(world.settings, world.observed()).metaservers]
         assert paths == ["/var/lib/curve-meta/curve_demo/meta0"] * 3
         assert any(f"outside the disk {disk}" in note for note in world.status().notes)
 

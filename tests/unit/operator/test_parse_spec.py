@@ -11,8 +11,8 @@ import yaml
 from curve_operator.codegen import crd
 from curve_operator.components import chunkserver
 from curve_operator.components.etcd import DEFAULT_IMAGE as DEFAULT_ETCD_IMAGE
-from curve_operator.controllers.cluster.parse_spec import interpret
-from curve_operator.model.settings import Settings
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
+from curve_operator.model.settings import ClusterSettings
 from curve_storage.errors import InvalidArgument
 from curve_storage.mds.config import MdsConfig
 from tests.support.upstream_samples import ONE_HOST
@@ -52,10 +52,10 @@ storage: {nodes: [node1, node2, node3], port: 8200, copysets: 100, devices: [{na
 """
 
 
-def read(spec: str | dict[str, Any], annotations: dict[str, str] | None = None) -> Settings:
+def read(spec: str | dict[str, Any], annotations: dict[str, str] | None = None) -> ClusterSettings:
     data = yaml.safe_load(spec) if isinstance(spec, str) else spec
     metadata = {"name": "demo", "namespace": "curve", "uid": "u", "generation": 7, "annotations": annotations}
-    return interpret({"metadata": metadata, "spec": data}, default_image="curve:test")
+    return parse_cluster({"metadata": metadata, "spec": data}, default_image="curve:test")
 
 
 @pytest.mark.parametrize("sample", [ONE_HOST, THREE_NODES, REFACTORED, OLDEST])
@@ -109,7 +109,7 @@ def test_one_host_sample_means_three_directories_on_one_node() -> None:
 
 
 def test_copyset_note_uses_mds_default() -> None:
-    assert MdsConfig.model_fields["copysets_per_chunkserver"].default == chunkserver.USUAL_COPYSETS
+    assert MdsConfig.model_fields["copysets_per_chunkserver"].default == chunkserver.DEFAULT_COPYSETS
 
 
 def test_refactored_sample_uses_directories_and_its_own_image() -> None:
@@ -223,6 +223,6 @@ def test_confirmation_of_deletion(spec: Any, annotations: Any, confirmed: bool, 
 
 def test_pull_secrets_are_written_as_in_a_pod_or_by_name(make_world: Any) -> None:
     spec = {"imagePullSecrets": [{"name": "one"}, "two"]}
-    assert interpret(make_world(spec).resource, default_image="i").pull_secrets == ("one", "two")
+    assert parse_cluster(make_world(spec).resource, default_image="i").pull_secrets == ("one", "two")
     with pytest.raises(InvalidArgument, match=r"imagePullSecrets.*write \{name: NAME\}"):
-        interpret(make_world({"imagePullSecrets": [{"nam": "one"}]}).resource, default_image="i")
+        parse_cluster(make_world({"imagePullSecrets": [{"nam": "one"}]}).resource, default_image="i")

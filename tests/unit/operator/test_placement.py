@@ -5,19 +5,19 @@ from __future__ import annotations
 from typing import Any
 
 from curve_operator import names
-from curve_operator.controllers.cluster.parse_spec import interpret
-from curve_operator.model.placement import Existing, Layout, Node, layout
-from curve_operator.model.settings import Settings
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
+from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Node, compute_layout
+from curve_operator.model.settings import ClusterSettings
 
 
-def settings(**spec: Any) -> Settings:
+def settings(**spec: Any) -> ClusterSettings:
     metadata = {"name": "demo", "namespace": "curve", "uid": "u"}
-    return interpret({"metadata": metadata, "spec": spec}, default_image="i")
+    return parse_cluster({"metadata": metadata, "spec": spec}, default_image="i")
 
 
-def place(there: list[Node], existing: list[Existing] | None = None, **spec: Any) -> Layout:
+def place(there: list[Node], existing: list[ExistingDaemon] | None = None, **spec: Any) -> ClusterLayout:
     spec.setdefault("storage", {"useAllNodes": True, "directories": [{"path": "/d0"}]})
-    return layout(settings(**spec), there, existing or [], {})
+    return compute_layout(settings(**spec), there, existing or [], {})
 
 
 def plain(count: int) -> list[Node]:
@@ -51,14 +51,14 @@ def test_single_node_gets_three_zones_and_a_warning() -> None:
 
 def test_a_zone_never_changes() -> None:
     before = place(plain(1)).slots
-    existing = [Existing(slot.name, slot.node, slot.disk.path, slot.zone) for slot in before]
+    existing = [ExistingDaemon(slot.name, slot.node, slot.disk.path, slot.zone) for slot in before]
     after = place(plain(3), existing).slots
     assert after[0].zone == "zone1"
     assert [slot.zone for slot in after[1:]] == ["n1", "n2"]
 
 
 def test_disk_removed_from_spec_is_kept_and_reported() -> None:
-    existing = [Existing("demo-cs-old", "n0", "/old", "n0")]
+    existing = [ExistingDaemon("demo-cs-old", "n0", "/old", "n0")]
     found = place(plain(3), existing)
     assert found.removed == (existing[0],)
 
@@ -71,7 +71,7 @@ def test_cordoned_and_tainted_nodes_get_nothing_new_but_keep_what_they_have() ->
         Node("soft", {}, taints=({"key": "x", "effect": "PreferNoSchedule"},)),
     ]
     assert {slot.node for slot in place(nodes).slots} == {"n0", "n1", "n2", "soft"}
-    existing = [Existing(names.chunkserver_name("demo", "cordoned", "/d0"), "cordoned", "/d0", "cordoned")]
+    existing = [ExistingDaemon(names.chunkserver_name("demo", "cordoned", "/d0"), "cordoned", "/d0", "cordoned")]
     assert "cordoned" in {slot.node for slot in place(nodes, existing).slots}
     tolerant = {
         "useAllNodes": True,
@@ -97,7 +97,7 @@ def test_etcd_members_are_spread_and_keep_their_nodes() -> None:
     assert place(plain(3)).etcd_nodes == ("n0", "n1", "n2")
     assert place(plain(1)).etcd_nodes == ("n0", "n0", "n0")
     chosen = settings(storage={"useAllNodes": True, "directories": [{"path": "/d0"}]})
-    assert layout(chosen, plain(4), [], {0: "n3", 1: "n0"}).etcd_nodes == ("n3", "n0", "n1")
+    assert compute_layout(chosen, plain(4), [], {0: "n3", 1: "n0"}).etcd_nodes == ("n3", "n0", "n1")
 
 
 def test_etcd_waits_for_the_nodes_that_were_named() -> None:
@@ -119,6 +119,6 @@ def test_workload_names_are_unique_and_within_length_limit() -> None:
 def test_a_chunkserver_whose_workload_was_deleted_keeps_its_zone_beside_others_of_its_node() -> None:
     directories = {"useAllNodes": True, "directories": [{"path": f"/s{index}"} for index in range(3)]}
     before = place(plain(1), storage=directories).slots
-    there = [Existing(slot.name, slot.node, slot.disk.path, slot.zone, slot.server) for slot in before]
-    found = layout(settings(storage=directories), plain(3), [there[0], there[2]], {}, there)
+    there = [ExistingDaemon(slot.name, slot.node, slot.disk.path, slot.zone, slot.server) for slot in before]
+    found = compute_layout(settings(storage=directories), plain(3), [there[0], there[2]], {}, there)
     assert [slot for slot in found.slots if slot.node == "n0"] == list(before)

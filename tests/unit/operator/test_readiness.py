@@ -24,12 +24,12 @@ async def test_the_daemon_is_asked_for_its_reason() -> None:
     port = await endpoint.start()
     try:
         pods = [pod("a"), pod("b", ready=True), pod("c", phase="Pending")]
-        assert await readyz.complaints(pods, port) == {"a": REASON}
+        assert await readyz.fetch_readiness_errors(pods, port) == {"a": REASON}
         reasons[0] = None
-        assert await readyz.complaints(pods, port) == {}
+        assert await readyz.fetch_readiness_errors(pods, port) == {}
     finally:
         await endpoint.stop()
-    assert await readyz.complaints(pods, port) == {}, "nobody listens there any more"
+    assert await readyz.fetch_readiness_errors(pods, port) == {}, "nobody listens there any more"
 
 
 @pytest.mark.parametrize("external", [True, False])

@@ -11,22 +11,22 @@ import pytest
 from curve_operator import names
 from curve_operator.clients.mds import MdsConnection
 from curve_operator.controllers.cluster.dependents import with_dependents
-from curve_operator.controllers.cluster.parse_spec import interpret
-from curve_operator.controllers.cluster.reconcile import Reconciler
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
+from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.filesystem.observe import observe
-from curve_operator.controllers.filesystem.settings import read
-from curve_operator.kube.client import Kube
-from curve_operator.kube.work_queue import Outcome
-from curve_operator.model.observed import Observed
+from curve_operator.controllers.filesystem.settings import parse_filesystem
+from curve_operator.kube.client import KubeClient
+from curve_operator.kube.work_queue import ReconcileResult
+from curve_operator.model.observed import ObservedCluster
 from curve_operator.runtime import namespaces
 from curve_operator.runtime.ownership import Ownership
-from curve_operator.status.publisher import Teller
+from curve_operator.status.publisher import StatusPublisher
 from curve_storage.errors import Aborted, NotFound, PermissionDenied, Unavailable
 
 DIRECTORY = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
 
 
-class ApiInMemory(Kube):
+class ApiInMemory(KubeClient):
     """An in-memory Kubernetes API. `refuse` maps a kind to the error that listing it raises."""
 
     def __init__(self) -> None:
@@ -98,8 +98,8 @@ def api() -> ApiInMemory:
     return ApiInMemory()
 
 
-def reconciler(api: ApiInMemory) -> Reconciler:
-    return Reconciler(api, "curve:test", "test", lambda: True)
+def reconciler(api: ApiInMemory) -> ClusterReconciler:
+    return ClusterReconciler(api, "curve:test", "test", lambda: True)
 
 
 def workloads(api: ApiInMemory, namespace: str) -> list[str]:
@@ -112,14 +112,14 @@ async def test_unexpected_error_is_reported_and_cleared_by_next_reconcile(api: A
     api.cluster("a", "demo", {"storage": DIRECTORY, "placement": bad})
     operator = reconciler(api)
     with pytest.raises(AttributeError):
-        await operator.round("a", "demo")
+        await operator.reconcile("a", "demo")
     found = api.condition("a", "demo", "Reconciled")
     assert (found["status"], found["reason"]) == ("False", "InternalError")
     assert "AttributeError" in found["message"] and api.status("a", "demo")["message"] == found["message"]
     events = [item for (kind, _, _), item in api.objects.items() if kind == "Event"]
     assert [item["reason"] for item in events if item["type"] == "Warning"] == ["ReconcileFailed"]
     api.objects[names.KIND, "a", "demo"]["spec"].pop("placement")
-    await operator.round("a", "demo")
+    await operator.reconcile("a", "demo")
     assert api.condition("a", "demo", "Reconciled")["status"] == "True"
     await operator.close()
 
@@ -129,11 +129,11 @@ async def test_permission_error_is_reported_but_transient_error_is_not(api: ApiI
     operator = reconciler(api)
     api.refuse["Secret"] = Unavailable("the API server restarts")
     with pytest.raises(Unavailable):
-        await operator.round("a", "demo")
+        await operator.reconcile("a", "demo")
     assert api.status("a", "demo") == {}
     api.refuse["Secret"] = PermissionDenied("secrets is forbidden")
     with pytest.raises(PermissionDenied):
-        await operator.round("a", "demo")
+        await operator.reconcile("a", "demo")
     assert "secrets is forbidden" in api.condition("a", "demo", "Reconciled")["message"]
     await operator.close()
 
@@ -143,9 +143,9 @@ async def test_a_second_cluster_on_the_same_directory_starts_nothing(api: ApiInM
     api.cluster("a", "demo", {"storage": DIRECTORY}, created=1)
     api.cluster("b", "demo", {"storage": DIRECTORY}, created=2)
     operator = reconciler(api)
-    await operator.round("b", "demo")
-    await operator.round("a", "demo")
-    await operator.round("b", "demo")
+    await operator.reconcile("b", "demo")
+    await operator.reconcile("a", "demo")
+    await operator.reconcile("b", "demo")
     accepted = api.condition("b", "demo", "Accepted")
     assert accepted["status"] == "False"
     assert accepted["message"].startswith("/d0 on n0, n1, n2 belongs to CurveCluster a/demo: use another path")
@@ -153,7 +153,7 @@ async def test_a_second_cluster_on_the_same_directory_starts_nothing(api: ApiInM
     assert workloads(api, "b") == [] and len(workloads(api, "a")) == 6
     for key in [key for key in api.objects if key[1] == "a"]:
         del api.objects[key]
-    await operator.round("b", "demo")
+    await operator.reconcile("b", "demo")
     assert len(workloads(api, "b")) == 6
     await operator.close()
 
@@ -164,9 +164,9 @@ async def test_deleting_rejected_cluster_wipes_nothing(api: ApiInMemory) -> None
     api.cluster("b", "demo", {"storage": DIRECTORY, "cleanupConfirm": "Confirm"}, created=2)
     operator = reconciler(api)
     for namespace in "ab":
-        await operator.round(namespace, "demo")
+        await operator.reconcile(namespace, "demo")
         api.objects[names.KIND, namespace, "demo"]["metadata"]["deletionTimestamp"] = "2026-01-02T00:00:00Z"
-        await operator.round(namespace, "demo")
+        await operator.reconcile(namespace, "demo")
     jobs = {key: item for key, item in api.objects.items() if key[0] == "Job"}
     assert {namespace for _, namespace, _ in jobs} == {"a"} and len(jobs) == 3
     pod = next(iter(jobs.values()))["spec"]["template"]["spec"]
@@ -180,12 +180,12 @@ async def test_directory_in_use_is_not_taken_by_older_cluster(api: ApiInMemory) 
     api.cluster("a", "demo", {"storage": {**DIRECTORY, "directories": [{"path": "/mine"}]}}, created=1)
     api.cluster("b", "demo", {"storage": DIRECTORY}, created=2)
     operator = reconciler(api)
-    await operator.round("a", "demo")
-    await operator.round("b", "demo")
+    await operator.reconcile("a", "demo")
+    await operator.reconcile("b", "demo")
     api.objects[names.KIND, "a", "demo"]["spec"] = {"storage": {**DIRECTORY, "directories": [{"path": "/d0/inner"}]}}
-    await operator.round("a", "demo")
+    await operator.reconcile("a", "demo")
     assert "/d0/inner on n0, n1, n2 overlaps /d0 of CurveCluster b/demo" in api.status("a", "demo")["message"]
-    await operator.round("b", "demo")
+    await operator.reconcile("b", "demo")
     assert api.condition("b", "demo", "Accepted")["status"] == "True"
     await operator.close()
 
@@ -195,8 +195,8 @@ async def test_etcd_directory_conflicts_are_detected(api: ApiInMemory) -> None:
     api.cluster("a", "x-y", {"storage": DIRECTORY}, created=1)
     api.cluster("a-x", "y", {"storage": {**DIRECTORY, "directories": [{"path": "/d1"}]}}, created=2)
     operator = reconciler(api)
-    await operator.round("a", "x-y")
-    await operator.round("a-x", "y")
+    await operator.reconcile("a", "x-y")
+    await operator.reconcile("a-x", "y")
     assert "/var/lib/curve/a-x-y/etcd-a on n0 belongs to CurveCluster a/x-y" in api.status("a-x", "y")["message"]
     assert workloads(api, "a-x") == []
     await operator.close()
@@ -207,7 +207,7 @@ async def test_clusters_with_default_directories_do_not_conflict(api: ApiInMemor
     operator = reconciler(api)
     for number, namespace in enumerate("ab"):
         api.cluster(namespace, "demo", spec, created=number)
-        await operator.round(namespace, "demo")
+        await operator.reconcile(namespace, "demo")
         assert len(workloads(api, namespace)) == 6
     await operator.close()
 
@@ -215,11 +215,11 @@ async def test_clusters_with_default_directories_do_not_conflict(api: ApiInMemor
 async def test_a_directory_is_kept_from_the_cluster_of_another_operator(api: ApiInMemory) -> None:
     """Although that one is older, and its operator sees nothing of the first but spec and status."""
     api.cluster("a", "demo", {"storage": DIRECTORY}, created=2)
-    first, second = (Reconciler(api, "curve:test", "test", lambda: True, namespaces=[each]) for each in "ab")
-    await first.round("a", "demo")
+    first, second = (ClusterReconciler(api, "curve:test", "test", lambda: True, namespaces=[each]) for each in "ab")
+    await first.reconcile("a", "demo")
     api.objects[names.KIND, "a", "demo"]["status"]["clusterId"] = "c-1"
     api.cluster("b", "demo", {"storage": DIRECTORY}, created=1)
-    await second.round("b", "demo")
+    await second.reconcile("b", "demo")
     assert "belongs to CurveCluster a/demo" in api.status("b", "demo")["message"] and workloads(api, "b") == []
     await first.close()
     await second.close()
@@ -228,11 +228,11 @@ async def test_a_directory_is_kept_from_the_cluster_of_another_operator(api: Api
 class TestTwoOperators:
     @staticmethod
     def operator(api: ApiInMemory, me: str, rounds: list[str], kind: str = names.KIND) -> Ownership:
-        async def run(namespace: str, name: str) -> Outcome:
+        async def run(namespace: str, name: str) -> ReconcileResult:
             rounds.append(me)
-            return Outcome(1)
+            return ReconcileResult(1)
 
-        return Ownership(Teller(api, kind, me, lambda: True, lambda: 0.0), me, run)
+        return Ownership(StatusPublisher(api, kind, me, lambda: True, lambda: 0.0), me, run)
 
     async def test_only_one_of_two_competing_operators_reconciles_cluster(
         self, api: ApiInMemory, monkeypatch: Any
@@ -244,7 +244,7 @@ class TestTwoOperators:
         api.cluster("a", "demo", {})
         monkeypatch.setattr(api, "patch", too_late)
         rounds: list[str] = []
-        await self.operator(api, "one/lease", rounds).round("a", "demo")
+        await self.operator(api, "one/lease", rounds).reconcile("a", "demo")
         assert rounds == []
 
     async def test_filesystem_follows_its_clusters_operator(self, api: ApiInMemory) -> None:
@@ -255,10 +255,10 @@ class TestTwoOperators:
         for me in ("one/lease", "two/lease"):
             operator = self.operator(api, me, rounds)
             for _ in range(2):
-                await operator.round("a", "demo")
+                await operator.reconcile("a", "demo")
                 events = [api.objects.pop(key) for key in list(api.objects) if key[0] == "Event"]
                 rounds += [item["reason"] for item in events]
-            await self.operator(api, me, rounds, names.FILESYSTEM_KIND).round("a", "files")
+            await self.operator(api, me, rounds, names.FILESYSTEM_KIND).reconcile("a", "files")
         assert rounds == [*["one/lease"] * 3, "ManagedByAnotherOperator"]
 
 
@@ -268,13 +268,13 @@ def test_abandoned_clusters_in_unwatched_namespaces_are_listed() -> None:
         return {"metadata": {"namespace": namespace, "name": "c", **marks}}
 
     started = [cluster(*each, names.FINALIZER) for each in (("own", "me"), ("a", "me"), ("b", ""), ("c", "other"))]
-    assert namespaces.left_behind([*started, cluster("d", "")], "me", ["own"]) == ["a/c", "b/c"]
+    assert namespaces.unmanaged_clusters([*started, cluster("d", "")], "me", ["own"]) == ["a/c", "b/c"]
 
 
 async def test_operator_without_permissions_does_not_assume_all_namespaces(api: ApiInMemory) -> None:
     api.refuse[names.KIND] = PermissionDenied("no")
     with pytest.raises(PermissionDenied):
-        await namespaces.reachable(api, ["a", "b"])
+        await namespaces.accessible_namespaces(api, ["a", "b"])
 
 
 async def test_watches_restart_when_a_namespace_is_deleted(api: ApiInMemory, monkeypatch: Any) -> None:
@@ -288,8 +288,10 @@ async def test_watches_restart_when_a_namespace_is_deleted(api: ApiInMemory, mon
         return await listing(group, kind, namespace, selector)
 
     monkeypatch.setattr(api, "list", refusing)
-    monkeypatch.setattr(namespaces, "LOOK_EVERY", 0)
-    await namespaces.follow(Teller(api, "Lease", "test", lambda: True, lambda: 0.0), "a/lease", "ab", "ab")
+    monkeypatch.setattr(namespaces, "POLL_INTERVAL", 0)
+    await namespaces.monitor_namespaces(
+        StatusPublisher(api, "Lease", "test", lambda: True, lambda: 0.0), "a/lease", "ab", "ab"
+    )
     assert list(answers) == []
 
 
@@ -297,21 +299,21 @@ class TestRunningClusterMeetsAnother:
     """A running cluster keeps its daemons when its spec starts to conflict with another cluster."""
 
     @pytest.fixture
-    async def operator(self, api: ApiInMemory) -> AsyncIterator[Reconciler]:
+    async def operator(self, api: ApiInMemory) -> AsyncIterator[ClusterReconciler]:
         """a/demo has /d0 on three nodes; b/demo is older and asks for the same, on any node."""
         api.cluster("a", "demo", {"storage": DIRECTORY}, created=5)
         found = reconciler(api)
-        await found.round("a", "demo")
+        await found.reconcile("a", "demo")
         api.objects[names.KIND, "a", "demo"]["status"]["clusterId"] = "c-1"
         api.cluster("b", "demo", {"storage": DIRECTORY}, created=1)
         yield found
         await found.close()
 
-    async def test_only_the_disk_in_conflict_is_left_out(self, api: ApiInMemory, operator: Reconciler) -> None:
+    async def test_only_the_disk_in_conflict_is_left_out(self, api: ApiInMemory, operator: ClusterReconciler) -> None:
         api.put({"kind": "Node", "metadata": {"name": "n3"}, "status": {}})
         del api.objects["Secret", "a", "demo-keyring"]
         api.objects[names.KIND, "a", "demo"]["spec"]["image"] = "curve:next"
-        await operator.round("a", "demo")
+        await operator.reconcile("a", "demo")
         assert ("Secret", "a", "demo-keyring") in api.objects, "the cluster is frozen"
         images = [
             item["spec"]["template"]["spec"]["containers"][0]["image"]
@@ -326,24 +328,24 @@ class TestRunningClusterMeetsAnother:
 
     @pytest.mark.parametrize("component", ["-cs-", "-etcd-", "-"])
     async def test_deleted_workloads_come_back_to_their_data(
-        self, api: ApiInMemory, operator: Reconciler, component: str
+        self, api: ApiInMemory, operator: ClusterReconciler, component: str
     ) -> None:
         before = workloads(api, "a")
         for name in before:
             if component in name:
                 del api.objects["StatefulSet", "a", name]
-        await operator.round("b", "demo")
+        await operator.reconcile("b", "demo")
         assert "belongs to CurveCluster a/demo" in api.status("b", "demo")["message"]
-        await operator.round("a", "demo")
+        await operator.reconcile("a", "demo")
         assert sorted(workloads(api, "a")) == sorted(before)
 
     async def test_disks_it_never_had_are_not_remembered_as_its_own(
-        self, api: ApiInMemory, operator: Reconciler
+        self, api: ApiInMemory, operator: ClusterReconciler
     ) -> None:
         cluster = api.objects[names.KIND, "a", "demo"]
         cluster["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
         api.put({"kind": "Node", "metadata": {"name": "n3"}, "status": {}})
-        await operator.round("a", "demo")
+        await operator.reconcile("a", "demo")
         cluster = api.objects[names.KIND, "a", "demo"]
         assert {item["node"] for item in cluster["status"]["disks"]} == {"n0", "n1", "n2"}
 
@@ -368,7 +370,7 @@ async def test_nothing_is_created_for_resource_deleted_during_reconcile(
 
     monkeypatch.setattr(ApiInMemory, "list", deleted)
     operator = reconciler(api)
-    await operator.round("a", "demo")
+    await operator.reconcile("a", "demo")
     assert {kind for kind, _, _ in api.objects} <= {"Node", "Event", names.KIND}
     await operator.close()
 
@@ -384,10 +386,10 @@ async def test_nothing_is_created_before_finalizer_is_set(api: ApiInMemory, monk
 
     monkeypatch.setattr(api, "patch", changed_meanwhile)
     operator = reconciler(api)
-    await operator.round("a", "demo")
+    await operator.reconcile("a", "demo")
     assert {kind for kind, _, _ in api.objects} <= {"Node", "Event", names.KIND}
     monkeypatch.undo()
-    await operator.round("a", "demo")
+    await operator.reconcile("a", "demo")
     assert len(workloads(api, "a")) == 6
     await operator.close()
 
@@ -411,7 +413,7 @@ async def test_pv_storing_another_clusters_filesystem_blocks_deletion(more: Any)
     api.cluster("a", "blocks", {"storage": DIRECTORY, **more})
     cluster = api.objects[names.KIND, "a", "blocks"] | {"status": {"clusterId": "c-1"}}
     cluster["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
-    found = await with_dependents(api, interpret(cluster, default_image=""), Observed(cluster, {}))
+    found = await with_dependents(api, parse_cluster(cluster, default_image=""), ObservedCluster(cluster, {}))
     assert (found.persistent_volumes, found.stores) == (("pv",), ())
 
 
@@ -419,5 +421,5 @@ async def test_pvc_retained_for_another_cluster_is_observed() -> None:
     api = ApiInMemory()
     store_claim(api, "earlier", "c-1")
     resource = {"metadata": {"name": "shared", "namespace": "a"}, "spec": {"clusterName": "later"}}
-    seen = await observe(api, MdsConnection(), read(resource), resource, "")
+    seen = await observe(api, MdsConnection(), parse_filesystem(resource), resource, "")
     assert seen.get("PersistentVolumeClaim", "curve-objects-shared") is not None

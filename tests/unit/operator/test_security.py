@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from curve_operator.controllers.cluster.secrets import parse_authority, plan_security, split_pem
+from curve_operator.controllers.cluster.secrets import parse_authority, plan_secrets, split_pem
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import Plan
 from curve_operator.pki import authority as tls
@@ -26,11 +26,11 @@ def random_bytes(size: int) -> bytes:
     return bytes(range(size))
 
 
-def handshake(authority: tls.Authority, server: tls.KeyPair, client: tls.KeyPair, name: str, folder: Path) -> None:
+def handshake(authority: tls.Authority, server: tls.KeyPair, client: tls.KeyPair, name: str, directory: Path) -> None:
     """A mutual TLS handshake in memory; raises ssl.SSLError when either side refuses."""
     contexts = []
     for side, pair in (("server", server), ("client", client)):
-        cert, key, ca = (folder / f"{side}.{kind}" for kind in ("crt", "key", "ca"))
+        cert, key, ca = (directory / f"{side}.{kind}" for kind in ("crt", "key", "ca"))
         cert.write_bytes(pair.cert)
         key.write_bytes(pair.key)
         ca.write_bytes(authority.bundle())
@@ -94,18 +94,18 @@ def test_reasons_for_renewal(now: datetime) -> None:
 def test_ca_rotation_never_breaks_a_connection(tmp_path: Path, now: datetime) -> None:
     """At every step, a peer that is one step behind can still verify."""
     old = tls.new_authority("demo", now)
-    assert tls.advance(old, "demo", now) == (old, "")
+    assert tls.rotate(old, "demo", now) == (old, "")
     late = now + tls.CA_LIFETIME - timedelta(days=700)
-    known, reason = tls.advance(old, "demo", late)
+    known, reason = tls.rotate(old, "demo", late)
     assert reason and known.upcoming is not None and known.current == old.current
-    assert tls.advance(known, "demo", late + timedelta(hours=23)) == (known, "")
-    taken, reason = tls.advance(known, "demo", late + timedelta(hours=25))
+    assert tls.rotate(known, "demo", late + timedelta(hours=23)) == (known, "")
+    taken, reason = tls.rotate(known, "demo", late + timedelta(hours=25))
     assert reason and taken.current == known.upcoming and taken.retired == (old.current.cert,)
     before, after = set(split_pem(known.bundle())), set(split_pem(taken.bundle()))
     assert old.current.cert in before & after and taken.current.cert in before & after
     leaf = tls.issue(taken, "x", ["a"], late + timedelta(hours=25))
     assert leaf.certificate.issuer == taken.current.certificate.subject
-    ended, reason = tls.advance(taken, "demo", now + tls.CA_LIFETIME + timedelta(days=1))
+    ended, reason = tls.rotate(taken, "demo", now + tls.CA_LIFETIME + timedelta(days=1))
     assert reason and ended.retired == ()
 
 
@@ -178,7 +178,7 @@ def test_ten_years_of_reconciles_renew_all_certificates_in_time(make_world: Any)
         world.later(days=30)
         for _ in range(3):
             plan = Plan()
-            plan_security(world.settings, world.observed(), world.now, plan)
+            plan_secrets(world.settings, world.observed(), world.now, plan)
             world.carry_out(plan)
         for name in ("demo-mds-tls", "demo-admin-tls", "demo-ca"):
             certificate = x509.load_pem_x509_certificate(data(world.objects["Secret", name], "tls.crt"))

@@ -13,11 +13,11 @@ from curve_operator import names
 from curve_operator.model.actions import Delete
 from curve_operator.model.observed import ChunkserverView, MdsView, PoolView
 from curve_operator.model.placement import ZONE_LABEL, Node
-from curve_storage.mds.schedulers.copyset_balance import balance, crowded, drain, spread
+from curve_storage.mds.schedulers.copyset_balance import balance, drain, find_zone_violations, spread
 from curve_storage.mds.state.records import ChunkServerRecord
 from curve_storage.mds.topology import placement
 from curve_storage.mds.view import model as scheduled
-from curve_storage.mds.view.model import Group, StepKind, View
+from curve_storage.mds.view.model import ClusterView, CopysetView, StepKind
 from tests.unit.operator.plan_view import applied
 
 TiB = 1 << 40
@@ -39,7 +39,7 @@ class Cluster:
         self.world = world
         self.capacity: dict[str, int] = {}
         self.tells_crowded = True
-        self.groups: dict[tuple[int, int], Group] = {}
+        self.groups: dict[tuple[int, int], CopysetView] = {}
         self.daemons: dict[int, str] = {}
         self.nodes: dict[int, str] = {}
         self._pools: dict[int, str] = {}
@@ -94,20 +94,22 @@ class Cluster:
         while world.pools_made:
             pool = world.pools_made.pop()
             self._pools[int(pool.meta)] = pool.name
-            disks = [placement.Candidate(v.id, v.zone, v.server) for v in views.values() if v.meta == pool.meta]
+            disks = [
+                placement.PlacementCandidate(v.id, v.zone, v.server) for v in views.values() if v.meta == pool.meta
+            ]
             made = placement.generate(disks, replicas=3, zones=3, count=6 if pool.meta else 24, rng=random.Random(1))
             for number, members in enumerate(made.copysets):
                 key = (int(pool.meta), number)
-                self.groups[key] = Group(key, members, members[0], place=(int(pool.meta), pool.name))
+                self.groups[key] = CopysetView(key, members, members[0], place=(int(pool.meta), pool.name))
 
-    def _view(self) -> View:
+    def _view(self) -> ClusterView:
         nodes = {}
         for each in self.world.mds.chunkservers:
             texts = dict.fromkeys(("uuid", "secret", "address", "physical_pool", "poolset"), "")
             machine = ChunkServerRecord(id=each.id, server=each.server, zone=each.zone, **texts).machine  # type: ignore[arg-type]
             place = (int(each.meta), each.physical_pool)
-            nodes[each.id] = scheduled.Node(each.id, each.zone, machine, place, draining=each.draining)
-        return View(nodes, dict(self.groups))
+            nodes[each.id] = scheduled.ChunkServerView(each.id, each.zone, machine, place, draining=each.draining)
+        return ClusterView(nodes, dict(self.groups))
 
     def _schedule(self) -> bool:
         world, view = self.world, self._view()
@@ -129,7 +131,7 @@ class Cluster:
         pools = []
         for kind, name in self._pools.items():
             count = sum(key[0] == kind for key in self.groups)
-            shared = sum(group.key[0] == kind for group in crowded(view)) if self.tells_crowded else None
+            shared = sum(group.key[0] == kind for group in find_zone_violations(view)) if self.tells_crowded else None
             pools.append(PoolView(name, 3, count, count, 4 * TiB, 0 if kind else TiB, bool(kind), shared))
         world.mds = replace(world.mds, pools=tuple(pools))
         return bool(steps)

@@ -9,7 +9,7 @@ from curve_operator import names
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.model.observed import NO_MDS
 from curve_operator.status.events import transitions
-from curve_operator.status.publisher import changed, unreadable
+from curve_operator.status.publisher import has_changed, rejected_status
 
 
 def test_status_of_healthy_cluster(world: Any) -> None:
@@ -124,7 +124,7 @@ def test_status_is_written_only_when_it_changed(world: Any) -> None:
     before = world.resource["status"]
     world.later(minutes=5)
     world.step()
-    assert not changed(before, world.resource["status"])
+    assert not has_changed(before, world.resource["status"])
 
 
 def test_transition_times(world: Any) -> None:
@@ -157,17 +157,17 @@ def test_first_reconcile_emits_no_warnings(world: Any) -> None:
 
 def test_failed_actions_are_shown(world: Any) -> None:
     from curve_operator.controllers.cluster.plan import make_plan
-    from curve_operator.controllers.cluster.status import make_status
+    from curve_operator.controllers.cluster.status import build_status
 
     plan, where = make_plan(world.settings, world.observed(), world.now)
-    status = make_status(world.settings, world.observed(), plan, where, world.now, ["apply Service x: forbidden"])
+    status = build_status(world.settings, world.observed(), plan, where, world.now, ["apply Service x: forbidden"])
     condition = next(item for item in status.conditions if item.type == "Reconciled")
     assert condition.status == "False" and "forbidden" in condition.message
 
 
 def test_malformed_spec_keeps_rest_of_status(world: Any) -> None:
     world.settle()
-    status = unreadable(ClusterStatus, world.resource, "spec.etcd.count: is 2", world.now)
+    status = rejected_status(ClusterStatus, world.resource, "spec.etcd.count: is 2", world.now)
     assert status.phase == "Failed" and status.cluster_id == "c-1" and "etcd.count" in status.message
     assert {item.type for item in status.conditions} >= {"Accepted", "EtcdReady"}
 

@@ -11,32 +11,32 @@ import yaml
 
 from curve_operator import names
 from curve_operator.controllers.filesystem.actions import (
-    Create,
-    GrowVolume,
-    MakeVolume,
-    MarkVolume,
-    Remove,
-    RemoveVolume,
+    CreateFilesystem,
+    CreateVolume,
+    DeleteFilesystem,
+    DeleteVolume,
+    ExtendVolume,
+    LabelVolume,
 )
-from curve_operator.controllers.filesystem.observed import DELETED, Answers, Volume
+from curve_operator.controllers.filesystem.observed import DELETED, ReportedState, StoreVolume
 from curve_operator.model.placement import Node
 from curve_storage.units import GiB
-from tests.support.filesystem_harness import CLAIM, EMPTY, POD, RECORD, START, Place
+from tests.support.filesystem_harness import CLAIM, EMPTY, POD, RECORD, START, FilesystemHarness
 from tests.unit.operator.plan_view import applied
 
 PAIR = ("Deployment", "shared-objects")
 PATH = "/object-stores/shared"
-NEW = Volume(7, PATH, 10 * GiB, "shared")
+NEW = StoreVolume(7, PATH, 10 * GiB, "shared")
 VOLUME = replace(NEW, data="5", holder="objects@10.0.0.1:6900/ab")
-NOTHING = Answers(cluster_id="c-1")
+NOTHING = ReportedState(cluster_id="c-1")
 HERE = {"stores": "here"}
 
 
-def run(place: Place, ready: int = 2) -> None:
+def run(place: FilesystemHarness, ready: int = 2) -> None:
     place.objects[PAIR]["status"] = {"readyReplicas": ready, "updatedReplicas": 2}
 
 
-def calls(place: Place) -> list[type]:
+def calls(place: FilesystemHarness) -> list[type]:
     return [type(call) for call in place.step().calls]
 
 
@@ -50,8 +50,8 @@ def pod(number: int, node: str = "n0", **metadata: str) -> Any:
 
 
 @pytest.fixture
-def made() -> Place:
-    place = Place({})
+def made() -> FilesystemHarness:
+    place = FilesystemHarness({})
     place.answers = replace(EMPTY, volume=VOLUME)
     place.step()
     run(place)
@@ -61,24 +61,26 @@ def made() -> Place:
 
 
 def test_creation_order_is_pool_volume_pods_filesystem() -> None:
-    place = Place({"objectServer": {"size": "1500Mi"}})
+    place = FilesystemHarness({"objectServer": {"size": "1500Mi"}})
     place.cluster["status"]["poolCreated"] = False
     assert not calls(place) and "until the chunkserver pool exists" in place.status.message
     place.cluster["status"]["poolCreated"] = True
-    assert place.step().calls == [MakeVolume("shared", 2 * GiB, "the volume does not exist yet")] and not place.objects
+    assert (
+        place.step().calls == [CreateVolume("shared", 2 * GiB, "the volume does not exist yet")] and not place.objects
+    )
     place.answers = replace(NOTHING, volume=replace(NEW, size=2 * GiB))
     assert not calls(place) and not place.status.notes
     assert {kind for kind, _ in place.objects} == {"ConfigMap", "Service", "PodDisruptionBudget", "Deployment"}
     assert "clusterIP" not in place.objects["Service", PAIR[1]]["spec"]
     run(place, 1)
-    assert calls(place) == [Create]
+    assert calls(place) == [CreateFilesystem]
     place.answers = replace(EMPTY, volume=place.answers.volume)
     assert place.step().calls == [
-        MarkVolume("shared", 7, "5", "recording that the volume holds the file system's data")
+        LabelVolume("shared", 7, "5", "recording that the volume holds the file system's data")
     ]
 
 
-def test_one_ready_object_server_is_enough_and_is_reported(made: Place) -> None:
+def test_one_ready_object_server_is_enough_and_is_reported(made: FilesystemHarness) -> None:
     run(made, 1)
     made.step()
     (told,) = (each for each in made.status.conditions if each.type == "StoreReady")
@@ -89,20 +91,20 @@ def test_one_ready_object_server_is_enough_and_is_reported(made: Place) -> None:
 
 
 def test_a_cluster_without_chunkservers_says_what_to_do() -> None:
-    place = Place({})
+    place = FilesystemHarness({})
     place.cluster |= {"kind": names.CURVEFS_KIND, "spec": {}}
     assert not calls(place) and not place.objects
     assert "has no chunkservers" in place.status.message and "objectServer.storageClassName" in place.status.message
 
 
-def test_store_volume_grows_and_never_shrinks(made: Place) -> None:
+def test_store_volume_grows_and_never_shrinks(made: FilesystemHarness) -> None:
     made.resource["spec"] = {"objectServer": {"size": "20G"}}
-    assert made.step().calls == [GrowVolume("shared", 7, 19 * GiB, "spec requests 19 GiB")]
+    assert made.step().calls == [ExtendVolume("shared", 7, 19 * GiB, "spec requests 19 GiB")]
     made.resource["spec"] = {"objectServer": {"size": "1Gi"}}
     assert not calls(made) and "cannot shrink" in made.status.notes[0]
 
 
-def test_object_servers_upgrade_after_cluster_and_prefer_separate_nodes(made: Place) -> None:
+def test_object_servers_upgrade_after_cluster_and_prefer_separate_nodes(made: FilesystemHarness) -> None:
     old = made.objects[PAIR]["spec"]["template"]["metadata"]["labels"]
     made.cluster["spec"]["image"] = "curve:2"
     made.cluster["status"]["phase"] = "Updating"
@@ -119,7 +121,7 @@ def test_object_servers_upgrade_after_cluster_and_prefer_separate_nodes(made: Pl
     assert weight(spec["template"]["metadata"]["labels"].items()) > 2 * weight(old.items()) > 0
 
 
-def test_user_toleration_overrides_default(made: Place) -> None:
+def test_user_toleration_overrides_default(made: FilesystemHarness) -> None:
     own = {"key": "node.kubernetes.io/unreachable", "operator": "Exists"}
     made.resource["spec"] = {"objectServer": {"placement": {"tolerations": [own]}}}
     made.step()
@@ -132,7 +134,7 @@ def test_user_toleration_overrides_default(made: Place) -> None:
     [("n0", 1, False, True), ("n0", -1, False, False), ("n0", 1, True, False), ("n2", 1, False, False)],
 )
 def test_standby_object_server_moves_to_new_node(
-    made: Place, second: str, came: int, *, cordoned: bool, moves: bool
+    made: FilesystemHarness, second: str, came: int, *, cordoned: bool, moves: bool
 ) -> None:
     made.now, made.pods = START + timedelta(minutes=5), (pod(1), pod(2, second))
     made.nodes = (Node("n0", {}), Node("n1", {}, unschedulable=cordoned, ready_since=START + timedelta(minutes=came)))
@@ -141,7 +143,7 @@ def test_standby_object_server_moves_to_new_node(
     assert (("Pod", "p2") not in made.objects) == moves
 
 
-def test_pods_left_by_node_shutdown_are_ignored(made: Place) -> None:
+def test_pods_left_by_node_shutdown_are_ignored(made: FilesystemHarness) -> None:
     ended = pod(3, "n1") | {"status": {"phase": "Succeeded"}}
     made.now, made.pods = START + timedelta(minutes=5), (pod(1), pod(2), ended)
     made.nodes = (Node("n0", {}), Node("n1", {}, ready_since=START + timedelta(minutes=1)))
@@ -161,7 +163,7 @@ def test_pods_left_by_node_shutdown_are_ignored(made: Place) -> None:
     ],
 )
 def test_only_node_for_object_servers_can_be_drained(
-    made: Place, second: str, others: tuple[Node, ...], away: int
+    made: FilesystemHarness, second: str, others: tuple[Node, ...], away: int
 ) -> None:
     made.resource["spec"] = {"objectServer": {"placement": {"nodeSelector": HERE}}}
     made.pods, made.nodes = (pod(1), pod(2, second)), (Node("n0", HERE, unschedulable=True), *others)
@@ -170,7 +172,7 @@ def test_only_node_for_object_servers_can_be_drained(
     assert (budget["maxUnavailable"], budget["unhealthyPodEvictionPolicy"]) == (away, "AlwaysAllow")
 
 
-def test_stuck_rollout_is_reported(made: Place) -> None:
+def test_stuck_rollout_is_reported(made: FilesystemHarness) -> None:
     waiting = {"name": "objectserver", "state": {"waiting": {"reason": "ImagePullBackOff"}}}
     made.pods = (pod(1), pod(2, "n1"), pod(3) | {"status": {"containerStatuses": [waiting]}})
     made.step()
@@ -178,13 +180,17 @@ def test_stuck_rollout_is_reported(made: Place) -> None:
 
 
 @pytest.mark.parametrize("record", [RECORD, None])
-def test_an_earlier_volume_that_a_restore_has_put_at_its_path_is_not_served(made: Place, record: Any) -> None:
+def test_an_earlier_volume_that_a_restore_has_put_at_its_path_is_not_served(
+    made: FilesystemHarness, record: Any
+) -> None:
     before = made.objects["ConfigMap", PAIR[1]]["data"]
     assert yaml.safe_load(before["objectserver.yaml"])["volume"]["id"] == VOLUME.id
     stray = replace(VOLUME, path="/lost+found/7")
-    made.answers = replace(EMPTY, record=record, volume=replace(VOLUME, id=3, data="2"), stray=stray, found=(7,))
+    made.answers = replace(
+        EMPTY, record=record, volume=replace(VOLUME, id=3, data="2"), stray=stray, found_volumes=(7,)
+    )
     assert not calls(made) and f"rename the other volume at {PATH}" in made.status.message
-    made.answers = Answers(error="silence")
+    made.answers = ReportedState(error="silence")
     assert not made.step().actions
     del made.resource["status"]
     assert not made.step().actions
@@ -192,10 +198,10 @@ def test_an_earlier_volume_that_a_restore_has_put_at_its_path_is_not_served(made
 
 @pytest.mark.parametrize("record", [RECORD, None])
 def test_resource_without_storage_class_keeps_existing_pvc(record: Any) -> None:
-    earlier = Place()
+    earlier = FilesystemHarness()
     earlier.step()
     earlier.run()
-    place = Place({"objectServer": {"size": "1Ti"}})
+    place = FilesystemHarness({"objectServer": {"size": "1Ti"}})
     place.objects, place.answers = {CLAIM: earlier.objects[CLAIM]}, replace(EMPTY, record=record)
     assert not calls(place) and POD in place.objects and PAIR not in place.objects
     assert place.objects[CLAIM]["spec"]["storageClassName"] == "curve-block"
@@ -210,14 +216,20 @@ def test_resource_without_storage_class_keeps_existing_pvc(record: Any) -> None:
         (EMPTY, "is gone"),
         (replace(EMPTY, stray=replace(VOLUME, recycled=True)), f"curve volume recover {PATH}"),
         (replace(EMPTY, stray=replace(VOLUME, path="/x")), f"curve volume rename /x {PATH}"),
-        (replace(EMPTY, stray=Volume(7, "/lost+found/7", GiB), found=(7,)), f"curve metadata adopt 7 {PATH}"),
-        (replace(NOTHING, stray=Volume(7, "/lost+found/7", GiB), found=(7,), found_filesystems=(5,)), "adopt"),
+        (
+            replace(EMPTY, stray=StoreVolume(7, "/lost+found/7", GiB), found_volumes=(7,)),
+            f"curve metadata adopt 7 {PATH}",
+        ),
+        (
+            replace(NOTHING, stray=StoreVolume(7, "/lost+found/7", GiB), found_volumes=(7,), found_filesystems=(5,)),
+            "adopt",
+        ),
         (replace(NOTHING, volume=VOLUME), "still has its objects"),
-        (Answers(error="silence"), "silence"),
+        (ReportedState(error="silence"), "silence"),
     ],
 )
 def test_lost_store_volume_is_not_replaced_by_empty_one(
-    made: Place, answers: Answers, words: str, *, status: bool
+    made: FilesystemHarness, answers: ReportedState, words: str, *, status: bool
 ) -> None:
     if not status:
         del made.resource["status"]
@@ -225,83 +237,87 @@ def test_lost_store_volume_is_not_replaced_by_empty_one(
     assert not calls(made) and words in made.status.message and made.status.phase != "Ready"
 
 
-def test_an_adopted_volume_gets_its_size_and_then_its_label_before_the_file_system_is_adopted(made: Place) -> None:
-    made.answers = replace(NOTHING, volume=Volume(7, PATH, GiB))
-    assert calls(made) == [GrowVolume]
-    made.answers = replace(NOTHING, volume=Volume(7, PATH, 10 * GiB))
-    assert calls(made) == [MarkVolume] and made.status.phase == "Failed"
+def test_an_adopted_volume_gets_its_size_and_then_its_label_before_the_file_system_is_adopted(
+    made: FilesystemHarness,
+) -> None:
+    made.answers = replace(NOTHING, volume=StoreVolume(7, PATH, GiB))
+    assert calls(made) == [ExtendVolume]
+    made.answers = replace(NOTHING, volume=StoreVolume(7, PATH, 10 * GiB))
+    assert calls(made) == [LabelVolume] and made.status.phase == "Failed"
 
 
 def test_foreign_volume_is_not_used_or_deleted_unless_annotated() -> None:
-    place = Place({})
-    place.answers = replace(NOTHING, volume=Volume(9, PATH, 10 * GiB))
+    place = FilesystemHarness({})
+    place.answers = replace(NOTHING, volume=StoreVolume(9, PATH, 10 * GiB))
     assert not calls(place) and not place.objects and f"{names.ANNOTATION_STORE_VOLUME}=9" in place.status.message
     place.resource["metadata"]["annotations"] = {names.ANNOTATION_STORE_VOLUME: "9"}
-    assert calls(place) == [MarkVolume]
+    assert calls(place) == [LabelVolume]
     place.delete(confirmed=True)  # and without that annotation
     assert not calls(place) and place.released()
 
 
 def test_a_found_volume_gets_no_empty_file_system_in_place_of_the_found_one() -> None:
-    place = Place({})
+    place = FilesystemHarness({})
     place.resource["metadata"]["annotations"] = {names.ANNOTATION_STORE_VOLUME: "7"}
-    place.answers = replace(NOTHING, volume=Volume(7, PATH, 10 * GiB))
+    place.answers = replace(NOTHING, volume=StoreVolume(7, PATH, 10 * GiB))
     (mark,) = place.step().calls
-    assert isinstance(mark, MarkVolume) and place.status.in_use
+    assert isinstance(mark, LabelVolume) and place.status.in_use
     place.answers = replace(NOTHING, volume=replace(NEW, data=mark.data))
     place.step()
     run(place)
     assert not calls(place) and "adopt it" in place.status.message and place.status.in_use
     place.answers = replace(EMPTY, volume=place.answers.volume)
-    assert calls(place) == [MarkVolume] and place.status.phase == "Ready"
+    assert calls(place) == [LabelVolume] and place.status.phase == "Ready"
 
 
 def test_a_new_resource_serves_data_that_the_mds_has_forgotten_and_can_delete_them() -> None:
     """Adoption queries the store, and deleting the resource is the documented way to get an empty file system."""
-    place = Place({})
+    place = FilesystemHarness({})
     place.answers = replace(NOTHING, volume=VOLUME)
     assert not calls(place) and place.status.phase == "Failed" and PAIR in place.objects
     place.delete(confirmed=True)
-    assert not calls(place) and calls(place) == [RemoveVolume]
+    assert not calls(place) and calls(place) == [DeleteVolume]
 
 
 class TestDeletion:
-    def test_file_systems_that_a_restore_has_found_may_be_dedicated_claims(self, made: Place) -> None:
+    def test_file_systems_that_a_restore_has_found_may_be_dedicated_claims(self, made: FilesystemHarness) -> None:
         made.answers = replace(made.answers, found_filesystems=(6,))
         made.delete()
         assert not calls(made) and "a restore has found" in made.status.in_use
 
-    def test_deletion_order_is_filesystem_pods_volume(self, made: Place) -> None:
+    def test_deletion_order_is_filesystem_pods_volume(self, made: FilesystemHarness) -> None:
         made.delete()
         made.pods = (pod(1),)
-        assert calls(made) == [MarkVolume, Remove] and PAIR in made.objects
+        assert calls(made) == [LabelVolume, DeleteFilesystem] and PAIR in made.objects
         made.answers = replace(NOTHING, volume=replace(VOLUME, data=DELETED))
         assert not calls(made) and not made.objects
         made.pods = (pod(1, deletionTimestamp=(START + timedelta(seconds=30)).isoformat()),)
         assert not calls(made) and "pods to terminate: p1" in made.status.message
         made.now += timedelta(minutes=1)  # its node is lost
-        assert calls(made) == [RemoveVolume] and not made.released()
+        assert calls(made) == [DeleteVolume] and not made.released()
         made.answers = replace(NOTHING, stray=replace(VOLUME, recycled=True))
         assert made.released()
 
     @pytest.mark.parametrize("lost", ["status", "mark"])
-    def test_data_unknown_to_mds_is_deleted_only_when_confirmed(self, made: Place, lost: str) -> None:
+    def test_data_unknown_to_mds_is_deleted_only_when_confirmed(self, made: FilesystemHarness, lost: str) -> None:
         if lost == "status":
             del made.resource["status"]
         made.answers = replace(NOTHING, volume=NEW if lost == "mark" else VOLUME)
         made.delete()
         assert not calls(made) and not calls(made) and "the MDS has no record" in made.status.in_use
         made.delete(confirmed=True)
-        assert not calls(made) and calls(made) == [RemoveVolume]
+        assert not calls(made) and calls(made) == [DeleteVolume]
 
     @pytest.mark.parametrize(
         "answers",
         [
-            Answers(cluster_id="c-2", volume=VOLUME),
+            ReportedState(cluster_id="c-2", volume=VOLUME),
             replace(EMPTY, record=replace(RECORD, store="curve://shared-objects.old.svc:6900"), volume=VOLUME),
         ],
     )
-    def test_volume_possibly_used_by_another_filesystem_is_kept(self, made: Place, answers: Answers) -> None:
+    def test_volume_possibly_used_by_another_filesystem_is_kept(
+        self, made: FilesystemHarness, answers: ReportedState
+    ) -> None:
         made.answers = answers
         made.delete()
         assert not calls(made) and not calls(made) and made.released()

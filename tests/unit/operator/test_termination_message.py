@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from curve_operator.model.observed import trouble
+from curve_operator.model.observed import pod_failure
 
 INFO = '{"event": "started", "level": "info"}\n'
 CUT = 'ted", "level": "info"}\n'
@@ -33,12 +33,12 @@ def ended(message: str, code: int = 1, reason: str = "Error") -> list[dict[str, 
     ids=["refusal", "complaint", "complaint-of-lines", "traceback", "etcd", "plain", "nothing", "cut"],
 )  # fmt: skip
 def test_termination_message_is_summarized_for_status(message: str, told: str) -> None:
-    assert trouble({"status": {"containerStatuses": ended(message)}}) == told
+    assert pod_failure({"status": {"containerStatuses": ended(message)}}) == told
 
 
 def test_killed_container_reports_exit_reason_instead_of_log() -> None:
     pod = {"status": {"containerStatuses": ended("a warning of a library", 137, "OOMKilled")}}
-    assert trouble(pod) == "container c exited with OOMKilled 137"
+    assert pod_failure(pod) == "container c exited with OOMKilled 137"
 
 
 def test_every_container_falls_back_to_logs_for_termination_message(world: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from curve_operator.kube.work_queue import STALE, Outcome, Workers
+from curve_operator.kube.work_queue import STUCK_AFTER_SECONDS, ReconcileResult, WorkQueue
 from curve_storage.clock import ManualClock, SystemClock
 from curve_storage.errors import Unavailable
 
@@ -17,36 +17,36 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 async def test_event_burst_is_coalesced_and_reconciles_do_not_overlap() -> None:
-    running = rounds = most = 0
+    running = rounds = limit = 0
 
-    async def run(namespace: str, name: str) -> Outcome:
-        nonlocal running, rounds, most
+    async def run(namespace: str, name: str) -> ReconcileResult:
+        nonlocal running, rounds, limit
         running += 1
-        most = max(most, running)
+        limit = max(limit, running)
         rounds += 1
         await asyncio.sleep(0.02)
         running -= 1
-        return Outcome(1000)
+        return ReconcileResult(1000)
 
-    workers = Workers(run, SystemClock(), gather=0.05)
+    workers = WorkQueue(run, SystemClock(), debounce=0.05)
     for _ in range(50):
         workers.wake("ns", "a")
     await until(lambda: rounds == 1 and running == 0)
     workers.wake("ns", "a")
     await until(lambda: rounds == 2)
-    assert most == 1
+    assert limit == 1
     await workers.close()
 
 
 async def test_reconcile_runs_periodically_without_events() -> None:
     rounds = 0
 
-    async def run(namespace: str, name: str) -> Outcome:
+    async def run(namespace: str, name: str) -> ReconcileResult:
         nonlocal rounds
         rounds += 1
-        return Outcome(0.01)
+        return ReconcileResult(0.01)
 
-    workers = Workers(run, SystemClock(), gather=0)
+    workers = WorkQueue(run, SystemClock(), debounce=0)
     workers.wake("ns", "a")
     await until(lambda: rounds >= 5)
     await workers.close()
@@ -55,15 +55,15 @@ async def test_reconcile_runs_periodically_without_events() -> None:
 async def test_failures_are_retried_and_do_not_stop_others() -> None:
     seen: list[str] = []
 
-    async def run(namespace: str, name: str) -> Outcome:
+    async def run(namespace: str, name: str) -> ReconcileResult:
         seen.append(name)
         if name == "bad" and seen.count("bad") < 2:
             raise Unavailable("no API server")
         if name == "worse" and seen.count("worse") < 2:
             raise RuntimeError("a defect")
-        return Outcome(1000)
+        return ReconcileResult(1000)
 
-    workers = Workers(run, SystemClock(), gather=0)
+    workers = WorkQueue(run, SystemClock(), debounce=0)
     for name in ("bad", "worse", "good"):
         workers.wake("ns", name)
     await until(lambda: seen.count("bad") == 2 and seen.count("worse") == 2 and seen.count("good") == 1)
@@ -73,12 +73,12 @@ async def test_failures_are_retried_and_do_not_stop_others() -> None:
 async def test_a_deleted_cluster_is_forgotten_and_may_come_back() -> None:
     rounds = 0
 
-    async def run(namespace: str, name: str) -> Outcome:
+    async def run(namespace: str, name: str) -> ReconcileResult:
         nonlocal rounds
         rounds += 1
-        return Outcome(0, gone=True)
+        return ReconcileResult(0, gone=True)
 
-    workers = Workers(run, SystemClock(), gather=0)
+    workers = WorkQueue(run, SystemClock(), debounce=0)
     workers.wake("ns", "a")
     await until(lambda: rounds == 1 and not workers._tasks)
     workers.wake("ns", "a")
@@ -92,15 +92,15 @@ async def test_hung_reconcile_makes_operator_unhealthy() -> None:
     clock = ManualClock()
     started = asyncio.Event()
 
-    async def run(namespace: str, name: str) -> Outcome:
+    async def run(namespace: str, name: str) -> ReconcileResult:
         started.set()
         await asyncio.Event().wait()
         raise AssertionError
 
-    workers = Workers(run, clock, gather=0)
+    workers = WorkQueue(run, clock, debounce=0)
     workers.wake("ns", "a")
     await asyncio.wait_for(started.wait(), 30)
     assert workers.stuck() is None
-    clock.advance(STALE + 1)
+    clock.advance(STUCK_AFTER_SECONDS + 1)
     assert "ns/a" in (workers.stuck() or "")
     await workers.close()

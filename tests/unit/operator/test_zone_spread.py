@@ -10,30 +10,30 @@ from typing import Any
 import pytest
 
 from curve_operator import names
-from curve_operator.controllers.cluster.parse_spec import interpret
-from curve_operator.model.placement import Existing, Layout, Node, Slot, layout
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
+from curve_operator.model.placement import ClusterLayout, ExistingDaemon, Node, Slot, compute_layout
 from curve_storage.clock import ManualClock
 from curve_storage.config import EtcdConfig
 from curve_storage.mds.config import MdsConfig
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.store import MemoryStore
 from curve_storage.mds.topology.registry import Registration
 
 DISKS = [{"path": "/d0"}, {"path": "/d1"}, {"path": "/d2"}]
 
 
-def place(count: int, existing: list[Existing], disks: Any = DISKS) -> Layout:
+def place(count: int, existing: list[ExistingDaemon], disks: Any = DISKS) -> ClusterLayout:
     """Compute a layout. `disks` applies to every node except the first, which has at least three."""
     first = {"node": "n0", "directories": disks if len(disks) > 1 else DISKS}
     spec = {"storage": {"useAllNodes": True, "directories": disks, "selectedNodes": [first]}}
-    settings = interpret(
+    settings = parse_cluster(
         {"metadata": {"name": "demo", "namespace": "curve", "uid": "u"}, "spec": spec}, default_image=""
     )
-    return layout(settings, [Node(f"n{index}", {}) for index in range(count)], existing, {})
+    return compute_layout(settings, [Node(f"n{index}", {}) for index in range(count)], existing, {})
 
 
-def running(found: Layout) -> list[Existing]:
-    return [Existing(slot.name, slot.node, slot.disk.path, slot.zone, slot.server) for slot in found.slots]
+def running(found: ClusterLayout) -> list[ExistingDaemon]:
+    return [ExistingDaemon(slot.name, slot.node, slot.disk.path, slot.zone, slot.server) for slot in found.slots]
 
 
 class Quiet:
@@ -51,10 +51,10 @@ class NoTokens:
 class Mds:
     """The real MDS topology service on an in-memory store."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         etcd = EtcdConfig(endpoints=["127.0.0.1:2379"])
-        config = MdsConfig(name="m", advertise="127.0.0.1:6700", etcd=etcd, keyring=folder / "keys")
-        self.term = Term(config, ManualClock(), MemoryStore({}), NoTokens(), Quiet(), rng=random.Random(1))
+        config = MdsConfig(name="m", advertise="127.0.0.1:6700", etcd=etcd, keyring=directory / "keys")
+        self.term = LeaderTerm(config, ManualClock(), MemoryStore({}), NoTokens(), Quiet(), rng=random.Random(1))
         self.secrets: dict[str, str] = {}
 
     async def restart(self, slot: Slot) -> None:
@@ -81,7 +81,7 @@ async def mds(tmp_path: Path) -> Mds:
 
 @pytest.mark.parametrize("sizes", [(1, 3, 1), (3, 2, 3), (2, 5), (1, 2, 3, 4)])
 async def test_every_chunkserver_may_restart_after_nodes_came_or_went(mds: Mds, sizes: tuple[int, ...]) -> None:
-    known: dict[str, Existing] = {}
+    known: dict[str, ExistingDaemon] = {}
     for number, size in enumerate(sizes):
         # with each change also a new disk on every node
         found = place(size, list(known.values()), [*DISKS, *({"path": f"/more{index}"} for index in range(number))])

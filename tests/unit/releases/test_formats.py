@@ -12,17 +12,17 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset import checkpoint
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
-from curve_storage.block.chunkserver.copyset.deferred_writes import Change
+from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange
 from curve_storage.block.chunkserver.disk import chunk_file
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import CONFIG, Entry, HardState, pack_membership
+from curve_storage.consensus.entry import CONFIG, HardState, LogEntry, pack_membership
 from curve_storage.consensus.host import codec
 from curve_storage.consensus.raft import messages
 from curve_storage.consensus.wal import shared_log
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.replica_server.disk import identity
-from curve_storage.replica_server.disk.identity import Identity
+from curve_storage.replica_server.disk.identity import DiskIdentity
 from tests.releases.kept import package
 
 KiB = 1024
@@ -34,9 +34,9 @@ def old(module: str) -> Any:
     return package("0.1.0", module)
 
 
-@pytest.mark.parametrize("deferred", [[], [(3, Change(5, 0, 4096, 4096, b"x" * 4096))]], ids=["plain", "deferred"])
+@pytest.mark.parametrize("deferred", [[], [(3, ChunkChange(5, 0, 4096, 4096, b"x" * 4096))]], ids=["plain", "deferred"])
 def test_copyset_metadata_is_compatible_with_the_previous_release(deferred: Any) -> None:
-    meta = CopysetMeta(GROUP, 9, 2, chunks=[1, 2, 3], hollow=[4], since=[7], deferred=deferred)
+    meta = CopysetMeta(GROUP, 9, 2, chunks=[1, 2, 3], missing_chunks=[4], since=[7], deferred=deferred)
     read = old("chunkserver.copyset_meta").decode(checkpoint.encode(meta), where="x")
     assert (read.index, read.chunks, read.hollow, len(read.deferred)) == (9, [1, 2, 3], [4], len(deferred))
     again = checkpoint.decode(old("chunkserver.copyset_meta").encode(read), where="x")
@@ -44,7 +44,7 @@ def test_copyset_metadata_is_compatible_with_the_previous_release(deferred: Any)
 
 
 def test_disk_identity_is_compatible_with_the_previous_release(tmp_path: Path) -> None:
-    mine = Identity("u", 3, "secret", "cluster")
+    mine = DiskIdentity("u", 3, "secret", "cluster")
     identity.save(tmp_path, mine)
     read = old("chunkserver.identity").load(tmp_path)
     assert (read.uuid, read.chunkserver_id, read.secret) == ("u", 3, "secret")
@@ -67,7 +67,7 @@ def test_chunk_file_is_compatible_with_the_previous_release(tmp_path: Path) -> N
 
 
 def _commit(shared: Any) -> None:
-    while shared.pool.wants_more():
+    while shared.pool.needs_more_files():
         shared.pool.prepare()
     shared.resume()
     batch = shared.take_batch()
@@ -82,15 +82,19 @@ def test_wal_with_relocated_entries_is_compatible_with_the_previous_release(tmp_
     shared = shared_log.SharedLog(RealDisk(tmp_path), config)
     shared.open()
     waits, busy = shared.create_group(GROUP, MEMBERS), shared.create_group(OTHER, MEMBERS)
-    entries = [Entry(1, 2, 0, b"a", b"1" * 100), Entry(2, 2, CONFIG, pack_membership(MEMBERS)), Entry(3, 2, 0, b"c")]
+    entries = [
+        LogEntry(1, 2, 0, b"a", b"1" * 100),
+        LogEntry(2, 2, CONFIG, pack_membership(MEMBERS)),
+        LogEntry(3, 2, 0, b"c"),
+    ]
     shared.save(waits, HardState(2, 1), entries, None)
     for index in range(1, 120):
-        shared.save(busy, None, [Entry(index, 1, 0, b"x", bytes(800))], None)
+        shared.save(busy, None, [LogEntry(index, 1, 0, b"x", bytes(800))], None)
         _commit(shared)
     busy.released = 119
     assert shared.relocate(waits, entries)
     _commit(shared)
-    files, _ = shared.collect()
+    files, _ = shared.reclaim_segments()
     for file in files:
         shared.pool.recycle(file)
     assert files, "the first segment has gone"
@@ -116,8 +120,8 @@ def test_wal_with_relocated_entries_is_compatible_with_the_previous_release(tmp_
 
 
 def test_raft_messages_are_compatible_with_the_previous_release() -> None:
-    message = messages.Message(messages.APPEND, GROUP, 1, 2, 3, index=4, entries=[Entry(5, 3, 0, b"h", b"p")])
-    head = codec.BatchHead(1, 2, 9, 17)
+    message = messages.Message(messages.APPEND, GROUP, 1, 2, 3, index=4, entries=[LogEntry(5, 3, 0, b"h", b"p")])
+    head = codec.BatchHeader(1, 2, 9, 17)
     ((meta, payload),) = codec.encode(head, [message], 1 << 20)
     assert tuple(old("consensus.codec").decode_head(meta)) == tuple(head)
     (read,) = old("consensus.codec").decode(meta, memoryview(b"".join(payload)))

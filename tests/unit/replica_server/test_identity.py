@@ -12,7 +12,7 @@ from curve_storage.errors import Corruption, FailedPrecondition, InUse, Unauthen
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.replica_server.config import DaemonConfig
-from curve_storage.replica_server.daemon import Daemon
+from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk import identity
 from curve_storage.replica_server.disk.address_book import AddressBook
 from curve_storage.system import mirrored_file
@@ -44,12 +44,12 @@ def test_a_directory_with_other_content_is_refused(tmp_path: Path) -> None:
 
 
 def test_corrupt_disk_identity_is_rejected(tmp_path: Path) -> None:
-    identity.save(tmp_path, identity.Identity("uuid", 7, "secret", "cluster"))
+    identity.save(tmp_path, identity.DiskIdentity("uuid", 7, "secret", "cluster"))
     path = tmp_path / identity.FILE
     text = path.read_text()
     for damaged in (text.replace("7", "8"), text[:-9], "", "[]", "{}", "null", text.replace("secret", "Secret", 1)):
         path.write_text(damaged)
-        mirrored_file.copy_of(path).write_text(damaged)
+        mirrored_file.mirror_path(path).write_text(damaged)
         with pytest.raises(Corruption, match="damaged"):
             identity.load(tmp_path)
     body = mirrored_file.encode({"version": 99, "uuid": "u"})
@@ -62,25 +62,25 @@ def test_any_flipped_bit_of_the_identity_is_repaired_from_its_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "fsync", lambda _descriptor: None)  # thousands of files
-    mine = identity.Identity("uuid", 7, "secret", "cluster")
+    mine = identity.DiskIdentity("uuid", 7, "secret", "cluster")
     identity.save(tmp_path, mine)
     path = tmp_path / identity.FILE
     good = path.read_bytes()
-    for target in (path, mirrored_file.copy_of(path)):
+    for target in (path, mirrored_file.mirror_path(path)):
         for bit in range(8 * len(good)):
-            rotten = bytearray(good)
-            rotten[bit // 8] ^= 1 << bit % 8
-            target.write_bytes(rotten)
+            corrupted = bytearray(good)
+            corrupted[bit // 8] ^= 1 << bit % 8
+            target.write_bytes(corrupted)
             assert identity.load(tmp_path) == mine
             assert target.read_bytes() == good
-    for target in (path, mirrored_file.copy_of(path)):
+    for target in (path, mirrored_file.mirror_path(path)):
         target.unlink()
         assert identity.check(tmp_path, mine) == [str(target)]
         assert identity.check(tmp_path, mine) == []
 
 
 def test_disk_with_another_cluster_or_server_id_is_refused() -> None:
-    mine = identity.Identity("uuid", 7, "secret", "one")
+    mine = identity.DiskIdentity("uuid", 7, "secret", "one")
     assert mine.registered_as(7, "", "one", where="here") == mine
     with pytest.raises(FailedPrecondition, match="belongs to cluster one"):
         mine.registered_as(7, "secret", "two", where="here")
@@ -156,9 +156,9 @@ def test_bit_flip_in_the_address_book_never_yields_a_wrong_address(tmp_path: Pat
     good = path.read_bytes()
     assert AddressBook(path).address(12) == "10.0.0.2:8200"
     for bit in range(8 * len(good)):
-        rotten = bytearray(good)
-        rotten[bit // 8] ^= 1 << bit % 8
-        path.write_bytes(rotten)
+        corrupted = bytearray(good)
+        corrupted[bit // 8] ^= 1 << bit % 8
+        path.write_bytes(corrupted)
         book = AddressBook(path)
         assert [book.address(node) for node in range(40)] == [None] * 40
     book.update(known)
@@ -201,20 +201,20 @@ async def test_chunkserver_uses_the_last_known_cluster_time_when_it_starts_witho
     """Tokens that were valid then must stay valid, because they cannot be renewed."""
     clock = ManualClock()
 
-    async def opened() -> Daemon:
+    async def opened() -> ReplicaDaemon:
         config = DaemonConfig(
             name="cs", data=tmp_path / "data", listen="127.0.0.1:0", http="127.0.0.1:0", mds=["127.0.0.1:1"], zone="z"
         )
-        made = Daemon(config, "chunkserver", mds_pb2.POOL_KIND_BLOCK, missing=lambda: None, clock=clock)
+        made = ReplicaDaemon(config, "chunkserver", mds_pb2.POOL_KIND_BLOCK, missing=lambda: None, clock=clock)
         await made.open()
         return made
 
     first = await opened()
     told = int(clock.wall() * 1000)
     mark = mds_pb2.MetadataMark(cluster_id="c", term=1, stamp=1)
-    assert first.mark.wants(mark, told)
-    await first.mark.keep(mark, told)
-    assert not first.mark.wants(mark, told + 599_000) and first.mark.wants(mark, told + 600_000)
+    assert first.mark.needs_update(mark, told)
+    await first.mark.store(mark, told)
+    assert not first.mark.needs_update(mark, told + 599_000) and first.mark.needs_update(mark, told + 600_000)
     await first.stop()
     clock.advance(5000)
     second = await opened()

@@ -13,19 +13,19 @@ from typing import Any
 import msgspec
 import pytest
 
-from curve_storage.consensus.api import CheckpointPace, Membership, Role, SnapshotSink, SnapshotSource
+from curve_storage.consensus.api import CheckpointPolicy, Membership, Role, SnapshotSink, SnapshotSource
 from curve_storage.consensus.entry import pack_membership
-from curve_storage.consensus.host.snapshot_sender import Begin
+from curve_storage.consensus.host.snapshot_sender import SnapshotBegin
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import Corruption, CurveError, DiskFailed, NotFound, Unavailable
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.replica_server.config import DaemonConfig, LogConfig
 from curve_storage.replica_server.copysets import Copysets
-from curve_storage.replica_server.daemon import Daemon
-from curve_storage.replica_server.disk.health import DiskState
+from curve_storage.replica_server.daemon import ReplicaDaemon
+from curve_storage.replica_server.disk.health import DiskHealth
 from curve_storage.replica_server.leader_handover import ReachMeta
-from curve_storage.replica_server.store import Usage
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.replica_server.store import DiskUsage
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.system.atomic_file import write_atomic
 from curve_storage.units import MiB
 from curve_storage.wire.channel import ChannelPool
@@ -56,14 +56,14 @@ class Words:
         self.index = index
         return len(self.words)
 
-    def settle(self) -> None: ...
+    def flush_applied(self) -> None: ...
 
     def on_role(self, leader: bool, term: int) -> None: ...
 
     def on_membership(self, membership: Membership) -> None: ...
 
-    def pace(self) -> CheckpointPace:
-        return CheckpointPace(after_bytes=1, after_seconds=3600.0)
+    def checkpoint_policy(self) -> CheckpointPolicy:
+        return CheckpointPolicy(after_bytes=1, after_seconds=3600.0)
 
     async def checkpoint(self) -> int:
         index = self.index
@@ -86,8 +86,8 @@ class Directories:
     def load(self, path: Path, group: int) -> Words:
         return Words(path)
 
-    async def end(self, machine: Words, take_away: Callable[[], None]) -> None:
-        take_away()
+    async def end(self, machine: Words, move_directory: Callable[[], None]) -> None:
+        move_directory()
 
     def discard(self, path: Path) -> None:
         shutil.rmtree(path, ignore_errors=True)
@@ -117,10 +117,10 @@ class Dictionary:
 
     def __init__(self, config: DaemonConfig) -> None:
         self.failures: list[CurveError] = []
-        self.daemon = Daemon(
+        self.daemon = ReplicaDaemon(
             config, "dictionary", mds_pb2.POOL_KIND_META, missing=lambda: None, on_failed=self.failures.append
         )
-        self.disk = DiskState(config.data, self.daemon.failed)
+        self.disk = DiskHealth(config.data, self.daemon.failed)
 
     async def start(self) -> None:
         daemon = self.daemon
@@ -128,18 +128,20 @@ class Dictionary:
         self.copysets = Copysets(daemon.config.data, Directories(), trash_retention=0.0)
         await daemon.connect()
         await daemon.join(lambda: 1000)
-        self.host = daemon.make_host(self.disk.failed)
+        self.host = daemon.create_host(self.disk.failed)
         daemon.serve()
         await daemon.replay(self.copysets)
-        daemon.beat(self.copysets, self)
+        daemon.start_heartbeats(self.copysets, self)
         daemon.started(self.copysets)
 
-    def usage(self) -> Usage:
+    def usage(self) -> DiskUsage:
         state, message = self.disk.state()
-        return Usage(state, message, capacity=1000, used=sum(len(one.words) for one in self.copysets.by_group.values()))
+        return DiskUsage(
+            state, message, capacity=1000, used=sum(len(one.words) for one in self.copysets.by_group.values())
+        )
 
     async def housekeeping(self) -> None:
-        self.disk.look_again()
+        self.disk.probe_free_space()
         self.copysets.empty_trash(self.daemon.clock.monotonic(), urgent=False)
 
     def failed(self, error: CurveError) -> None:
@@ -154,7 +156,7 @@ async def until(condition: Callable[[], Any]) -> None:
 
 @pytest.fixture
 async def mds() -> AsyncIterator[tuple[Mds, str]]:
-    found, server = Mds(), make_server()
+    found, server = Mds(), create_server()
     mds_pb2_grpc.add_TopologyServicer_to_server(found, server)
     mds_pb2_grpc.add_HeartbeatServicer_to_server(found, server)
     address = f"127.0.0.1:{listen(server, '127.0.0.1:0')}"
@@ -221,7 +223,7 @@ async def test_requests_that_need_the_wal_are_retryable_during_wal_recovery(
     try:
         await until(lambda: one.daemon.status == "replaying the log")
         channel = channels.channel(one.daemon.address)
-        begin = Begin(GROUP, 5, 4, 1, 9, 1, pack_membership(Membership(voters=(4, 5))))
+        begin = SnapshotBegin(GROUP, 5, 4, 1, 9, 1, pack_membership(Membership(voters=(4, 5))))
         requests = ((MessageType.SNAPSHOT_BEGIN, begin), (MessageType.REACH, ReachMeta(GROUP, "client", [5])))
         for kind, meta in requests:
             with pytest.raises(Unavailable, match="is starting"):

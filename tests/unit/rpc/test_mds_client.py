@@ -31,7 +31,7 @@ from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.rpc.channel import tcp_channel, unix_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.rpc.server import REQUEST_ID_KEY, listen, make_server
+from curve_storage.rpc.server import REQUEST_ID_KEY, create_server, listen
 from curve_storage.telemetry import logs, metrics
 from tests.support.certificates import Authority
 
@@ -46,7 +46,7 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer):
         self.request_ids: list[str] = []
         self.hang = asyncio.Event()
         self.cancelled: list[str] = []
-        self.server = make_server()
+        self.server = create_server()
         mds_pb2_grpc.add_NamespaceServicer_to_server(self, self.server)
         self.address = ""
 
@@ -249,7 +249,7 @@ async def test_channels_stop_using_replaced_certificates(tmp_path: Path, of: str
     async def ask(peer: int) -> None:
         with pytest.raises((Unavailable, aio.AioRpcError)):
             if of == "mds":
-                await mds.ask(addresses[peer], "/any/Call", b"", 10)
+                await mds.call_instance(addresses[peer], "/any/Call", b"", 10)
             else:
                 await etcd.member(peer).channel.unary_unary("/any/Call")(b"", timeout=10)
 

@@ -12,7 +12,7 @@ from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.rpc import mds_client as leader_module
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.relay import RelayService
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from tests.support.ports import free_ports
 
 
@@ -25,7 +25,7 @@ class Mds(mds_pb2_grpc.NamespaceServicer):
         self.calls = 0
 
     async def start(self, port: int = 0) -> Mds:
-        self.server = make_server()
+        self.server = create_server()
         mds_pb2_grpc.add_NamespaceServicer_to_server(self, self.server)
         self.address = f"127.0.0.1:{listen(self.server, f'127.0.0.1:{port}')}"
         self.relay = RelayService(lambda: (self.leader or self).address, self.address, None)
@@ -52,7 +52,7 @@ class Mds(mds_pb2_grpc.NamespaceServicer):
 async def test_calls_are_relayed_through_another_mds_until_the_leader_is_reachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(leader_module, "_LOOK_EVERY", 0.1)
+    monkeypatch.setattr(leader_module, "_PROBE_INTERVAL_SECONDS", 0.1)
     (port,) = free_ports(1)
     leading = await Mds().start()
     standby = await Mds(leading, known_as=f"127.0.0.1:{port}").start()
@@ -86,7 +86,7 @@ async def test_only_leader_calls_are_relayed_and_never_in_a_loop() -> None:
     ):
         request = mds_pb2.RelayRequest(method=method).SerializeToString()
         with pytest.raises(error):
-            await client.ask(server.address, "/curve.mds.v1.Relay/Call", request, 30)
+            await client.call_instance(server.address, "/curve.mds.v1.Relay/Call", request, 30)
     await client.close()
     for server in (leading, standby):
         await server.stop()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.runner.background import LEAST, Background
+from tests.runner.background import LOWEST_PRIORITY, Background
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -24,7 +24,7 @@ def test_background_job_has_lowest_priority_and_deferred_output(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with Background(priority, tmp_path / "log") as work:
-        assert work.result() == LEAST
+        assert work.result() == LOWEST_PRIORITY
     assert capfd.readouterr().out == "from the background\n\n"
 
 

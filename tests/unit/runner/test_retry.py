@@ -62,13 +62,19 @@ def test_timeouts_are_recognized(error: BaseException) -> None:
 
 def test_one_other_failure_or_many_timeouts_prevent_the_retry() -> None:
     late = Failure("test_late", "", timed_out=True)
-    assert retry.objection([late] * retry.MOST) == ""
-    assert "more than 10" in retry.objection([late] * (retry.MOST + 1))
-    assert "test_data failed with" in retry.objection([late, Failure("test_data", "")])
+    assert retry.reason_not_to_retry([late] * retry.MAX_RETRIED_TESTS) == ""
+    assert "more than 10" in retry.reason_not_to_retry([late] * (retry.MAX_RETRIED_TESTS + 1))
+    assert "test_data failed with" in retry.reason_not_to_retry([late, Failure("test_data", "")])
 
 
 def test_only_stages_with_real_processes_allow_retries() -> None:
-    assert [stage.name for stage in suite.STAGES if stage.again] == ["compiled", "services", "real", "files", "box"]
+    assert [stage.name for stage in suite.STAGES if stage.retry_timeouts] == [
+        "compiled",
+        "services",
+        "real",
+        "files",
+        "box",
+    ]
 
 
 # In these tests, the last reported exception hides an earlier failure.
@@ -171,15 +177,15 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> object:
     for name in [name for name in os.environ if name.startswith("PYTEST_")]:
         monkeypatch.delenv(name)
     (tmp_path / "pytest.ini").write_text(CONFIGURATION)
-    folder = tmp_path / "tests"
-    folder.mkdir()
+    directory = tmp_path / "tests"
+    directory.mkdir()
     monkeypatch.setattr(suite, "ROOT", tmp_path)
     monkeypatch.setattr(suite, "BUILD", tmp_path)
 
     def run(needed: int, error: str = "WaitTimeout") -> suite.Outcome:
         text = MODULE.replace("NEEDED", str(needed)).replace("ERROR", error)
-        (folder / "test_late.py").write_text(text)
-        return suite.run(suite.Stage("real", "late tests", ("tests",), 100, again=True))
+        (directory / "test_late.py").write_text(text)
+        return suite.run(suite.Stage("real", "late tests", ("tests",), 100, retry_timeouts=True))
 
     return run
 
@@ -195,7 +201,7 @@ def test_timed_out_tests_are_retried_once_in_isolation(run, tmp_path: Path, capf
         in said
     )
     assert "failed first: tests/test_late.py::test_after_a_late_start: tests.support.waiting.WaitTimeout: not" in said
-    assert suite.numbers([outcome]) == "2 passed, 0 failed, 0 skipped, 2 passed on retry"
+    assert suite.format_counts([outcome]) == "2 passed, 0 failed, 0 skipped, 2 passed on retry"
 
 
 def test_test_that_times_out_twice_fails(run) -> None:  # type: ignore[no-untyped-def]

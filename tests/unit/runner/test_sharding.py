@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.runner import sharding, suite
-from tests.runner.sharding import LANDED, Turn
+from tests.runner.sharding import RECENT_COMMITS, Shard
 
 pytest_plugins = ["pytester"]
 FILE = "tests/integration/fuse/test_a.py"
@@ -19,7 +19,7 @@ FILE = "tests/integration/fuse/test_a.py"
 @pytest.mark.parametrize("every", [2, 3, 4, 7])
 def test_full_rotation_runs_every_test_once(every: int) -> None:
     tests = [sharding.Case(FILE, f"{number}", every if number % 3 else None) for number in range(50)]
-    parts = [sharding.deal(tests, Turn(1000 + number, ())) for number in range(every)]
+    parts = [sharding.select_tests(tests, Shard(1000 + number, ())) for number in range(every)]
     for (_, _, marked, _), runs in zip(tests, zip(*parts, strict=True), strict=True):
         assert sum(runs) == (1 if marked else every)
     sizes = [sum(part) for part in parts]
@@ -30,7 +30,7 @@ def test_unmarked_files_are_not_split_across_shards() -> None:
     tests = [sharding.Case(file, file) for file in "aabbbccdd"] + [
         sharding.Case("e", f"e{number}", 1) for number in range(4)
     ]
-    runs = [sharding.deal(tests, Turn(number, (), every=3)) for number in range(3)]
+    runs = [sharding.select_tests(tests, Shard(number, (), every=3)) for number in range(3)]
     assert ["".join(case.unit for case, mine in zip(tests, each, strict=True) if mine) for each in runs] == [
         "aadde0e1e2e3", "bbbe0e1e2e3", "cce0e1e2e3",
     ]  # fmt: skip
@@ -54,22 +54,22 @@ def test_unmarked_files_are_not_split_across_shards() -> None:
     ],
 )
 def test_changed_files_select_affected_tests(changed: str, test: str, touched: bool) -> None:
-    assert Turn(0, ("README.md", changed)).touches(test) == touched
-    mine = [sharding.deal([sharding.Case(test, test, 2)], Turn(number, (changed,))) for number in (0, 1)]
+    assert Shard(0, ("README.md", changed)).affects(test) == touched
+    mine = [sharding.select_tests([sharding.Case(test, test, 2)], Shard(number, (changed,))) for number in (0, 1)]
     assert mine == [[True], [touched]], "out of turn, too"
 
 
 def test_marker_can_list_paths_that_trigger_its_test() -> None:
-    turn = Turn(0, ("storage_daemon/curve_storage/consensus/raft/core.py",))
-    assert turn.touches(FILE, ("storage_daemon/curve_storage/consensus",))
-    assert turn.touches(FILE, ("storage_daemon/curve_storage/consensus/raft/core.py",))
-    assert not turn.touches(FILE, ("storage_daemon/curve_storage/consensus/raft/log.py",))
+    turn = Shard(0, ("storage_daemon/curve_storage/consensus/raft/core.py",))
+    assert turn.affects(FILE, ("storage_daemon/curve_storage/consensus",))
+    assert turn.affects(FILE, ("storage_daemon/curve_storage/consensus/raft/core.py",))
+    assert not turn.affects(FILE, ("storage_daemon/curve_storage/consensus/raft/log.py",))
 
 
 # --- which files have changed ----------------------------------------------------------------------------------------
 
 
-def git(folder: Path, *arguments: str) -> None:
+def git(directory: Path, *arguments: str) -> None:
     who = (
         "-c",
         "user.name=a",
@@ -80,23 +80,23 @@ def git(folder: Path, *arguments: str) -> None:
         "-c",
         "protocol.file.allow=always",
     )
-    subprocess.run(["git", *who, *arguments], cwd=folder, check=True, capture_output=True)
+    subprocess.run(["git", *who, *arguments], cwd=directory, check=True, capture_output=True)
 
 
-def commit(folder: Path, name: str) -> None:
-    (folder / name).write_text(name)
-    git(folder, "add", name)
-    git(folder, "commit", "-m", name)
+def commit(directory: Path, name: str) -> None:
+    (directory / name).write_text(name)
+    git(directory, "add", name)
+    git(directory, "commit", "-m", name)
 
 
 @pytest.fixture
 def repository(tmp_path: Path) -> Path:
-    folder = tmp_path / "origin"
-    folder.mkdir()
-    git(folder, "init")
-    for number in range(LANDED + 3):
-        commit(folder, f"old{number:02}")
-    return folder
+    directory = tmp_path / "origin"
+    directory.mkdir()
+    git(directory, "init")
+    for number in range(RECENT_COMMITS + 3):
+        commit(directory, f"old{number:02}")
+    return directory
 
 
 def test_changed_files_are_relative_to_merge_base(repository: Path, tmp_path: Path) -> None:
@@ -106,22 +106,22 @@ def test_changed_files_are_relative_to_merge_base(repository: Path, tmp_path: Pa
     commit(clone, "second")
     (clone / "old00").write_text("not committed")
     (clone / "a new one").touch()
-    assert sharding.changed(clone) == ["a new one", "first", "old00", "second"]
+    assert sharding.changed_files(clone) == ["a new one", "first", "old00", "second"]
 
 
 def test_on_main_branch_recent_commits_count_as_changed(repository: Path, tmp_path: Path) -> None:
     """This covers CI runs on main and repositories without a remote."""
     git(tmp_path, "clone", str(repository), "clone")
-    expected = [f"old{number:02}" for number in range(3, LANDED + 3)]
-    assert sharding.changed(tmp_path / "clone") == expected == sharding.changed(repository)
+    expected = [f"old{number:02}" for number in range(3, RECENT_COMMITS + 3)]
+    assert sharding.changed_files(tmp_path / "clone") == expected == sharding.changed_files(repository)
 
 
 def test_git_environment_of_another_repository_is_ignored(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    expected = sharding.changed(repository)
+    expected = sharding.changed_files(repository)
     monkeypatch.setenv("GIT_DIR", str(tmp_path / "elsewhere"))
-    assert sharding.changed(repository) == expected != None  # noqa: E711
+    assert sharding.changed_files(repository) == expected != None  # noqa: E711
 
 
 def test_without_history_everything_runs(
@@ -131,9 +131,9 @@ def test_without_history_everything_runs(
     (tmp_path / "export").mkdir()
     monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path))
     for name in ("shallow", "export"):
-        assert sharding.now(tmp_path / name) is None
+        assert sharding.current_shard(tmp_path / name) is None
         monkeypatch.setattr(suite, "ROOT", tmp_path / name)
-        assert suite.present_turn() is None
+        assert suite.announce_shard() is None
         assert "running all tests" in capsys.readouterr().out
 
 
@@ -171,7 +171,7 @@ class Seen:
 def collected(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[str]]:
     """Provide a function that returns the names of the tests collected for a shard, or none on a collection error."""
 
-    def collected(turn: Turn | None, **files: str) -> list[str]:
+    def collected(turn: Shard | None, **files: str) -> list[str]:
         pytester.makepyfile(**files)
         pytester.makeini("[pytest]\nmarkers = turns(n)\nasyncio_default_fixture_loop_scope = function")
         monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
@@ -195,12 +195,12 @@ def test_without_sharding_everything_runs(collected: Callable[..., list[str]]) -
 def test_function_marker_shards_cases_and_module_marker_keeps_module_whole(collected: Callable[..., list[str]]) -> None:
     """The tests of a module share their fixtures."""
     files = {"test_c_slow": SLOW, "test_a": WHOLE, "test_b": WHOLE}
-    assert collected(Turn(4, ()), **files) == ["test_a", "test_b", "test_slow[1]", "test_slow[4]", "test_always"]
-    assert collected(Turn(4, ("test_b.py",)), **files)[:4] == ["test_a", "test_b"] * 2, "changed"
+    assert collected(Shard(4, ()), **files) == ["test_a", "test_b", "test_slow[1]", "test_slow[4]", "test_always"]
+    assert collected(Shard(4, ("test_b.py",)), **files)[:4] == ["test_a", "test_b"] * 2, "changed"
 
 
 def test_marker_overrides_shard_count_of_stage(collected: Callable[..., list[str]]) -> None:
-    assert collected(Turn(1, (), every=2), test_slow=SLOW) == ["test_slow[1]", "test_slow[4]"]
+    assert collected(Shard(1, (), every=2), test_slow=SLOW) == ["test_slow[1]", "test_slow[4]"]
 
 
 @pytest.mark.parametrize("mark", ["turns", "turns(0)", "turns('often')", "turns(2, 'gone.py')"])
@@ -222,7 +222,9 @@ def test_sharded_run_counts_skipped_tests_and_retries_failures(
     (tmp_path / "test_slow.py").write_text(SLOW)
     monkeypatch.setattr(suite, "ROOT", tmp_path)
     monkeypatch.setattr(suite, "BUILD", tmp_path)
-    outcome = suite.run(suite.Stage("slow", "slow tests", ("test_slow.py",), 100, workers=2, again=True), Turn(1, ()))
+    outcome = suite.run(
+        suite.Stage("slow", "slow tests", ("test_slow.py",), 100, workers=2, retry_timeouts=True), Shard(1, ())
+    )
     assert (outcome.code, outcome.passed, outcome.failed, outcome.left) == (1, 2, 1, 4)
     assert suite.left(outcome) == ", 4 in other shards: python -m tests.runner.suite --all slow"
     said = capfd.readouterr().out
@@ -235,14 +237,14 @@ def test_all_option_runs_every_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     outcome = suite.Outcome(suite.STAGES[1], 0, 0.0)
     suite.run_new_seeds(outcome)
     assert outcome.left == 0
-    suite.run_new_seeds(outcome, suite.new_seeds.IN_TURN)
-    assert outcome.left == 5 * (suite.new_seeds.COUNT - suite.new_seeds.IN_TURN) > 0
+    suite.run_new_seeds(outcome, suite.new_seeds.SHARDED_COUNT)
+    assert outcome.left == 5 * (suite.new_seeds.COUNT - suite.new_seeds.SHARDED_COUNT) > 0
 
 
 def test_large_change_selects_no_tests_outside_shard() -> None:
     product = tuple(f"storage_daemon/curve_storage/fuse/{number}.py" for number in range(sharding.LARGE_CHANGE))
     changed, unchanged = "tests/integration/fuse/test_a.py", "tests/integration/fuse/test_b.py"
-    assert sharding.Turn(0, product).touches(unchanged)
-    large = sharding.Turn(0, (*product, changed))
-    assert not large.touches(changed)
-    assert not large.touches(unchanged, ["storage_daemon"])
+    assert sharding.Shard(0, product).affects(unchanged)
+    large = sharding.Shard(0, (*product, changed))
+    assert not large.affects(changed)
+    assert not large.affects(unchanged, ["storage_daemon"])

@@ -47,11 +47,11 @@ def until(condition: Callable[[], bool], what: str, limit: float = 100) -> None:
         time.sleep(0.05)
 
 
-def background(folder: Path, limit: int) -> subprocess.Popen[str]:
+def background(directory: Path, limit: int) -> subprocess.Popen[str]:
     """Start the suite with SIGINT ignored, as `nohup make test &` does."""
-    file = folder / "test_slow.py"
+    file = directory / "test_slow.py"
     file.write_text(SLOW)
-    driver = DRIVER.format(tests=str(ROOT), folder=str(folder), file=str(file), limit=limit)
+    driver = DRIVER.format(tests=str(ROOT), folder=str(directory), file=str(file), limit=limit)
     environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}
     return subprocess.Popen(
         [sys.executable, "-c", driver],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from curve_storage.system.mountinfo import mounts, parse, visible
+from curve_storage.system.mountinfo import find_topmost, mounts, parse
 
 TEXT = (
     "36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw,errors=continue\n"
@@ -28,8 +28,8 @@ def test_mountinfo_fields_are_parsed() -> None:
 
 def test_the_last_mount_of_a_target_is_the_visible_one() -> None:
     table = parse(TEXT)
-    assert visible("/mnt2/", table) == table[2]
-    assert visible("/mnt1", table) is None
+    assert find_topmost("/mnt2/", table) == table[2]
+    assert find_topmost("/mnt1", table) is None
 
 
 def test_non_utf8_bytes_in_mountinfo_are_preserved() -> None:
@@ -39,6 +39,6 @@ def test_non_utf8_bytes_in_mountinfo_are_preserved() -> None:
 
 
 def test_device_numbers_match_stat() -> None:
-    root = visible("/", mounts())
-    assert root is not None and root.number == os.stat("/").st_dev
-    assert visible("/", mounts(os.getpid())) == root
+    root = find_topmost("/", mounts())
+    assert root is not None and root.device_number == os.stat("/").st_dev
+    assert find_topmost("/", mounts(os.getpid())) == root

@@ -186,7 +186,7 @@ async def test_client_that_floods_the_endpoint_is_throttled_without_delaying_oth
 
 def test_repeated_log_lines_are_suppressed_and_counted() -> None:
     now = 100.0
-    repeats = logs.Repeats(lambda: now)
+    repeats = logs.RateLimiter(lambda: now)
 
     def passed(count: int, event: str = "request failed", method: str = "warning") -> list[dict[str, object]]:
         found = []
@@ -198,7 +198,7 @@ def test_repeated_log_lines_are_suppressed_and_counted() -> None:
     assert len(passed(100_000)) == repeats.BURST
     assert len(passed(3, "another")) == 3
     assert len(passed(1000, method="debug")) == 1000
-    now += repeats.PAUSE
+    now += repeats.INTERVAL
     assert passed(2) == [{"event": "request failed", "source": "fuse", "suppressed": 100_000 - repeats.BURST}]
     now += 3600
     assert len(passed(1000)) == repeats.BURST
@@ -210,4 +210,4 @@ def test_log_output_of_a_process_is_rate_limited() -> None:
     log = logs.get("test.repeats")
     for _ in range(5000):
         log.warning("request failed")
-    assert len(out.getvalue().splitlines()) == logs.Repeats.BURST
+    assert len(out.getvalue().splitlines()) == logs.RateLimiter.BURST

@@ -16,8 +16,8 @@ from curve_storage.volumehost.state import Backend, Phase
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
 
 
-def process(folder: Path, *more: str) -> Any:
-    return VolumeProcess(parse_arguments(["--control", str(folder / "c"), "--descriptor=9", "--volume-id=1", *more]))
+def process(directory: Path, *more: str) -> Any:
+    return VolumeProcess(parse_arguments(["--control", str(directory / "c"), "--descriptor=9", "--volume-id=1", *more]))
 
 
 async def found(served: Any) -> Mock:
@@ -32,7 +32,7 @@ async def adopting(*processes: Mock) -> Any:
     node = Mock(clock=SystemClock(), keeper=AsyncMock(names=AsyncMock(return_value={})))
     attachment: Any = Attachment(node, Mock(path="/a", phase=Phase.ATTACHED, backend=Backend.LOOP))
     attachment._find_processes = AsyncMock(return_value=processes)
-    attachment._supervise = attachment._observe = attachment._blob = Mock()
+    attachment._supervise = attachment._observe = attachment._keeper_blob = Mock()
     await attachment._adopt()
     return attachment
 
@@ -40,7 +40,7 @@ async def adopting(*processes: Mock) -> Any:
 @pytest.mark.parametrize("withheld", [0, 2])
 async def test_adopted_process_resumes_replies_or_is_replaced(tmp_path: Path, withheld: int) -> None:
     serving = process(tmp_path)
-    serving._serving()
+    serving._mark_serving()
     serving._session = Mock(withheld=withheld)
     await serving._handle({"op": "prepare"})
     new, old = await found(process(tmp_path, "--takeover", "--standby")), await found(serving)
@@ -51,7 +51,7 @@ async def test_adopted_process_resumes_replies_or_is_replaced(tmp_path: Path, wi
 async def test_process_that_stepped_down_keeps_withholding_errors(tmp_path: Path) -> None:
     serving = process(tmp_path)
     serving._session = Mock(withheld=0)
-    serving._fenced()
+    serving._on_fenced()
     await serving._handle({"op": "resume"})
     assert serving._session.withhold_errors
 
@@ -69,7 +69,7 @@ async def test_waiting_successor_from_first_release_is_replaced() -> None:
     alone = AsyncMock(report={"stage": "opening"}, kill=Mock())
     attachment = await adopting(alone)
     assert not alone.kill.called
-    attachment._watched({"stage": "standby"})
+    attachment._on_report({"stage": "standby"})
     assert alone.kill.called
 
 

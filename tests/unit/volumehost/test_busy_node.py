@@ -18,7 +18,7 @@ from curve_storage.volumehost.fs.mount_state import MountState
 from curve_storage.volumehost.host import VolumeHost
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
 
-PATIENCE = 0.3
+TIMEOUT = 0.3
 # This program burns the given CPU seconds before its second reply, at the lowest priority if less than one.
 ANSWERS = """
 import asyncio, os, pathlib, sys, time
@@ -65,17 +65,17 @@ async def test_cpu_starved_process_is_not_treated_as_hung(tmp_path: Path, by: st
                 process.kill()
 
         if by == "watch":
-            await process.watch(0.01, PATIENCE, observe)
+            await process.watch(0.01, TIMEOUT, observe)
             assert (len(answers) >= 2) == spared
         else:
-            await process.ask("ping", timeout=30)
-            assert (await DataProcess.find(control, clock, PATIENCE) is not None) == spared
-            await process.end(0)
+            await process.call("ping", timeout=30)
+            assert (await DataProcess.find(control, clock, TIMEOUT) is not None) == spared
+            await process.wait_or_kill(0)
 
 
 async def test_warm_spare_starts_only_after_data_processes_are_serving(tmp_path: Path) -> None:
     host = VolumeHost(VolumeHostConfig(root=tmp_path, node="node"), SystemClock())
-    mount, spares = host.mounts._add(MountState(1, "shared", "/mnt")), (host.mounts.spare, host._node.spare)
+    mount, spares = host.mounts._add(MountState(1, "shared", "/mnt")), (host.mounts.spare, host._context.spare)
     mount.process = DataProcess(os.getpid(), tmp_path / "control", SystemClock())
     try:
         for mount.process.report in ({}, {"stage": "opening"}):

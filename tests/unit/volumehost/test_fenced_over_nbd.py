@@ -21,7 +21,7 @@ async def test_fenced_nbd_write_closes_connection_without_error_reply(tmp_path: 
 
     class Superseded(FileDevice):
         async def write(self, offset: int, data: Any) -> None:
-            process._fenced()
+            process._on_fenced()
             raise Fenced("a newer writer")
 
     process._device = Superseded(file)

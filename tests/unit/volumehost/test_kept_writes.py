@@ -13,11 +13,11 @@ from curve_storage.volumehost.fs import kept_writes
 
 
 def keep(root: Path, number: int, since: float) -> str:
-    folder = root / "kept" / f"{number:016x}"
-    (folder / "staged").mkdir(parents=True)
-    (folder / "staged" / "5.1").write_bytes(bytes(100))
-    os.utime(folder, (since, since))
-    return folder.name
+    directory = root / "kept" / f"{number:016x}"
+    (directory / "staged").mkdir(parents=True)
+    (directory / "staged" / "5.1").write_bytes(bytes(100))
+    os.utime(directory, (since, since))
+    return directory.name
 
 
 @pytest.mark.parametrize(("max_age", "max_size", "left"), [(99, 300, 3), (15, 300, 2), (99, 250, 2), (99, 100, 1)])

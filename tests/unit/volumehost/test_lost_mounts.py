@@ -18,21 +18,21 @@ from curve_storage.errors import Unavailable
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs import mount_state
 from curve_storage.volumehost.fs.mount_state import UNRELEASED, MountState
-from curve_storage.volumehost.fs.registry import FileMounts
+from curve_storage.volumehost.fs.registry import MountRegistry
 from curve_storage.volumehost.ipc.client import KeeperClient
 
 LOST = MountState(1, "shared", "/no/such/place", served=True, generation=1)
 
 
 @asynccontextmanager
-async def started(config: VolumeHostConfig, asked: list[None]) -> AsyncIterator[FileMounts]:
+async def started(config: VolumeHostConfig, asked: list[None]) -> AsyncIterator[MountRegistry]:
     """Start a volume host that appends to `asked` each time it requests an MDS client."""
 
     def mds() -> NoReturn:
         asked.append(None)
         raise Unavailable("there is no MDS")
 
-    mounts = FileMounts(config, KeeperClient(config.keeper), SystemClock(), mds)
+    mounts = MountRegistry(config, KeeperClient(config.keeper), SystemClock(), mds)
     mounts.spare.close()
     try:
         await mounts.start()
@@ -43,21 +43,21 @@ async def started(config: VolumeHostConfig, asked: list[None]) -> AsyncIterator[
 
 async def test_lost_mount_data_survives_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config, asked = VolumeHostConfig(root=tmp_path, node="node"), list[None]()
-    mount_state.save(folder := config.mounts / LOST.name, LOST)
+    mount_state.save(directory := config.mounts / LOST.name, LOST)
     for part in ("journals", "staged"):
-        (folder / part).mkdir()
-        (folder / part / "0.1").write_text(part)
+        (directory / part).mkdir()
+        (directory / part / "0.1").write_text(part)
 
     def disk_full(path: Path, data: bytes) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", str(path))
 
-    (folder / "salvage").mkdir()
+    (directory / "salvage").mkdir()
     monkeypatch.setattr(mount_state, "write_atomic", disk_full)
     keeper = [sys.executable, "-m", "curve_storage.volumehost.keeper", "--socket", str(config.keeper)]
     with subprocess.Popen(keeper) as process:
         try:
             async with asyncio.timeout(30), started(config, asked) as mounts:
-                while mounts.all:
+                while mounts.by_id:
                     await asyncio.sleep(0.01)
         finally:
             process.kill()

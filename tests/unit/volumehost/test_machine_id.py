@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from curve_storage.volumehost.machine_id import FILE, identity
+from curve_storage.volumehost.machine_id import FILE, load_or_create
 
 
 def test_machine_id_is_stable_and_differs_on_clone(tmp_path: Path) -> None:
     hardware = tmp_path / "uuid"
     hardware.write_text("4c4c4544-0001\n")
-    first = identity(tmp_path / "root", hardware)
-    assert len(first) == 32 and identity(tmp_path / "root", hardware) == first
+    first = load_or_create(tmp_path / "root", hardware)
+    assert len(first) == 32 and load_or_create(tmp_path / "root", hardware) == first
     hardware.write_text("4c4c4544-0002\n")
-    clone = identity(tmp_path / "root", hardware)
-    assert clone not in ("", first) and identity(tmp_path / "root", hardware) == clone
+    clone = load_or_create(tmp_path / "root", hardware)
+    assert clone not in ("", first) and load_or_create(tmp_path / "root", hardware) == clone
 
 
 def test_machine_id_falls_back_to_file_without_hardware_id(tmp_path: Path) -> None:
-    first = identity(tmp_path, tmp_path / "absent")
-    assert first and identity(tmp_path, tmp_path / "absent") == first
+    first = load_or_create(tmp_path, tmp_path / "absent")
+    assert first and load_or_create(tmp_path, tmp_path / "absent") == first
     (tmp_path / FILE).write_bytes(b"rotten")
-    assert identity(tmp_path, tmp_path / "absent") not in ("", first)
+    assert load_or_create(tmp_path, tmp_path / "absent") not in ("", first)
 
 
 def test_machine_id_is_empty_if_it_cannot_be_persisted(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
-    assert identity(tmp_path / "file" / "root", tmp_path / "absent") == ""
+    assert load_or_create(tmp_path / "file" / "root", tmp_path / "absent") == ""

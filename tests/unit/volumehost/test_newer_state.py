@@ -23,7 +23,7 @@ STATE = VolumeState(7, "/v", 3, Backend.LOOP, False, Phase.ATTACHED, size=1 << 3
 def put(store: StateStore, **more: object) -> dict[Path, bytes]:
     store.save(STATE)
     data = mirrored_file.encode({**STATE.body(), **more})
-    files = [store.folder(7) / name for name in ("state.json", "state.json.copy")]
+    files = [store.directory(7) / name for name in ("state.json", "state.json.copy")]
     for file in files:
         file.write_bytes(data)
     return dict.fromkeys(files, data)

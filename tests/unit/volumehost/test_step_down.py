@@ -27,16 +27,16 @@ async def acting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     """Create an active daemon and its host, without data processes."""
     host = AsyncMock(spec=VolumeHost, busy=False, keeper_problem=None, attachments={}, children=list, inherited=list)
     server = Mock(start=AsyncMock(), stop=AsyncMock())
-    monkeypatch.setattr(module, "_LOOK", 0.001)
+    monkeypatch.setattr(module, "_POLL_INTERVAL", 0.001)
     monkeypatch.setattr(module, "VolumeHost", lambda *_: host)
-    monkeypatch.setattr(module, "make_server", lambda: server)
+    monkeypatch.setattr(module, "create_server", lambda: server)
     monkeypatch.setattr(module, "HttpEndpoint", lambda *_: server)
     for name in ("Office", "listen", "metrics"):
         monkeypatch.setattr(module, name, MagicMock())
-    daemon: Any = module.Daemon(configured(tmp_path), SystemClock())
-    daemon._office.wanted.return_value = False
+    daemon: Any = module.VolumeHostDaemon(configured(tmp_path), SystemClock())
+    daemon._active_lock.wanted.return_value = False
     running = asyncio.create_task(daemon.run())
-    while daemon._not_ready() or daemon._host is None:
+    while daemon._readiness_problem() or daemon._host is None:
         await asyncio.sleep(0.001)
     yield daemon, host
     host.busy = False
@@ -58,10 +58,10 @@ async def test_host_stays_ready_after_failed_handover(acting: tuple[Any, Any]) -
     daemon, host = acting
     host.start.side_effect = asyncio.Event().wait
     host.keeper_problem = "the keeper has not been contacted yet"
-    daemon._office.wanted.return_value = True
+    daemon._active_lock.wanted.return_value = True
     while host.start.await_count < 2:
         await asyncio.sleep(0.001)
-    assert daemon._not_ready() is None
+    assert daemon._readiness_problem() is None
 
 
 async def test_handover_waits_for_running_resize(tmp_path: Path) -> None:

@@ -12,9 +12,9 @@ import pytest
 from curve_storage.config import load
 from curve_storage.errors import ConfigError, Corruption, Fenced, Internal, InUse
 from curve_storage.system import mirrored_file
-from curve_storage.volumehost.block.orphans import volume_of
+from curve_storage.volumehost.block.orphans import volume_id_from_mount_point
 from curve_storage.volumehost.config import VolumeHostConfig
-from curve_storage.volumehost.host import kernel_resends
+from curve_storage.volumehost.host import kernel_supports_resend
 from curve_storage.volumehost.ipc.client import decode_error, encode_error
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
 from curve_storage.volumehost.volume_process import parse_arguments
@@ -81,9 +81,9 @@ def test_any_flipped_bit_of_a_state_is_repaired_from_its_copy(tmp_path: Path, mo
     path = tmp_path / "7" / "state.json"
     good = path.read_bytes()
     for bit in range(8 * len(good)):
-        rotten = bytearray(good)
-        rotten[bit // 8] ^= 1 << bit % 8
-        path.write_bytes(rotten)
+        corrupted = bytearray(good)
+        corrupted[bit // 8] ^= 1 << bit % 8
+        path.write_bytes(corrupted)
         assert store.load(7) == STATE
         assert path.read_bytes() == good
 
@@ -92,9 +92,9 @@ def test_control_sockets_are_listed_newest_first_and_removed(tmp_path: Path) -> 
     store = StateStore(tmp_path)
     store.save(STATE)
     for generation in (2, 11, 9):
-        (store.folder(7) / f"control.{generation}").touch()
+        (store.directory(7) / f"control.{generation}").touch()
     store.mount_point(7).mkdir()
-    assert [path.name for path in store.controls(7)] == ["control.11", "control.9", "control.2"]
+    assert [path.name for path in store.control_sockets(7)] == ["control.11", "control.9", "control.2"]
     store.remove(7)
     store.remove(7)
     assert list(tmp_path.iterdir()) == []
@@ -115,14 +115,14 @@ def test_data_process_errors_keep_type_and_fields_across_ipc() -> None:
     ],
 )  # fmt: skip
 def test_only_paths_under_volume_root_are_recognized(path: str, found: int | None) -> None:
-    assert volume_of(Path(path), Path("/r/volumes")) == found
+    assert volume_id_from_mount_point(Path(path), Path("/r/volumes")) == found
 
 
 @pytest.mark.parametrize(
     ("release", "resends"), [("6.9.0", True), ("6.8.12-generic", False), ("7.0.0-rc1", True), ("5.15.0-1-amd64", False)]
 )
 def test_fuse_resend_support_is_detected_from_kernel_release(release: str, resends: bool) -> None:
-    assert kernel_resends(release) is resends
+    assert kernel_supports_resend(release) is resends
 
 
 def test_configuration(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from curve_storage.errors import ChunkNotExist, NotLeader, Unauthenticated, Unavailable, Unimplemented
 from curve_storage.units import MiB
-from curve_storage.wire.channel import Answer, Channel, ChannelPool, Reply
+from curve_storage.wire.channel import Channel, ChannelPool, Reply, ReplyCallback
 from curve_storage.wire.frame import KNOWN_LIMITS
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Request, Server
@@ -57,7 +57,7 @@ async def test_reply_callback_runs_once_and_its_exceptions_are_isolated() -> Non
         raise RuntimeError("a mistake of the caller's")
 
     def begin(channel: Channel, meta: bytes, ended: object) -> None:
-        channel.begin(MessageType.CHUNK_READ, meta, b"", timeout=30, answer=Answer(ended))  # type: ignore[arg-type]
+        channel.begin(MessageType.CHUNK_READ, meta, b"", timeout=30, outcome=ReplyCallback(ended))  # type: ignore[arg-type]
 
     async with connected(server) as channel:
         begin(channel, b"1", fails)
@@ -73,7 +73,7 @@ def test_completed_call_releases_its_callback() -> None:
 
     class Call:
         def __init__(self) -> None:
-            self.answer = Answer(self.ended)
+            self.answer = ReplyCallback(self.ended)
 
         def ended(self, reply: Reply | None, error: BaseException | None) -> None:
             pass

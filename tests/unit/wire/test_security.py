@@ -21,7 +21,7 @@ from curve_storage.wire.channel import Channel, ChannelPool
 from curve_storage.wire.frame import encode
 from curve_storage.wire.messages import MessageType
 from curve_storage.wire.server import Server
-from curve_storage.wire.token import CLUSTER_SCOPE, VOLUME, Identity, Keyring, TokenVerifier, scope, volume_scope
+from curve_storage.wire.token import CLUSTER_SCOPE, VOLUME, Keyring, TokenClaims, TokenVerifier, scope, volume_scope
 from tests.support.certificates import Authority
 
 INFO, BATCH, PING = MessageType.CHUNK_INFO, MessageType.FENCE, MessageType.PING
@@ -110,7 +110,7 @@ async def test_token_expires_and_is_renewed_on_an_open_connection() -> None:
         await pool.close()
 
 
-class SetWrong(ManualClock):
+class SkewedClock(ManualClock):
     """A clock whose wall time is `ahead` seconds wrong."""
 
     ahead = 0.0
@@ -122,7 +122,7 @@ class SetWrong(ManualClock):
 @pytest.mark.parametrize("wrong_at_hello", [False, True])
 async def test_token_rejected_during_clock_skew_is_accepted_afterwards(wrong_at_hello: bool) -> None:
     """The peer considers its token valid, so it would otherwise be rejected until its next renewal."""
-    clock = SetWrong()
+    clock = SkewedClock()
     keyring = Keyring.generate()
     token = keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=clock.wall() + 3600)
     posted: list[int] = []
@@ -179,7 +179,7 @@ def test_verifier_accepts_only_valid_tokens() -> None:
     verifier = TokenVerifier(keyring, clock)
     token = keyring.sign(volume_scope(9), epoch=4, rights="r", expires=clock.wall() + 10)
     identity = verifier.verify(token)
-    assert identity == Identity("volume", 9, 4, "r", clock.wall() + 10)
+    assert identity == TokenClaims("volume", 9, 4, "r", clock.wall() + 10)
     assert not identity.cluster
     for position in range(len(token)):
         damaged = bytearray(token)
@@ -194,15 +194,15 @@ def test_verifier_accepts_only_valid_tokens() -> None:
 
 
 def test_identity_check_enforces_volume_epoch_and_access_mode() -> None:
-    reader = Identity(VOLUME, 9, 4, "r", 0.0)
-    writer = Identity(VOLUME, 9, 4, "rw", 0.0)
-    other = Identity("filesystem", 9, 4, "rw", 0.0)
+    reader = TokenClaims(VOLUME, 9, 4, "r", 0.0)
+    writer = TokenClaims(VOLUME, 9, 4, "rw", 0.0)
+    other = TokenClaims("filesystem", 9, 4, "rw", 0.0)
     reader.check(VOLUME, 9, write=False)
     writer.check(VOLUME, 9, write=True, epoch=4)
     for identity, volume, epoch in ((reader, 9, 4), (writer, 8, 4), (writer, 9, 5), (other, 9, 4)):
         with pytest.raises(PermissionDenied):
             identity.check(VOLUME, volume, write=True, epoch=epoch)
-    Identity(CLUSTER_SCOPE, 0, 0, "rw", 0.0).check(VOLUME, 1234, write=True, epoch=9)
+    TokenClaims(CLUSTER_SCOPE, 0, 0, "rw", 0.0).check(VOLUME, 1234, write=True, epoch=9)
 
 
 def test_keyring_file_is_reloaded_after_key_rotation(tmp_path: Path) -> None:

@@ -14,28 +14,28 @@ from curve_operator import names
 from curve_operator.clients import etcd
 from curve_operator.clients.mds import POOL_TIMEOUT, TIMEOUT, MdsConnection
 from curve_operator.controllers.cluster.secrets import authority_data
-from curve_operator.kube.client import Kube
+from curve_operator.kube.client import KubeClient
 from curve_operator.kube.secrets import encode
 from curve_operator.model.actions import (
     Action,
+    AnnotateClaim,
     Apply,
     ChangeEtcd,
     ConfirmDeletion,
     CreatePool,
     Delete,
-    Disown,
     IssueCertificate,
-    MarkClaim,
     Plan,
     RaiseFeatureLevel,
+    RemoveOwners,
     Scale,
     SetAdminState,
     SetFinalizers,
     StoreAuthority,
     StoreKeyring,
 )
-from curve_operator.model.observed import Observed
-from curve_operator.model.settings import Settings
+from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
 from curve_operator.planning import manifests
@@ -52,8 +52,13 @@ _ADMIN_STATES = {
 }
 
 
-async def act(
-    kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, plan: Plan, now: datetime
+async def apply_plan(
+    kube: KubeClient,
+    mds: MdsConnection,
+    settings: ClusterSettings,
+    observed: ObservedCluster,
+    plan: Plan,
+    now: datetime,
 ) -> tuple[list[str], bool]:
     """Apply the plan's actions, unless the resource has been deleted since it was read.
 
@@ -69,37 +74,37 @@ async def act(
             )
             return [], True
     errors = []
-    different = False
+    changed = False
     for action in plan.actions:
         log.info(
             "applying an action",
             cluster=f"{settings.namespace}/{settings.name}",
-            action=_title(action),
+            action=_describe(action),
             reason=action.reason,
         )
         try:
-            different |= await _do(kube, mds, settings, observed, action, now)
+            changed |= await _apply_action(kube, mds, settings, observed, action, now)
         except CurveError as error:
             log.warning(
-                "failed to apply an action; the next reconcile retries it", action=_title(action), error=str(error)
+                "failed to apply an action; the next reconcile retries it", action=_describe(action), error=str(error)
             )
-            errors.append(f"{_title(action)}: {error}")
+            errors.append(f"{_describe(action)}: {error}")
             if isinstance(action, SetFinalizers):
                 # The resource may be gone, and objects created for it now would never be deleted.
                 break
-    return errors, different
+    return errors, changed
 
 
-def _title(action: Action) -> str:
+def _describe(action: Action) -> str:
     """Return a short description of the action for logs and error messages."""
     match action:
         case Apply(manifest=manifest):
             return f"apply {manifest['kind']} {manifest['metadata']['name']}"
         case Delete(kind=kind, name=name):
             return f"delete {kind} {name}"
-        case MarkClaim(name=name):
+        case AnnotateClaim(name=name):
             return f"annotate PersistentVolumeClaim {name}"
-        case Disown(kind=kind, name=name):
+        case RemoveOwners(kind=kind, name=name):
             return f"keep {kind} {name} from garbage collection"
         case ConfirmDeletion():
             return "confirm the deletion"
@@ -115,27 +120,34 @@ def _title(action: Action) -> str:
             return f"create pool {name}"
         case RaiseFeatureLevel():
             return "raise the feature level"
-        case SetAdminState(id=number, state=state, workload=workload):
-            return f"set daemon ID {number} of {workload} to {state}" if state else f"annotate StatefulSet {workload}"
+        case SetAdminState(id=daemon_id, state=state, workload=workload):
+            return (
+                f"set daemon ID {daemon_id} of {workload} to {state}" if state else f"annotate StatefulSet {workload}"
+            )
         case ChangeEtcd(step=step, member=member):
             return f"{step} etcd member {member}"
         case SetFinalizers():
             return "set finalizers"
 
 
-async def _do(
-    kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, action: Action, now: datetime
+async def _apply_action(
+    kube: KubeClient,
+    mds: MdsConnection,
+    settings: ClusterSettings,
+    observed: ObservedCluster,
+    action: Action,
+    now: datetime,
 ) -> bool:
     """Apply one action and return whether it changed anything."""
     match action:
         case Apply(manifest=manifest):
             before = observed.get(manifest["kind"], manifest["metadata"]["name"]) or {}
             after = await kube.apply(dict(manifest), names.FIELD_MANAGER)
-            return _version(before) != _version(after)
+            return _resource_version(before) != _resource_version(after)
         case Delete(api=api, kind=kind, name=name, version=version):
             await kube.delete(api, kind, name, settings.namespace, version=version)
-        case Disown(api=api, kind=kind, name=name, owners=owners):
-            await kube.disown(api, kind, name, settings.namespace, owners, names.KEEP)
+        case RemoveOwners(api=api, kind=kind, name=name, owners=owners):
+            await kube.remove_owners(api, kind, name, settings.namespace, owners, names.ARGOCD_ANNOTATIONS)
         case ConfirmDeletion():
             # Include the UID, so that a recreated resource of the same name is not confirmed by mistake.
             mark = {"metadata": {"uid": settings.uid, "annotations": {names.ANNOTATION_CONFIRM: settings.name}}}
@@ -145,7 +157,7 @@ async def _do(
             await kube.patch("apps/v1", "StatefulSet", name, settings.namespace, scale)
         case StoreAuthority(authority=authority):
             values = authority_data(authority or tls.new_authority(action.secret or settings.name, now, action.retired))
-            await _secret(kube, settings, action.secret or settings.ca_secret, "ca", values)
+            await _write_secret(kube, settings, action.secret or settings.ca_secret, "ca", values)
         case IssueCertificate():
             if action.keep is None:
                 pair = tls.issue(action.authority, action.common_name, list(action.sans), now)
@@ -153,7 +165,7 @@ async def _do(
                 pair = tls.KeyPair(*action.keep)
             values = {"ca.crt": action.authority.bundle(), "tls.crt": pair.cert, "tls.key": pair.key}
             values = {key: value for key, value in values.items() if value}
-            await _secret(kube, settings, action.secret, action.component, values)
+            await _write_secret(kube, settings, action.secret, action.component, values)
         case StoreKeyring(document=document, history=history):
             if not document:
                 ring = keyring.generate(now, secrets.token_bytes)
@@ -162,7 +174,7 @@ async def _do(
                 ring, _ = keyring.rotate(ring, now, secrets.token_bytes)
             values = {"keyring.json": ring.document()}
             annotations = {names.ANNOTATION_KEYRING: ring.history()}
-            await _secret(kube, settings, settings.keyring_secret, "keyring", values, annotations)
+            await _write_secret(kube, settings, settings.keyring_secret, "keyring", values, annotations)
         case CreatePool():
             secret = observed.get("Secret", settings.client_secret)
             client = await mds.client(settings, secret)
@@ -185,14 +197,14 @@ async def _do(
         case SetAdminState():
             await _set_admin_state(kube, mds, settings, observed, action)
         case ChangeEtcd():
-            return await etcd.change(settings, observed, action)
+            return await etcd.apply_change(settings, observed, action)
         case SetFinalizers(finalizers=finalizers):
             await kube.set_finalizers(settings.kind, observed.resource["metadata"], finalizers)
     return True
 
 
 async def _set_admin_state(
-    kube: Kube, mds: MdsConnection, settings: Settings, observed: Observed, action: SetAdminState
+    kube: KubeClient, mds: MdsConnection, settings: ClusterSettings, observed: ObservedCluster, action: SetAdminState
 ) -> None:
     """Change a daemon's administrative state in the MDS and update the drain annotation.
 
@@ -200,29 +212,29 @@ async def _set_admin_state(
     a drain that the operator started can still be recognized as its own.
     """
 
-    async def note() -> None:
+    async def annotate() -> None:
         if action.drained is not None:
             annotations = {names.ANNOTATION_DRAINED: ",".join(map(str, action.drained)) or None}
             patch = {"metadata": {"annotations": annotations}}
             await kube.patch("apps/v1", "StatefulSet", action.workload, settings.namespace, patch)
 
     if action.state == "draining":
-        await note()
+        await annotate()
     if action.state:
         client = await mds.client(settings, observed.get("Secret", settings.client_secret))
         request = pb.SetChunkServerStateRequest(chunkserver_id=action.id, admin=_ADMIN_STATES[action.state])
         await client.topology.SetChunkServerState(request, timeout=TIMEOUT)
     if action.state != "draining":
-        await note()
+        await annotate()
 
 
-def _version(item: Mapping[str, Any]) -> str:
+def _resource_version(item: Mapping[str, Any]) -> str:
     return str((item.get("metadata") or {}).get("resourceVersion", ""))
 
 
-async def _secret(
-    kube: Kube,
-    settings: Settings,
+async def _write_secret(
+    kube: KubeClient,
+    settings: ClusterSettings,
     name: str,
     component: str,
     values: dict[str, bytes],

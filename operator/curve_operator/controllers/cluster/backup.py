@@ -11,25 +11,25 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.api.backup import Backup
-from curve_operator.controllers.cluster.dependents import of_cluster
-from curve_operator.kube.client import Kube
-from curve_operator.model.actions import Delete, Finding, Plan
-from curve_operator.model.observed import Manifest, Observed, trouble
-from curve_operator.model.settings import Settings
+from curve_operator.controllers.cluster.dependents import is_in_cluster
+from curve_operator.kube.client import KubeClient
+from curve_operator.model.actions import ConditionUpdate, Delete, Plan
+from curve_operator.model.observed import Manifest, ObservedCluster, pod_failure
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests
-from curve_operator.planning.rollout import keep
+from curve_operator.planning.rollout import plan_objects
 
 COMPONENT = "backup"
 CONDITION = "BackedUp"
-FOLDER = "/backups"
+MOUNT_PATH = "/backups"
 _CREDENTIALS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 
 
-def _name(settings: Settings, verb: str) -> str:
+def _name(settings: ClusterSettings, verb: str) -> str:
     return f"{settings.name}-{verb}"
 
 
-async def with_claim(kube: Kube, settings: Settings, observed: Observed) -> Observed:
+async def check_backup_claim(kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster) -> ObservedCluster:
     """Return `observed` with `backup_claim_error` set if the backup PVC is missing or stored in this cluster."""
     name = settings.backup.volume_claim if settings.backup is not None else None
     if not name:
@@ -37,18 +37,18 @@ async def with_claim(kube: Kube, settings: Settings, observed: Observed) -> Obse
     claim = await kube.get("v1", "PersistentVolumeClaim", name, settings.namespace)
     bound = claim["spec"].get("volumeName") if claim is not None else ""
     volume = await kube.get("v1", "PersistentVolume", bound) if bound else None
-    why = ""
+    cause = ""
     if claim is None:
-        why = f"PersistentVolumeClaim {name} does not exist: create it, or correct etcd.backup.volumeClaim"
-    elif volume is not None and of_cluster(volume, observed.cluster_id):
-        why = (
+        cause = f"PersistentVolumeClaim {name} does not exist: create it, or correct etcd.backup.volumeClaim"
+    elif volume is not None and is_in_cluster(volume, observed.cluster_id):
+        cause = (
             f"PersistentVolumeClaim {name} is stored in the cluster that it backs up, so the backups would be "
             "unreadable after a failure. Use other storage for etcd.backup"
         )
-    return replace(observed, backup_claim=why)
+    return replace(observed, backup_claim_error=cause)
 
 
-def plan_backups(settings: Settings, observed: Observed, plan: Plan) -> None:
+def plan_backups(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> None:
     """Plan the backup and restore CronJobs, or their deletion, and set the BackedUp condition."""
     backup = settings.backup
     if backup is None:
@@ -57,53 +57,53 @@ def plan_backups(settings: Settings, observed: Observed, plan: Plan) -> None:
                 plan.add(Delete("batch/v1", "CronJob", name, "etcd.backup was removed; existing backups are kept"))
         return
     # There is nothing to back up until the pool exists.
-    waits = not observed.status.get("poolCreated")
-    whose = [f"--cluster={observed.cluster_id}"] if observed.cluster_id and not waits else []
+    suspended = not observed.status.get("poolCreated")
+    cluster_option = [f"--cluster={observed.cluster_id}"] if observed.cluster_id and not suspended else []
     jobs = [
-        _cron_job(settings, backup, "backup", "--keep", str(backup.keep), suspend=waits),
-        _cron_job(settings, backup, "restore", *whose, suspend=True),
+        _cron_job(settings, backup, "backup", "--keep", str(backup.keep), suspend=suspended),
+        _cron_job(settings, backup, "restore", *cluster_option, suspend=True),
     ]
-    keep(plan, jobs, observed.get)
-    plan.findings.append(_finding(settings, observed))
+    plan_objects(plan, jobs, observed.get)
+    plan.conditions.append(_backup_condition(settings, observed))
 
 
-def last_success(settings: Settings, observed: Observed) -> str:
+def last_success(settings: ClusterSettings, observed: ObservedCluster) -> str:
     """Return the time of the last successful backup, or "" if there is none."""
     status = (observed.get("CronJob", _name(settings, "backup")) or {}).get("status") or {}
     return str(status.get("lastSuccessfulTime") or "")
 
 
-def _finding(settings: Settings, observed: Observed) -> Finding:
+def _backup_condition(settings: ClusterSettings, observed: ObservedCluster) -> ConditionUpdate:
     """Return the BackedUp condition, based on the backup PVC and the most recent finished Job."""
     name, last = _name(settings, "backup"), last_success(settings, observed)
-    if observed.backup_claim:
-        return Finding(CONDITION, False, "BadClaim", observed.backup_claim)
-    mine = [job for (kind, _), job in observed.objects.items() if kind == "Job" and _owned(job, name)]
-    for job in sorted(mine, key=lambda job: str(job["metadata"].get("creationTimestamp")), reverse=True):
+    if observed.backup_claim_error:
+        return ConditionUpdate(CONDITION, False, "BadClaim", observed.backup_claim_error)
+    jobs_of_cron_job = [job for (kind, _), job in observed.objects.items() if kind == "Job" and _is_owned_by(job, name)]
+    for job in sorted(jobs_of_cron_job, key=lambda job: str(job["metadata"].get("creationTimestamp")), reverse=True):
         ends = {c["type"]: c for c in (job.get("status") or {}).get("conditions") or () if c["status"] == "True"}
         if "Complete" in ends:
             break
         if "Failed" in ends and str(ends["Failed"].get("lastTransitionTime") or "") >= last:
-            said = (trouble(pod) for pod in observed.pods if _owned(pod, job["metadata"]["name"]))
-            why = next(filter(None, said), "") or ends["Failed"].get("message") or "no reason was reported"
+            errors = (pod_failure(pod) for pod in observed.pods if _is_owned_by(pod, job["metadata"]["name"]))
+            cause = next(filter(None, errors), "") or ends["Failed"].get("message") or "no reason was reported"
             since = f"the last successful backup was at {last}" if last else "there is no earlier backup"
-            text = f"the metadata backup failed; {since}. Job {job['metadata']['name']}: {why}"
-            return Finding(CONDITION, False, "JobFailed", text)
+            text = f"the metadata backup failed; {since}. Job {job['metadata']['name']}: {cause}"
+            return ConditionUpdate(CONDITION, False, "JobFailed", text)
     if not last:
-        return Finding(CONDITION, None, "NoBackupYet", "the first backup has not run yet")
-    return Finding(CONDITION, True, "Succeeded", f"the last successful backup was at {last}")
+        return ConditionUpdate(CONDITION, None, "NoBackupYet", "the first backup has not run yet")
+    return ConditionUpdate(CONDITION, True, "Succeeded", f"the last successful backup was at {last}")
 
 
-def _owned(item: Manifest, owner: str) -> bool:
+def _is_owned_by(item: Manifest, owner: str) -> bool:
     return any(each.get("name") == owner for each in item["metadata"].get("ownerReferences") or ())
 
 
-def _cron_job(settings: Settings, backup: Backup, verb: str, *more: str, suspend: bool) -> dict[str, Any]:
-    place, env = [f"{FOLDER}/"], []
+def _cron_job(settings: ClusterSettings, backup: Backup, verb: str, *more: str, suspend: bool) -> dict[str, Any]:
+    location, env = [f"{MOUNT_PATH}/"], []
     if (s3 := backup.s3) is not None:
-        place = ["/".join(filter(None, (f"s3://{s3.bucket}", (s3.path or "").strip("/")))) + "/"]
-        place += [f"--{key}={value}" for key, value in (("endpoint", s3.endpoint), ("region", s3.region)) if value]
-        place += [f"--s3-option={key}={value}" for key, value in s3.connection_options().items()]
+        location = ["/".join(filter(None, (f"s3://{s3.bucket}", (s3.path or "").strip("/")))) + "/"]
+        location += [f"--{key}={value}" for key, value in (("endpoint", s3.endpoint), ("region", s3.region)) if value]
+        location += [f"--s3-option={key}={value}" for key, value in s3.connection_options().items()]
         if s3.secret_ref is not None:
             secret = s3.secret_ref.name
             env = [{"name": key, "valueFrom": {"secretKeyRef": {"name": secret, "key": key}}} for key in _CREDENTIALS]
@@ -121,9 +121,9 @@ def _cron_job(settings: Settings, backup: Backup, verb: str, *more: str, suspend
         retries=2 if verb == "backup" else 0,
         pods=settings.mds.pods,
         image=settings.image,
-        command=["curve", "metadata", verb, *place, *more],
+        command=["curve", "metadata", verb, *location, *more],
         env=env,
         claim="" if s3 is not None else backup.volume_claim,
-        folder=FOLDER,
+        folder=MOUNT_PATH,
         sources=sources,
     )

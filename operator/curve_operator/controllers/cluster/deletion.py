@@ -6,24 +6,33 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from curve_operator import names
-from curve_operator.components import ROLES, etcd
+from curve_operator.components import COMPONENTS, etcd
 from curve_operator.disk_setup.main import ETCD_SERVICE
 from curve_operator.etcd import member_list
-from curve_operator.model.actions import Apply, ConfirmDeletion, Delete, Disown, Finding, Plan, Scale, SetFinalizers
-from curve_operator.model.observed import Observed, component_of, host_path, moment
-from curve_operator.model.settings import Settings
+from curve_operator.model.actions import (
+    Apply,
+    ConditionUpdate,
+    ConfirmDeletion,
+    Delete,
+    Plan,
+    RemoveOwners,
+    Scale,
+    SetFinalizers,
+)
+from curve_operator.model.observed import ObservedCluster, component_of, host_path, parse_time
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests
 
-WIPE_DEADLINE = 300
+WIPE_DEADLINE_SECONDS = 300
 """The deadline of a wipe Job, in seconds."""
-STORE_PATIENCE = timedelta(minutes=3)
+STORE_UNMOUNT_TIMEOUT = timedelta(minutes=3)
 """How long a confirmed deletion waits for object stores to unmount. Unmounting hangs once the cluster is gone."""
 
 
-def plan_blocked(settings: Settings, found: list[str], plan: Plan) -> None:
+def plan_blocked(settings: ClusterSettings, found: list[str], plan: Plan) -> None:
     """Set the DeletionBlocked condition, with the command that forces the deletion."""
-    plan.findings.append(
-        Finding(
+    plan.conditions.append(
+        ConditionUpdate(
             "DeletionBlocked",
             True,
             "VolumesExist",
@@ -36,7 +45,7 @@ def plan_blocked(settings: Settings, found: list[str], plan: Plan) -> None:
     plan.waiting.insert(0, found[0])
 
 
-def plan_filesystems(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> bool:
+def plan_filesystems(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> bool:
     """Delete empty file systems first, while the cluster still serves their object stores.
 
     File systems that hold data are kept even if the deletion is confirmed, like the PVCs of other volumes.
@@ -44,11 +53,11 @@ def plan_filesystems(settings: Settings, observed: Observed, now: datetime, plan
     Returns:
         True if the teardown must wait for file systems or their stores.
     """
-    going = [item for item in observed.filesystems if not item.in_use]
+    empty_filesystems = [item for item in observed.filesystems if not item.in_use]
     leaving = [store.volume for store in observed.stores if store.leaving and not store.stranded]
-    waited = now - moment(observed.resource["metadata"]["deletionTimestamp"])
-    if (going or leaving) and not (settings.confirm_deletion and waited > STORE_PATIENCE):
-        for item in going:
+    waited = now - parse_time(observed.resource["metadata"]["deletionTimestamp"])
+    if (empty_filesystems or leaving) and not (settings.confirm_deletion and waited > STORE_UNMOUNT_TIMEOUT):
+        for item in empty_filesystems:
             if not item.deleting:
                 plan.add(
                     Delete(
@@ -58,22 +67,22 @@ def plan_filesystems(settings: Settings, observed: Observed, now: datetime, plan
                         "the file system is empty and its cluster is being deleted",
                     )
                 )
-        if going:
-            plan.wait(f"file systems to be deleted: {names.some([item.name for item in going])}")
+        if empty_filesystems:
+            plan.wait_for(f"file systems to be deleted: {names.abbreviate([item.name for item in empty_filesystems])}")
         else:
-            plan.wait(f"the CSI driver to delete the object store PersistentVolume {names.some(leaving)}")
+            plan.wait_for(f"the CSI driver to delete the object store PersistentVolume {names.abbreviate(leaving)}")
         return True
-    left = [store.volume for store in observed.stores if store.leaving]
-    if left:
+    remaining = [store.volume for store in observed.stores if store.leaving]
+    if remaining:
         text = (
-            f"object store PersistentVolume {names.some(left)} was not removed by its CSI driver: delete its pod "
+            f"object store PersistentVolume {names.abbreviate(remaining)} was not removed by its CSI driver: delete its pod "
             "with --force, remove the volume's finalizers, and restart the node that had it mounted"
         )
-        plan.findings.append(Finding("DataRemoved", False, "StoreLeft", text))
+        plan.conditions.append(ConditionUpdate("DataRemoved", False, "StoreLeft", text))
     return False
 
 
-def plan_disowning(observed: Observed, plan: Plan) -> None:
+def plan_owner_removal(observed: ObservedCluster, plan: Plan) -> None:
     """Remove the owner references that earlier releases set on the cluster's objects.
 
     With them, a foreground deletion of the resource would delete the objects immediately, despite the finalizer.
@@ -82,10 +91,10 @@ def plan_disowning(observed: Observed, plan: Plan) -> None:
         references = item["metadata"].get("ownerReferences") or ()
         owners = tuple(str(each["uid"]) for each in references if each.get("kind") == names.KIND)
         if owners and kind != "Job":
-            plan.add(Disown(item["apiVersion"], kind, name, owners, "only the operator may delete this object"))
+            plan.add(RemoveOwners(item["apiVersion"], kind, name, owners, "only the operator may delete this object"))
 
 
-def plan_teardown(settings: Settings, observed: Observed, plan: Plan) -> None:
+def plan_teardown(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> None:
     """Delete the cluster's objects and then remove the finalizer.
 
     If the data is to be wiped, first stop the daemons and run the wipe Jobs.
@@ -102,7 +111,7 @@ def plan_teardown(settings: Settings, observed: Observed, plan: Plan) -> None:
                 plan.add(Scale(name, 0, "the cluster is being deleted"))
         running = running_pods(observed)
         if running:
-            plan.wait(f"pods to terminate: {names.some(running)}")
+            plan.wait_for(f"pods to terminate: {names.abbreviate(running)}")
             return
         for name in observed.claims:
             plan.add(
@@ -110,26 +119,26 @@ def plan_teardown(settings: Settings, observed: Observed, plan: Plan) -> None:
                     "v1", "PersistentVolumeClaim", name, "cleanupConfirm requests that the cluster's data be deleted"
                 )
             )
-        waiting = _wipe(settings, observed, plan)
+        waiting = _plan_wipe(settings, observed, plan)
         if observed.claims:
-            plan.wait(f"the etcd PersistentVolumeClaims to be deleted: {names.some(observed.claims)}")
+            plan.wait_for(f"the etcd PersistentVolumeClaims to be deleted: {names.abbreviate(observed.claims)}")
             return
         if waiting:
-            plan.wait(f"the cluster's data to be wiped on {', '.join(waiting)}")
+            plan.wait_for(f"the cluster's data to be wiped on {', '.join(waiting)}")
             return
-    left = [(kind, name) for kind, name in observed.objects if kind != "Job"]
-    for kind, name in sorted(left, key=lambda each: (each[0] != "StatefulSet", *each)):
+    remaining = [(kind, name) for kind, name in observed.objects if kind != "Job"]
+    for kind, name in sorted(remaining, key=lambda each: (each[0] != "StatefulSet", *each)):
         plan.add(Delete(observed.objects[kind, name]["apiVersion"], kind, name, "the cluster is being deleted"))
-    if left:
-        plan.wait("the cluster's Kubernetes objects to be deleted")
+    if remaining:
+        plan.wait_for("the cluster's Kubernetes objects to be deleted")
         return
     rest = tuple(name for name in observed.finalizers if name != names.FINALIZER)
     plan.add(SetFinalizers(rest, "all objects of the cluster have been deleted"))
 
 
-def running_pods(observed: Observed) -> tuple[str, ...]:
+def running_pods(observed: ObservedCluster) -> tuple[str, ...]:
     """Return the names of the daemon pods that may still write. Pods on unreachable nodes are ignored."""
-    ready = _ready(observed)
+    ready = _ready_nodes(observed)
     return tuple(
         pod["metadata"]["name"]
         for pod in observed.pods
@@ -139,18 +148,18 @@ def running_pods(observed: Observed) -> tuple[str, ...]:
     )
 
 
-def _wipe(settings: Settings, observed: Observed, plan: Plan) -> list[str]:
+def _plan_wipe(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> list[str]:
     """Plan the wipe Jobs and return the nodes whose Job has not finished.
 
     Data that could not be wiped does not block the deletion. It is reported once all Jobs have finished.
     """
     waiting = []
     remains = []
-    for wanted in wipe_jobs(settings, observed):
-        name, node = wanted["metadata"]["name"], wanted["metadata"]["annotations"][names.ANNOTATION_NODE]
+    for manifest in wipe_jobs(settings, observed):
+        name, node = manifest["metadata"]["name"], manifest["metadata"]["annotations"][names.ANNOTATION_NODE]
         job = observed.get("Job", name)
         if job is None:
-            plan.add(Apply(wanted, f"cleanupConfirm requests that the cluster's data on {node} be wiped"))
+            plan.add(Apply(manifest, f"cleanupConfirm requests that the cluster's data on {node} be wiped"))
             waiting.append(node)
             continue
         ended = {
@@ -163,56 +172,56 @@ def _wipe(settings: Settings, observed: Observed, plan: Plan) -> list[str]:
         elif "Complete" not in ended:
             waiting.append(node)
     reason = "JobFailed" if remains else "NodeNotReady"
-    found = _places(settings, observed)
-    for node in sorted(found.keys() - _ready(observed)):
+    found = _data_paths(settings, observed)
+    for node in sorted(found.keys() - _ready_nodes(observed)):
         paths = ", ".join(path for _, path in found[node])
         remains.append(f"data remains on {node}, which is not ready: erase {paths} on that node manually")
     if remains and not waiting:
-        plan.findings.append(Finding("DataRemoved", False, reason, "; ".join(remains)))
+        plan.conditions.append(ConditionUpdate("DataRemoved", False, reason, "; ".join(remains)))
     return waiting
 
 
-def _ready(observed: Observed) -> set[str]:
+def _ready_nodes(observed: ObservedCluster) -> set[str]:
     return {node.name for node in observed.nodes if node.ready}
 
 
-def _places(settings: Settings, observed: Observed) -> dict[str, list[tuple[str, str]]]:
+def _data_paths(settings: ClusterSettings, observed: ObservedCluster) -> dict[str, list[tuple[str, str]]]:
     """Return, for each node, the (`disk wipe` option, path) pairs of the cluster's data on it."""
     found: dict[str, list[tuple[str, str]]] = {}
-    for role in reversed(ROLES):
+    for role in reversed(COMPONENTS):
         for item in observed.workloads(role.NAME):
             place = host_path(item)
             if place is not None:
                 node, path = place
-                found.setdefault(node, []).append(("--device" if path.startswith("/dev/") else role.WIPE, path))
-    for each in member_list.recalled(settings, observed).former:
+                found.setdefault(node, []).append(("--device" if path.startswith("/dev/") else role.WIPE_OPTION, path))
+    for each in member_list.load_or_rebuild(settings, observed).former:
         if each.node and observed.get("StatefulSet", each.name) is None:
             found.setdefault(each.node, []).append((etcd.WIPE, member_list.directory(settings, each.name)))
     return found
 
 
-def wipe_jobs(settings: Settings, observed: Observed) -> list[dict[str, Any]]:
+def wipe_jobs(settings: ClusterSettings, observed: ObservedCluster) -> list[dict[str, Any]]:
     """Return one wipe Job for each ready node on which the cluster's daemons stored data.
 
     Paths that the spec requested but no daemon used are excluded, because they may belong to another cluster. The Job
     removes only data that carries this cluster's marker and ID.
     """
-    found = _places(settings, observed)
+    found = _data_paths(settings, observed)
     return [
         wipe_job(settings, observed, node, found[node], f"{settings.name}-wipe-{names.short_hash(settings.uid + node)}")
-        for node in sorted(found.keys() & _ready(observed))
+        for node in sorted(found.keys() & _ready_nodes(observed))
     ]
 
 
 def wipe_job(
-    settings: Settings, observed: Observed, node: str, places: list[tuple[str, str]], name: str
+    settings: ClusterSettings, observed: ObservedCluster, node: str, targets: list[tuple[str, str]], name: str
 ) -> dict[str, Any]:
     """Return a Job that wipes the given (`disk wipe` option, path) pairs on one node."""
     mounts: list[dict[str, Any]] = []
     volumes: list[dict[str, Any]] = []
     command = ["curve-operator", "disk", "wipe", "--cluster", settings.uid, "--cluster-id", observed.cluster_id]
     disks = False
-    for index, (option, path) in enumerate(places):
+    for index, (option, path) in enumerate(targets):
         if option == "--device":
             disks = True
             command += [option, path]
@@ -228,7 +237,7 @@ def wipe_job(
 
 
 def _job(
-    settings: Settings,
+    settings: ClusterSettings,
     name: str,
     node: str,
     command: list[str],
@@ -247,7 +256,7 @@ def _job(
             {"name": ETCD_SERVICE, "value": f"{settings.etcd_service}.{settings.namespace}.svc"},
         ],
         "volumeMounts": mounts,
-        "securityContext": {"privileged": True} if privileged else manifests.OWNER_OF_FILES,
+        "securityContext": {"privileged": True} if privileged else manifests.HOST_PATH_SECURITY_CONTEXT,
     }
     manifest = {
         "apiVersion": "batch/v1",
@@ -259,7 +268,7 @@ def _job(
         },
         "spec": {
             "backoffLimit": 2,
-            "activeDeadlineSeconds": WIPE_DEADLINE,
+            "activeDeadlineSeconds": WIPE_DEADLINE_SECONDS,
             "template": {
                 "metadata": {"labels": names.labels(settings.name, "wipe")},
                 "spec": {

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from curve_operator.model.observed import Observed
-from curve_operator.model.settings import Settings
-from curve_operator.names import some
+from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.settings import ClusterSettings
+from curve_operator.names import abbreviate
 
 
-def _persistent_volumes(observed: Observed) -> list[str]:
+def _persistent_volumes(observed: ObservedCluster) -> list[str]:
     """Report the PersistentVolumes in this cluster, regardless of their CSI driver's name."""
     claims = observed.persistent_volumes
-    return [f"{len(claims)} PersistentVolume(s) use this cluster: {some(claims)}"] if claims else []
+    return [f"{len(claims)} PersistentVolume(s) use this cluster: {abbreviate(claims)}"] if claims else []
 
 
-def _volumes(observed: Observed) -> list[str]:
+def _volumes(observed: ObservedCluster) -> list[str]:
     """Report the volumes in the MDS, except object store volumes, unless PersistentVolumes already block."""
     mds = observed.mds
     if not mds.known:
@@ -31,10 +31,10 @@ def _volumes(observed: Observed) -> list[str]:
         for path in mds.volume_names
         if path.rpartition("/")[2] not in stores and path not in observed.store_volumes
     ]
-    return [f"{others} volume(s) exist: {some(named)}"]
+    return [f"{others} volume(s) exist: {abbreviate(named)}"]
 
 
-def _filesystems(observed: Observed) -> list[str]:
+def _filesystems(observed: ObservedCluster) -> list[str]:
     """Report the file systems that are in use. An empty CurveFilesystem is deleted with its cluster."""
     mds = observed.mds
     found = [f"file system {item.name} is in use: {item.in_use}" for item in observed.filesystems if item.in_use]
@@ -42,14 +42,14 @@ def _filesystems(observed: Observed) -> list[str]:
         found.append(f"cannot check for remaining file systems because the MDS is unreachable ({mds.error})")
     others = sorted(set(mds.filesystems) - {item.name for item in observed.filesystems})
     if others and not observed.persistent_volumes:
-        found.append(f"{len(others)} file system(s) without a CurveFilesystem exist: {some(others)}")
+        found.append(f"{len(others)} file system(s) without a CurveFilesystem exist: {abbreviate(others)}")
     return found
 
 
-BLOCKERS: tuple[Callable[[Observed], list[str]], ...] = (_persistent_volumes, _volumes, _filesystems)
+BLOCKERS: tuple[Callable[[ObservedCluster], list[str]], ...] = (_persistent_volumes, _volumes, _filesystems)
 
 
-def blockers(settings: Settings, observed: Observed) -> list[str]:
+def find_deletion_blockers(settings: ClusterSettings, observed: ObservedCluster) -> list[str]:
     """Return a message for everything that blocks the deletion. An empty list means that it may proceed."""
     if settings.confirm_deletion:
         return []

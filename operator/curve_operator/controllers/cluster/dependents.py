@@ -7,12 +7,12 @@ from dataclasses import replace
 from typing import Any
 
 from curve_operator import names
-from curve_operator.kube.client import Kube
-from curve_operator.model.observed import FilesystemView, Observed, StoreView
-from curve_operator.model.settings import Settings
+from curve_operator.kube.client import KubeClient
+from curve_operator.model.observed import FilesystemView, ObservedCluster, StoreView
+from curve_operator.model.settings import ClusterSettings
 
 
-def of_cluster(volume: Mapping[str, Any], cluster_id: str) -> bool:
+def is_in_cluster(volume: Mapping[str, Any], cluster_id: str) -> bool:
     """Return whether the PersistentVolume is stored in the cluster.
 
     The cluster ID is compared, because CSI drivers can be installed under any name.
@@ -22,7 +22,7 @@ def of_cluster(volume: Mapping[str, Any], cluster_id: str) -> bool:
     return bool(cluster_id) and (cluster_id in str(csi.get("volumeHandle", "")) or cluster_id in attributes.values())
 
 
-async def with_dependents(kube: Kube, settings: Settings, observed: Observed) -> Observed:
+async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster) -> ObservedCluster:
     """Return `observed` with the cluster's dependents. All PersistentVolumes are listed only during a deletion."""
     filesystems: list[FilesystemView] = []
     claims: list[Mapping[str, Any]] = []
@@ -33,7 +33,7 @@ async def with_dependents(kube: Kube, settings: Settings, observed: Observed) ->
                 in_use=str((item.get("status") or {}).get("inUse") or ""),
                 deleting=bool(item["metadata"].get("deletionTimestamp")),
             )
-            for item in await kube.list_known(names.FILESYSTEM_KIND, settings.namespace)
+            for item in await kube.list_custom(names.FILESYSTEM_KIND, settings.namespace)
             if item["spec"].get("clusterName") == settings.name
             and names.FILESYSTEM_FINALIZER in (item["metadata"].get("finalizers") or ())
         ]
@@ -44,18 +44,18 @@ async def with_dependents(kube: Kube, settings: Settings, observed: Observed) ->
     else:
         bound = [name for claim in claims if (name := claim["spec"].get("volumeName"))]
         volumes = [found for name in bound if (found := await kube.get("v1", "PersistentVolume", name))]
-    staying = {claim["metadata"]["name"] for claim in claims if not claim["metadata"].get("deletionTimestamp")}
+    live_claims = {claim["metadata"]["name"] for claim in claims if not claim["metadata"].get("deletionTimestamp")}
     kept = {names.store_claim(item.name) for item in filesystems}
     stores, others = [], []
     for volume in volumes:
-        if not of_cluster(volume, observed.cluster_id):
+        if not is_in_cluster(volume, observed.cluster_id):
             continue
         name, spec = volume["metadata"]["name"], volume["spec"]
         claim = spec.get("claimRef") or {}
         store = claim.get("namespace") == settings.namespace and claim["name"].startswith(names.store_claim(""))
-        if store and claim["name"] in staying and claim["name"] in kept:
+        if store and claim["name"] in live_claims and claim["name"] in kept:
             stores.append(StoreView(name))
-        elif store and spec.get("persistentVolumeReclaimPolicy") == "Delete" and await _is_going(kube, claim):
+        elif store and spec.get("persistentVolumeReclaimPolicy") == "Delete" and await _is_claim_deleted(kube, claim):
             driver = await kube.get("storage.k8s.io/v1", "CSIDriver", spec["csi"]["driver"])
             stores.append(StoreView(name, leaving=True, stranded=driver is None))
         else:
@@ -65,7 +65,7 @@ async def with_dependents(kube: Kube, settings: Settings, observed: Observed) ->
     )
 
 
-async def _is_going(kube: Kube, reference: Mapping[str, Any]) -> bool:
+async def _is_claim_deleted(kube: KubeClient, reference: Mapping[str, Any]) -> bool:
     """Return whether the referenced PVC is gone or being deleted.
 
     The PVC is fetched by name, because one without this cluster's labels may belong to another cluster's file system.

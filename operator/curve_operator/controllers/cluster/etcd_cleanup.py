@@ -5,50 +5,50 @@ from __future__ import annotations
 from curve_operator.components import etcd
 from curve_operator.controllers.cluster.deletion import wipe_job
 from curve_operator.etcd import member_list as rosters
-from curve_operator.etcd.member_list import Roster
+from curve_operator.etcd.member_list import MemberList
 from curve_operator.model.actions import Apply, Delete, Plan, Scale
-from curve_operator.model.observed import Observed, component_of
-from curve_operator.model.settings import Settings
+from curve_operator.model.observed import ObservedCluster, component_of
+from curve_operator.model.settings import ClusterSettings
 
-RETRY = 3600
+WIPE_RETRY_SECONDS = 3600
 """Seconds after which a failed wipe Job is deleted, so that the next reconcile recreates it."""
 
 
-def plan_leftovers(settings: Settings, observed: Observed, roster: Roster, plan: Plan) -> None:
+def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, membership: MemberList, plan: Plan) -> None:
     """Plan the next cleanup step for each former member.
 
     A member is cleaned up only after the stored member list also records it as former, because later reconciles rely on
     that list. Its data is deleted only while etcd is complete and holds this cluster's metadata. Until then the data
     may be the last copy.
     """
-    before = {each.name for each in (rosters.stored(settings, observed) or Roster()).former}
+    before = {each.name for each in (rosters.load_stored(settings, observed) or MemberList()).former}
     ready = {node.name for node in observed.nodes if node.ready}
-    whole = len(roster.voters) >= settings.etcd.count and all(
-        one.name in observed.etcd.answers for one in roster.voters
+    complete = len(membership.voters) >= settings.etcd.count and all(
+        one.name in observed.etcd.statuses for one in membership.voters
     )
-    safe = whole and bool(observed.mds.pools)
-    for each in roster.former:
+    safe = complete and bool(observed.mds.pools)
+    for each in membership.former:
         if each.name not in before:
             continue
-        why, job = f"{each.name} is no longer an etcd member", rosters.wipe_job(each.name)
+        reason, job = f"{each.name} is no longer an etcd member", rosters.wipe_job_name(each.name)
         workload = observed.get("StatefulSet", each.name)
         if workload is not None and workload["spec"].get("replicas") != 0:
-            plan.add(Scale(each.name, 0, why))
+            plan.add(Scale(each.name, 0, reason))
         elif observed.pods_of(each.name):
             # The pod is probably on a failed node. Without its StatefulSet it would break the PodDisruptionBudget.
             continue
         elif workload is not None:
-            plan.add(Delete("apps/v1", "StatefulSet", each.name, why))
+            plan.add(Delete("apps/v1", "StatefulSet", each.name, reason))
         elif each.kept or not safe:
             continue
         elif not each.node:
-            plan.add(Delete("v1", "PersistentVolumeClaim", rosters.claim(each.name), why))
+            plan.add(Delete("v1", "PersistentVolumeClaim", rosters.claim_name(each.name), reason))
         elif each.node in ready and observed.get("Job", job) is None:
             places = [(etcd.WIPE, rosters.directory(settings, each.name))]
             manifest = wipe_job(settings, observed, each.node, places, job)
-            manifest["spec"]["ttlSecondsAfterFinished"] = RETRY
-            plan.add(Apply(manifest, why))
-    needed = {rosters.wipe_job(name) for name in (*before, *(each.name for each in roster.former))}
+            manifest["spec"]["ttlSecondsAfterFinished"] = WIPE_RETRY_SECONDS
+            plan.add(Apply(manifest, reason))
+    needed = {rosters.wipe_job_name(name) for name in (*before, *(each.name for each in membership.former))}
     for (kind, name), item in sorted(observed.objects.items()):
         ours = kind == "Job" and component_of(item) == "wipe" and name.startswith(f"{settings.etcd_service}-")
         if ours and name not in needed:

@@ -10,14 +10,14 @@ from typing import Any
 from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.clients import etcd, readyz
-from curve_operator.clients.mds import MdsConnection, look
+from curve_operator.clients.mds import MdsConnection, fetch_mds_view
 from curve_operator.controllers.cluster import backup, path_conflicts
 from curve_operator.controllers.cluster.dependents import with_dependents
-from curve_operator.etcd.member_list import recalled
-from curve_operator.kube.client import Kube
-from curve_operator.model.observed import NO_MDS, MdsView, Observed, component_of, ready_replicas, ready_since
+from curve_operator.etcd.member_list import load_or_rebuild
+from curve_operator.kube.client import KubeClient
+from curve_operator.model.observed import NO_MDS, MdsView, ObservedCluster, component_of, ready_replicas, ready_since
 from curve_operator.model.placement import Node
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import legacy_certificate
 from curve_storage.errors import CurveError
 
@@ -32,41 +32,45 @@ KINDS = (
 )
 
 
-async def observe(kube: Kube, mds: MdsConnection, settings: Settings, resource: Mapping[str, Any]) -> Observed:
+async def observe(
+    kube: KubeClient, mds: MdsConnection, settings: ClusterSettings, resource: Mapping[str, Any]
+) -> ObservedCluster:
     """Return the cluster's observed state. An unreachable MDS or etcd is recorded in the result, not raised."""
     selector = names.selector(settings.name)
     *groups, pods, nodes = await asyncio.gather(
-        *(kube.list(api, kind, settings.namespace, selector, keep=_needed) for api, kind in KINDS),
-        kube.list("v1", "Pod", settings.namespace, selector, keep=_needed),
-        kube.list("v1", "Node", keep=_needed),
+        *(kube.list(api, kind, settings.namespace, selector, keep=_strip_unused_fields) for api, kind in KINDS),
+        kube.list("v1", "Pod", settings.namespace, selector, keep=_strip_unused_fields),
+        kube.list("v1", "Node", keep=_strip_unused_fields),
     )
     objects = {(item["kind"], item["metadata"]["name"]): item for group in groups for item in group}
     deleting = bool(resource["metadata"].get("deletionTimestamp"))
     mds_pods = [pod for pod in pods if component_of(pod) == "mds"]
-    view, answers = await asyncio.gather(
-        _mds(mds, settings, objects, want_names=deleting),
-        readyz.complaints(mds_pods, settings.mds.http_port),
+    view, readiness_errors = await asyncio.gather(
+        _observe_mds(mds, settings, objects, want_names=deleting),
+        readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),
     )
     claims: tuple[str, ...] = ()
     if settings.etcd.claim is not None:
         found = await kube.list("v1", "PersistentVolumeClaim", settings.namespace, selector)
         claims = tuple(item["metadata"]["name"] for item in found if not item["metadata"].get("deletionTimestamp"))
-    observed = Observed(
+    observed = ObservedCluster(
         resource=resource,
         objects=objects,
         pods=pods,
-        nodes=[node_of(item) for item in nodes],
+        nodes=[parse_node(item) for item in nodes],
         mds_view=view,
-        answers=answers,
+        readiness_errors=readiness_errors,
         claims=claims,
     )
-    observed = replace(observed, etcd=await etcd.look(settings, observed, recalled(settings, observed).names))
-    if settings.tls and settings.shared_certificate is None and legacy_certificate.in_force(settings, observed):
+    observed = replace(
+        observed, etcd=await etcd.fetch_status(settings, observed, load_or_rebuild(settings, observed).names)
+    )
+    if settings.tls and settings.shared_certificate is None and legacy_certificate.is_present(settings, observed):
         observed = replace(observed, other_pods=await kube.list("v1", "Pod", settings.namespace, keep=_with_volumes))
-    return await with_dependents(kube, settings, await backup.with_claim(kube, settings, observed))
+    return await with_dependents(kube, settings, await backup.check_backup_claim(kube, settings, observed))
 
 
-def _needed(item: dict[str, Any], of_pods: Container[str] = ("nodeName",)) -> dict[str, Any]:
+def _strip_unused_fields(item: dict[str, Any], of_pods: Container[str] = ("nodeName",)) -> dict[str, Any]:
     """Strip the fields that planning never reads. On large clusters they account for most of the memory used."""
     item["metadata"].pop("managedFields", None)
     if item["kind"] == "Pod" and "spec" in item:
@@ -77,11 +81,11 @@ def _needed(item: dict[str, Any], of_pods: Container[str] = ("nodeName",)) -> di
 
 
 def _with_volumes(pod: dict[str, Any]) -> dict[str, Any]:
-    return _needed(pod, ("nodeName", "volumes"))
+    return _strip_unused_fields(pod, ("nodeName", "volumes"))
 
 
-async def conflicts(
-    kube: Kube, settings: Settings, observed: Observed, namespaces: Sequence[str]
+async def observe_path_conflicts(
+    kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster, namespaces: Sequence[str]
 ) -> dict[tuple[str, str], str]:
     """Return a message for each requested (node, path) that belongs to another cluster.
 
@@ -91,10 +95,10 @@ async def conflicts(
     Args:
         namespaces: The namespaces that the operator watches. Empty means all.
     """
-    wanted = path_conflicts.claims(settings, observed)
-    if all(claim.held for claim in wanted):
+    desired = path_conflicts.path_claims(settings, observed)
+    if all(claim.held for claim in desired):
         return {}
-    found = [item for each in kinds.CLUSTERS for item in await kube.list_known(each.kind)]
+    found = [item for each in kinds.CLUSTERS for item in await kube.list_custom(each.kind)]
     # Skip this name in both kinds: a resource of the other kind with the same name is rejected anyway.
     others = [
         item
@@ -106,11 +110,11 @@ async def conflicts(
     selector = f"{names.LABEL_MANAGED_BY}={names.FIELD_MANAGER}"
     places = namespaces or ("",)
     workloads = [item for place in places for item in await kube.list("apps/v1", "StatefulSet", place, selector)]
-    return path_conflicts.conflicts(observed.resource, wanted, others, workloads, observed.nodes)
+    return path_conflicts.find_conflicts(observed.resource, desired, others, workloads, observed.nodes)
 
 
-async def _mds(
-    connection: MdsConnection, settings: Settings, objects: Mapping[tuple[str, str], Any], *, want_names: bool
+async def _observe_mds(
+    connection: MdsConnection, settings: ClusterSettings, objects: Mapping[tuple[str, str], Any], *, want_names: bool
 ) -> MdsView:
     if ready_replicas(objects.get(("StatefulSet", settings.mds_service))) == 0:
         return NO_MDS
@@ -124,10 +128,10 @@ async def _mds(
         client = await connection.client(settings, secret)
     except CurveError as error:
         return MdsView(error=str(error))
-    return await look(client, want_names=want_names, volumes=settings.storage.wanted)
+    return await fetch_mds_view(client, want_names=want_names, volumes=settings.storage.enabled)
 
 
-def node_of(item: Mapping[str, Any]) -> Node:
+def parse_node(item: Mapping[str, Any]) -> Node:
     """Convert a Kubernetes Node object to the fields that placement needs."""
     spec = item.get("spec") or {}
     conditions = {entry["type"]: entry["status"] for entry in (item.get("status") or {}).get("conditions") or []}

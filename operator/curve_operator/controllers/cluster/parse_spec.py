@@ -12,8 +12,8 @@ from pydantic import BaseModel, ValidationError
 from curve_operator import names
 from curve_operator.api.cluster_spec import ClusterSpec
 from curve_operator.components import chunkserver, etcd, mds, metaserver
-from curve_operator.model.settings import Settings
-from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, Reader
+from curve_operator.model.settings import ClusterSettings
+from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SpecReader
 from curve_storage.errors import InvalidArgument
 
 _EARLIER_IMAGE = re.compile(r"(^|/)(opencurvedocker|curve2operator|curve)/curve[bf]s:")
@@ -22,7 +22,7 @@ _PLACEHOLDER = re.compile(r"\s*(<[^<>]*>)?\s*")
 M = TypeVar("M", bound=BaseModel)
 
 
-def interpret(resource: Mapping[str, Any], *, default_image: str) -> Settings:
+def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> ClusterSettings:
     """Parse a CurveCluster or Curvefs. Invalid combinations of fields are returned in `Settings.problems`.
 
     Raises:
@@ -32,7 +32,7 @@ def interpret(resource: Mapping[str, Any], *, default_image: str) -> Settings:
     kind = resource.get("kind", names.KIND)
     given = resource.get("spec") or {}
     spec = validated(ClusterSpec, {"metaserver": {}, **given} if kind == names.CURVEFS_KIND else given, kind, metadata)
-    return _Reader(spec, default_image, f"{metadata['namespace']}_{metadata['name']}").settings(kind, metadata)
+    return _ClusterReader(spec, default_image, f"{metadata['namespace']}_{metadata['name']}").settings(kind, metadata)
 
 
 def validated(model: type[M], spec: Mapping[str, Any], kind: str, metadata: Mapping[str, Any]) -> M:
@@ -53,19 +53,19 @@ def validated(model: type[M], spec: Mapping[str, Any], kind: str, metadata: Mapp
         ) from error
 
 
-class _Reader(Reader):
+class _ClusterReader(SpecReader):
     """A reader for the cluster-wide fields, which delegates the other sections to the components."""
 
-    def __init__(self, spec: ClusterSpec, default_image: str, folder: str) -> None:
-        super().__init__(spec, folder)
+    def __init__(self, spec: ClusterSpec, default_image: str, subdirectory: str) -> None:
+        super().__init__(spec, subdirectory)
         self.default_image = default_image
 
-    def settings(self, kind: str, metadata: Mapping[str, Any]) -> Settings:
+    def settings(self, kind: str, metadata: Mapping[str, Any]) -> ClusterSettings:
         spec = self.spec
         annotations = metadata.get("annotations") or {}
         wipe = (spec.cleanup_confirm or "").lower() == "confirm"
         version = spec.curve_version
-        settings = Settings(
+        settings = ClusterSettings(
             name=metadata["name"],
             namespace=metadata["namespace"],
             uid=metadata["uid"],
@@ -80,7 +80,7 @@ class _Reader(Reader):
             log_level=spec.log_level,
             confirm_deletion=wipe or annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
             wipe_data=wipe,
-            paused=names.paused(annotations),
+            paused=names.is_paused(annotations),
             etcd=etcd.read(self, annotations),
             mds=mds.read(self),
             storage=(storage := chunkserver.none(self) if kind == names.CURVEFS_KIND else chunkserver.read(self)),
@@ -88,7 +88,7 @@ class _Reader(Reader):
             backup=spec.etcd.backup,
             kind=kind,
         )
-        self._unused(storage=storage.wanted)
+        self._note_unused_fields(storage=storage.enabled)
         if len(settings.name) > names.MAX_CLUSTER_NAME:
             self.problems.append(
                 f"the cluster's name has {len(settings.name)} characters: use at most {names.MAX_CLUSTER_NAME}"
@@ -109,12 +109,12 @@ class _Reader(Reader):
 
     def _data_dir(self) -> str:
         spec = self.spec
-        chosen = self.one_of(
+        chosen = self.resolve_alias(
             "dataDir", spec.data_dir, ("hostDataDir", spec.host_data_dir), ("dataDirHostPath", spec.data_dir_host_path)
         )
         return (chosen or DEFAULT_DATA_DIR).rstrip("/") or "/"
 
-    def _unused(self, *, storage: bool) -> None:
+    def _note_unused_fields(self, *, storage: bool) -> None:
         """Add a note for each field of the earlier operator that is accepted but has no effect."""
         spec = self.spec
         clone = spec.snap_shot_clone or spec.snapshotclone

@@ -7,21 +7,21 @@ from dataclasses import dataclass
 from typing import Any
 
 from curve_operator import names
-from curve_operator.components import ROLES, etcd
-from curve_operator.components.daemon_placement import place
-from curve_operator.controllers.cluster.parse_spec import interpret
-from curve_operator.model.observed import Observed, host_path
+from curve_operator.components import COMPONENTS, etcd
+from curve_operator.components.daemon_placement import place_daemons
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
+from curve_operator.model.observed import ObservedCluster, host_path
 from curve_operator.model.placement import Node
-from curve_operator.model.settings import Settings
+from curve_operator.model.settings import ClusterSettings
 from curve_storage.errors import InvalidArgument
 
 Manifest = Mapping[str, Any]
-NODES_SHOWN = 3
+MAX_NODES_SHOWN = 3
 """The maximum number of nodes that a message lists."""
 
 
 @dataclass(frozen=True)
-class Claim:
+class PathClaim:
     """A cluster's use of a path on a node.
 
     Attributes:
@@ -33,7 +33,7 @@ class Claim:
     held: bool
 
 
-def claims(settings: Settings | None, observed: Observed) -> list[Claim]:
+def path_claims(settings: ClusterSettings | None, observed: ObservedCluster) -> list[PathClaim]:
     """Return the host paths that one cluster holds or requests.
 
     If `settings` is None, the spec is invalid and only the held paths are known.
@@ -42,19 +42,23 @@ def claims(settings: Settings | None, observed: Observed) -> list[Claim]:
         found for (kind, _), item in observed.objects.items() if kind == "StatefulSet" and (found := host_path(item))
     }
     # The data is still on the node even if someone has deleted the StatefulSet.
-    held |= {(item.node, item.path) for role in ("chunkserver", "metaserver") for item in observed.remembered(role)}
-    asked: list[tuple[str, str]] = []
+    held |= {
+        (item.node, item.path)
+        for component in ("chunkserver", "metaserver")
+        for item in observed.recorded_in_status(component)
+    }
+    requested: list[tuple[str, str]] = []
     if settings is not None:
-        where = place(settings, observed)
-        asked = [each for role in reversed(ROLES) for each in role.host_paths(settings, where)]
+        layout = place_daemons(settings, observed)
+        requested = [each for component in reversed(COMPONENTS) for each in component.host_paths(settings, layout)]
         if observed.ever_ran:
-            held.update(etcd.host_paths(settings, where))
-    return [Claim(*each, held=each in held) for each in dict.fromkeys((*sorted(held), *asked))]
+            held.update(etcd.host_paths(settings, layout))
+    return [PathClaim(*each, held=each in held) for each in dict.fromkeys((*sorted(held), *requested))]
 
 
-def conflicts(
+def find_conflicts(
     resource: Manifest,
-    wanted: Sequence[Claim],
+    desired: Sequence[PathClaim],
     others: Sequence[Manifest],
     workloads: Sequence[Manifest],
     nodes: Sequence[Node],
@@ -71,31 +75,31 @@ def conflicts(
         nodes: The Kubernetes nodes.
     """
     found: dict[tuple[str, str, str], list[str]] = {}
-    new: dict[str, list[Claim]] = {}
-    for claim in wanted:
+    new: dict[str, list[PathClaim]] = {}
+    for claim in desired:
         if not claim.held:
             new.setdefault(claim.node, []).append(claim)
     for other in others:
-        first = _age(other) < _age(resource)
+        first = _creation_order(other) < _creation_order(resource)
         for theirs in _claims_of(other, workloads, nodes):
             if not theirs.held and not first:
                 continue
             for claim in new.get(theirs.node, ()):
                 if _overlap(claim.path, theirs.path):
                     found.setdefault((claim.path, theirs.path, _name(other)), []).append(claim.node)
-    return {(node, key[0]): _sentence(*key, on) for key, on in found.items() for node in on}
+    return {(node, key[0]): _conflict_message(*key, on) for key, on in found.items() for node in on}
 
 
-def _sentence(path: str, theirs: str, cluster: str, nodes: Sequence[str]) -> str:
-    more = f" and {len(nodes) - NODES_SHOWN} more" if len(nodes) > NODES_SHOWN else ""
+def _conflict_message(path: str, theirs: str, cluster: str, nodes: Sequence[str]) -> str:
+    more = f" and {len(nodes) - MAX_NODES_SHOWN} more" if len(nodes) > MAX_NODES_SHOWN else ""
     relation = "belongs to" if path == theirs else f"overlaps {theirs} of"
     return (
-        f"{path} on {', '.join(nodes[:NODES_SHOWN])}{more} {relation} {cluster}: use another path in spec, or delete "
+        f"{path} on {', '.join(nodes[:MAX_NODES_SHOWN])}{more} {relation} {cluster}: use another path in spec, or delete "
         "that cluster first"
     )
 
 
-def _claims_of(resource: Manifest, workloads: Sequence[Manifest], nodes: Sequence[Node]) -> list[Claim]:
+def _claims_of(resource: Manifest, workloads: Sequence[Manifest], nodes: Sequence[Node]) -> list[PathClaim]:
     metadata = resource["metadata"]
     mine = {
         (item["kind"], item["metadata"]["name"]): item
@@ -104,13 +108,13 @@ def _claims_of(resource: Manifest, workloads: Sequence[Manifest], nodes: Sequenc
         and (item["metadata"].get("labels") or {}).get(names.LABEL_INSTANCE) == metadata["name"]
     }
     try:
-        settings = interpret(resource, default_image="")
+        settings = parse_cluster(resource, default_image="")
     except InvalidArgument:
         settings = None
-    return claims(settings, Observed(resource, mine, nodes=nodes))
+    return path_claims(settings, ObservedCluster(resource, mine, nodes=nodes))
 
 
-def _age(resource: Manifest) -> tuple[str, str]:
+def _creation_order(resource: Manifest) -> tuple[str, str]:
     return str(resource["metadata"].get("creationTimestamp", "")), str(resource["metadata"]["uid"])
 
 

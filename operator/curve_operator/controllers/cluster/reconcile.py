@@ -16,18 +16,18 @@ from curve_operator import names
 from curve_operator.api import kinds
 from curve_operator.api.cluster_status import ClusterStatus
 from curve_operator.clients.mds import MdsConnection
-from curve_operator.controllers.cluster.apply import act
-from curve_operator.controllers.cluster.observe import conflicts, observe
-from curve_operator.controllers.cluster.parse_spec import interpret
+from curve_operator.controllers.cluster.apply import apply_plan
+from curve_operator.controllers.cluster.observe import observe, observe_path_conflicts
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.cluster.plan import make_plan
-from curve_operator.controllers.cluster.status import make_status
-from curve_operator.kube.client import Kube
-from curve_operator.kube.work_queue import ACTED, SETTLED, WAITING, Outcome
-from curve_operator.status.publisher import Teller, unreadable
+from curve_operator.controllers.cluster.status import build_status
+from curve_operator.kube.client import KubeClient
+from curve_operator.kube.work_queue import REQUEUE_CHANGED, REQUEUE_IDLE, REQUEUE_WAITING, ReconcileResult
+from curve_operator.status.publisher import StatusPublisher, rejected_status
 from curve_storage.errors import InvalidArgument
 
 
-async def cluster_named(kube: Kube, namespace: str, name: str) -> dict[str, Any] | None:
+async def find_cluster(kube: KubeClient, namespace: str, name: str) -> dict[str, Any] | None:
     """Return the CurveCluster or Curvefs with this name, or None.
 
     Two resources with the same name would manage the same objects. If both exist, the one with the finalizer wins, and
@@ -44,7 +44,7 @@ async def cluster_named(kube: Kube, namespace: str, name: str) -> dict[str, Any]
 
 
 @dataclass
-class Reconciler:
+class ClusterReconciler:
     """The reconciler for all cluster resources of one kind. It keeps one MDS connection for each cluster.
 
     Attributes:
@@ -53,10 +53,10 @@ class Reconciler:
         is_leader: Returns whether this process still holds the leader Lease.
     """
 
-    kube: Kube
+    kube: KubeClient
     image: str
     identity: str
-    leading: Callable[[], bool]
+    is_leader: Callable[[], bool]
     wall: Callable[[], float] = time.time
     namespaces: Sequence[str] = ()
     """The namespaces that the operator watches. Empty means all."""
@@ -64,15 +64,15 @@ class Reconciler:
     _connections: dict[str, MdsConnection] = field(default_factory=dict)
 
     @property
-    def _teller(self) -> Teller:
-        return Teller(self.kube, self.kind, self.identity, self.leading, self.wall)
+    def _publisher(self) -> StatusPublisher:
+        return StatusPublisher(self.kube, self.kind, self.identity, self.is_leader, self.wall)
 
     async def close(self) -> None:
         for connection in self._connections.values():
             await connection.close()
         self._connections.clear()
 
-    async def round(self, namespace: str, name: str) -> Outcome:
+    async def reconcile(self, namespace: str, name: str) -> ReconcileResult:
         """Reconcile one resource and return when to requeue it.
 
         An error is recorded in the resource's status and then re-raised, so that the work queue retries with backoff.
@@ -82,50 +82,54 @@ class Reconciler:
             connection = self._connections.pop(f"{namespace}/{name}", None)
             if connection is not None:
                 await connection.close()
-            return Outcome(0, gone=True)
-        return Outcome(await self._teller.guarded(ClusterStatus, resource, lambda now: self._round(resource, now)))
+            return ReconcileResult(0, gone=True)
+        return ReconcileResult(
+            await self._publisher.run_reporting_errors(
+                ClusterStatus, resource, lambda now: self._reconcile(resource, now)
+            )
+        )
 
-    async def _round(self, resource: dict[str, Any], now: datetime) -> float:
+    async def _reconcile(self, resource: dict[str, Any], now: datetime) -> float:
         namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
-        holder = await cluster_named(self.kube, namespace, name)
+        holder = await find_cluster(self.kube, namespace, name)
         if holder is not None and holder["kind"] != self.kind:
-            return await self._refuse(resource, holder["kind"], now)
+            return await self._reject_name_conflict(resource, holder["kind"], now)
         try:
-            settings = interpret(resource, default_image=self.image)
+            settings = parse_cluster(resource, default_image=self.image)
         except InvalidArgument as error:
-            await self._teller.tell(resource, unreadable(ClusterStatus, resource, str(error), now))
-            return SETTLED
+            await self._publisher.publish(resource, rejected_status(ClusterStatus, resource, str(error), now))
+            return REQUEUE_IDLE
         mds = self._connections.setdefault(f"{namespace}/{name}", MdsConnection())
         observed = await observe(self.kube, mds, settings, resource)
-        taken = await conflicts(self.kube, settings, observed, self.namespaces)
+        taken = await observe_path_conflicts(self.kube, settings, observed, self.namespaces)
         # A running cluster must continue with the paths that it has, so a conflict only excludes the new ones.
         if observed.ever_ran:
-            observed = replace(observed, taken=taken)
+            observed = replace(observed, path_conflicts=taken)
         else:
             settings = replace(settings, problems=(*settings.problems, *dict.fromkeys(taken.values())))
         # Plan in a thread. With many nodes and a busy CPU it takes seconds, and the Lease must be renewed meanwhile.
-        plan, where = await asyncio.to_thread(make_plan, settings, observed, now)
-        if not self.leading():
-            return WAITING
-        errors, different = await act(self.kube, mds, settings, observed, plan, now)
-        await self._teller.tell(resource, make_status(settings, observed, plan, where, now, errors))
+        plan, layout = await asyncio.to_thread(make_plan, settings, observed, now)
+        if not self.is_leader():
+            return REQUEUE_WAITING
+        errors, changed = await apply_plan(self.kube, mds, settings, observed, plan, now)
+        await self._publisher.publish(resource, build_status(settings, observed, plan, layout, now, errors))
         if errors:
-            return WAITING
-        if different:
-            return ACTED
-        return WAITING if plan.waiting else SETTLED
+            return REQUEUE_WAITING
+        if changed:
+            return REQUEUE_CHANGED
+        return REQUEUE_WAITING if plan.waiting else REQUEUE_IDLE
 
-    async def _refuse(self, resource: dict[str, Any], other: str, now: datetime) -> float:
+    async def _reject_name_conflict(self, resource: dict[str, Any], other: str, now: datetime) -> float:
         """Reject a resource whose name is used by a cluster of the other kind.
 
         Its finalizer is removed, so that deleting it does not tear down the other cluster's daemons.
         """
-        if not self.leading():
-            return WAITING
+        if not self.is_leader():
+            return REQUEUE_WAITING
         metadata = resource["metadata"]
         if names.FINALIZER in (metadata.get("finalizers") or ()):
             rest = [each for each in metadata["finalizers"] if each != names.FINALIZER]
             await self.kube.set_finalizers(self.kind, metadata, rest)
         text = f"a {other} in this namespace has the same name: delete this resource and recreate it with another name"
-        await self._teller.tell(resource, unreadable(ClusterStatus, resource, text, now))
-        return SETTLED
+        await self._publisher.publish(resource, rejected_status(ClusterStatus, resource, text, now))
+        return REQUEUE_IDLE

@@ -7,18 +7,18 @@ from datetime import datetime
 from typing import Any
 
 from curve_operator import names
-from curve_operator.components import ROLES
+from curve_operator.components import COMPONENTS
 from curve_operator.kube.secrets import data
 from curve_operator.model.actions import IssueCertificate, Plan, StoreAuthority, StoreKeyring
-from curve_operator.model.observed import Observed
-from curve_operator.model.settings import Settings
+from curve_operator.model.observed import ObservedCluster
+from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
 from curve_operator.planning import legacy_certificate
 from curve_storage.rpc.caller_identity import ADMINISTRATOR
 
 
-def plan_security(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> None:
+def plan_secrets(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
     """Plan the creation, renewal and rotation of the keyring, the CA and the certificates.
 
     Planning only decides that a key is needed. The random key is generated when the action is applied.
@@ -30,72 +30,82 @@ def plan_security(settings: Settings, observed: Observed, now: datetime, plan: P
     authority = parse_authority(secret) if secret else None
     if authority is None:
         what = "its Secret cannot be parsed" if secret else "the cluster has none yet"
-        plan.add(StoreAuthority(None, f"creating a certificate authority because {what}", _trusted(settings, observed)))
+        plan.add(
+            StoreAuthority(
+                None, f"creating a certificate authority because {what}", _trusted_certificates(settings, observed)
+            )
+        )
         return
-    step, reason = tls.advance(authority, settings.name, now)
+    step, reason = tls.rotate(authority, settings.name, now)
     if reason:
         plan.add(StoreAuthority(step, reason))
-    shared = legacy_certificate.wanted(settings, observed)
+    shared = legacy_certificate.is_needed(settings, observed)
     if not shared:
-        _plan_trust_of_nodes(settings, observed, step, plan)
-    for role, sans in _certificates(settings, shared=shared):
-        common_name, name = f"{settings.name}-{role}", settings.tls_secret(role)
-        held = observed.get("Secret", name)
-        cert, key = data(held, "tls.crt"), data(held, "tls.key")
-        why = tls.renewal_reason(cert, step, sans, now) if cert and key else "the certificate does not exist"
-        if why:
-            plan.add(IssueCertificate(step, name, common_name, tuple(sans), role, f"certificate of {role}: {why}"))
-        elif data(held, "ca.crt") != step.bundle():
+        _plan_node_trust_bundle(settings, observed, step, plan)
+    for component, sans in _certificates(settings, shared=shared):
+        common_name, name = f"{settings.name}-{component}", settings.tls_secret(component)
+        existing = observed.get("Secret", name)
+        cert, key = data(existing, "tls.crt"), data(existing, "tls.key")
+        cause = tls.renewal_reason(cert, step, sans, now) if cert and key else "the certificate does not exist"
+        if cause:
+            plan.add(
+                IssueCertificate(
+                    step, name, common_name, tuple(sans), component, f"certificate of {component}: {cause}"
+                )
+            )
+        elif data(existing, "ca.crt") != step.bundle():
             plan.add(
                 IssueCertificate(
                     step,
                     name,
                     common_name,
                     tuple(sans),
-                    role,
-                    f"trust bundle of {role}: the CAs changed",
+                    component,
+                    f"trust bundle of {component}: the CAs changed",
                     keep=(cert, key),
                 )
             )
 
 
-def plan_renewal(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> None:
+def plan_renewal(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
     """Renew the certificates of a paused or invalid cluster, because they expire regardless."""
     authority = parse_authority(observed.get("Secret", settings.ca_secret) or {})
-    if authority is None or tls.ends_soon(authority.current.cert, now):
+    if authority is None or tls.expires_soon(authority.current.cert, now):
         # A new certificate cannot outlive its CA, so renewing would not help.
         return
-    for role, sans in _certificates(settings, shared=True):
-        name = settings.tls_secret(role)
+    for component, sans in _certificates(settings, shared=True):
+        name = settings.tls_secret(component)
         # The administrator's Secret is missing after an upgrade from 0.1.0.
-        lacking = name == settings.client_secret and observed.get("Secret", name) is None
-        if lacking or tls.ends_soon(data(observed.get("Secret", name), "tls.crt"), now):
-            why = (
-                f"certificate of {role}: "
-                f"{'the certificate does not exist' if lacking else 'the certificate expires soon'}"
+        missing = name == settings.client_secret and observed.get("Secret", name) is None
+        if missing or tls.expires_soon(data(observed.get("Secret", name), "tls.crt"), now):
+            cause = (
+                f"certificate of {component}: "
+                f"{'the certificate does not exist' if missing else 'the certificate expires soon'}"
             )
-            plan.add(IssueCertificate(authority, name, f"{settings.name}-{role}", tuple(sans), role, why))
+            plan.add(IssueCertificate(authority, name, f"{settings.name}-{component}", tuple(sans), component, cause))
 
 
-def _certificates(settings: Settings, *, shared: bool) -> list[tuple[str, list[str]]]:
+def _certificates(settings: ClusterSettings, *, shared: bool) -> list[tuple[str, list[str]]]:
     """Return the component name and the subject alternative names of each certificate that the CA issues."""
-    found: list[tuple[str, list[str]]] = [each for one in ROLES for each in one.certificates(settings)]
+    found: list[tuple[str, list[str]]] = [each for one in COMPONENTS for each in one.certificates(settings)]
     return [*found, ("admin", [ADMINISTRATOR.uri]), *([("client", [])] if shared else [])]
 
 
-def _plan_trust_of_nodes(settings: Settings, observed: Observed, authority: tls.Authority, plan: Plan) -> None:
+def _plan_node_trust_bundle(
+    settings: ClusterSettings, observed: ObservedCluster, authority: tls.Authority, plan: Plan
+) -> None:
     """Plan the Secret that nodes mount, so that it holds only the trust bundle."""
-    held = observed.get("Secret", settings.shared_secret)
-    if data(held, "tls.key"):
-        why = "removing the legacy shared certificate because nodes now have their own"
-    elif data(held, "ca.crt") != authority.bundle():
-        why = "trust bundle of nodes: " + ("the CAs changed" if held else "the Secret does not exist")
+    existing = observed.get("Secret", settings.shared_secret)
+    if data(existing, "tls.key"):
+        cause = "removing the legacy shared certificate because nodes now have their own"
+    elif data(existing, "ca.crt") != authority.bundle():
+        cause = "trust bundle of nodes: " + ("the CAs changed" if existing else "the Secret does not exist")
     else:
         return
-    plan.add(IssueCertificate(authority, settings.shared_secret, "", (), "client", why, keep=(b"", b"")))
+    plan.add(IssueCertificate(authority, settings.shared_secret, "", (), "client", cause, keep=(b"", b"")))
 
 
-def _plan_keyring(settings: Settings, observed: Observed, now: datetime, plan: Plan) -> None:
+def _plan_keyring(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> None:
     secret = observed.get("Secret", settings.keyring_secret)
     document = data(secret, "keyring.json")
     if not document:
@@ -105,7 +115,7 @@ def _plan_keyring(settings: Settings, observed: Observed, now: datetime, plan: P
     try:
         ring = keyring.parse(document, history, now)
     except (ValueError, KeyError, TypeError):
-        plan.wait(
+        plan.wait_for(
             f"Secret {settings.keyring_secret} to be repaired, because it is not a keyring: restore it, or delete it "
             "and restart all daemons"
         )
@@ -120,12 +130,14 @@ def _plan_keyring(settings: Settings, observed: Observed, now: datetime, plan: P
         plan.add(StoreKeyring(reason, document, history))
 
 
-def _trusted(settings: Settings, observed: Observed) -> tuple[bytes, ...]:
+def _trusted_certificates(settings: ClusterSettings, observed: ObservedCluster) -> tuple[bytes, ...]:
     """Return the CA certificates that daemons and clients currently trust, excluding those of etcd."""
-    apart = (settings.etcd_ca_secret, settings.tls_secret("etcd"), settings.tls_secret(names.ETCD_CLIENT))
-    found = [item for (kind, name), item in sorted(observed.objects.items()) if kind == "Secret" and name not in apart]
+    etcd_secrets = (settings.etcd_ca_secret, settings.tls_secret("etcd"), settings.tls_secret(names.ETCD_CLIENT))
+    found = [
+        item for (kind, name), item in sorted(observed.objects.items()) if kind == "Secret" and name not in etcd_secrets
+    ]
     bundles = [data(item, "ca.crt") for item in found]
-    return tuple(dict.fromkeys(pem for bundle in bundles for pem in split_pem(bundle) if tls.readable(pem)))
+    return tuple(dict.fromkeys(pem for bundle in bundles for pem in split_pem(bundle) if tls.is_parsable(pem)))
 
 
 def parse_authority(secret: Mapping[str, Any]) -> tls.Authority | None:

@@ -9,7 +9,7 @@ from curve_operator.model.actions import Plan
 
 
 @dataclass(frozen=True)
-class Create:
+class CreateFilesystem:
     """Create the file system in the MDS."""
 
     name: str
@@ -37,13 +37,13 @@ class SetLimits:
     """Set the file system's quota. Zero means unlimited."""
 
     name: str
-    most_bytes: int
-    most_files: int
+    max_bytes: int
+    max_files: int
     reason: str
 
 
 @dataclass(frozen=True)
-class Remove:
+class DeleteFilesystem:
     """Delete the file system. If `force` is set, its mounts are released first."""
 
     name: str
@@ -53,7 +53,7 @@ class Remove:
 
 
 @dataclass(frozen=True)
-class MakeVolume:
+class CreateVolume:
     """Create the object store volume of the file system `name`, with `size` bytes."""
 
     name: str
@@ -62,7 +62,7 @@ class MakeVolume:
 
 
 @dataclass(frozen=True)
-class GrowVolume:
+class ExtendVolume:
     """Extend the object store volume to `size` bytes."""
 
     name: str
@@ -72,7 +72,7 @@ class GrowVolume:
 
 
 @dataclass(frozen=True)
-class MarkVolume:
+class LabelVolume:
     """Label a volume as the object store of the file system `name`. `data` is as in `StoreVolume`."""
 
     name: str
@@ -82,7 +82,7 @@ class MarkVolume:
 
 
 @dataclass(frozen=True)
-class RemoveVolume:
+class DeleteVolume:
     """Move the object store volume to the recycle bin, even if it is attached."""
 
     name: str
@@ -90,8 +90,8 @@ class RemoveVolume:
     reason: str
 
 
-VolumeCall = MakeVolume | GrowVolume | MarkVolume | RemoveVolume
-Call = Create | SetOptions | SetLimits | Remove | VolumeCall
+VolumeCall = CreateVolume | ExtendVolume | LabelVolume | DeleteVolume
+Call = CreateFilesystem | SetOptions | SetLimits | DeleteFilesystem | VolumeCall
 
 
 @dataclass

@@ -6,42 +6,42 @@ Such file systems have an ID but no name, so any resource that the MDS does not 
 from __future__ import annotations
 
 from curve_operator import names
-from curve_operator.controllers.filesystem.observed import Seen
-from curve_operator.controllers.filesystem.settings import Wanted
+from curve_operator.controllers.filesystem.observed import ObservedFilesystem
+from curve_operator.controllers.filesystem.settings import FilesystemSettings
 
 
-def adoption(wanted: Wanted, seen: Seen) -> str:
+def adoption_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
     """Return why no empty file system may be created for this resource and what to do, or "" if one may be.
 
     The resource's status is not consulted, because it may have been lost too.
     """
-    found = seen.answers.found_filesystems
-    if not found or seen.answers.record is not None:
+    found = observed.reported.found_filesystems
+    if not found or observed.reported.record is not None:
         return ""
     return (
-        f"a restore has found unnamed file systems ({names.some([str(each) for each in found])}), so no empty file "
-        f"system is created under this name. If this resource is one of them: {command(wanted, 'ID')}. An empty one "
+        f"a restore has found unnamed file systems ({names.abbreviate([str(each) for each in found])}), so no empty file "
+        f"system is created under this name. If this resource is one of them: {adopt_command(desired, 'ID')}. An empty one "
         "is created once each of them is adopted under another name (curve metadata status) or permanently "
         "discarded: curve metadata accept ID"
     )
 
 
-def dedicated_claims(wanted: Wanted, seen: Seen) -> str:
+def dedicated_claims_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
     """Returns the advice for dedicated claims whose file systems the MDS does not know, or '' if there are none."""
-    found = seen.answers.found_filesystems
-    unknown = sorted(set(seen.dedicated) - {record.name for record in seen.answers.sharing})
+    found = observed.reported.found_filesystems
+    unknown = sorted(set(observed.dedicated) - {record.name for record in observed.reported.sharing})
     if not found or not unknown:
         return ""
     # A PersistentVolume has the file system's name but not its ID, so only a single pair can be matched.
-    number = str(found[0]) if len(found) == len(unknown) == 1 else "ID"
-    commands = "; ".join(command(wanted, number, name) for name in unknown[:5])
+    filesystem_id = str(found[0]) if len(found) == len(unknown) == 1 else "ID"
+    commands = "; ".join(adopt_command(desired, filesystem_id, name) for name in unknown[:5])
     return (
         f"{len(unknown)} dedicated claim(s) were created after the backup and must be adopted. Do not run `curve "
         f"metadata accept` for them, which discards their data. See `curve metadata status`, then run: {commands}"
     )
 
 
-def command(wanted: Wanted, number: str, name: str = "") -> str:
+def adopt_command(desired: FilesystemSettings, filesystem_id: str, name: str = "") -> str:
     """Return the CLI command that adopts a found file system into this resource's object store."""
-    prefix = " --prefix PREFIX" if wanted.spec.s3 else ""
-    return f"curve metadata adopt-fs {number} {name or wanted.name} --store {wanted.store}{prefix}"
+    prefix = " --prefix PREFIX" if desired.spec.s3 else ""
+    return f"curve metadata adopt-fs {filesystem_id} {name or desired.name} --store {desired.store}{prefix}"

@@ -5,138 +5,159 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 from curve_operator import names
-from curve_operator.controllers.filesystem.actions import FilesystemPlan, MarkVolume, Remove, RemoveVolume
-from curve_operator.controllers.filesystem.observed import DELETED, Seen, data_of, made_for
-from curve_operator.controllers.filesystem.settings import Wanted
-from curve_operator.model.actions import Delete, Finding, MarkClaim, SetFinalizers
-from curve_operator.model.observed import Manifest, moment
+from curve_operator.controllers.filesystem.actions import DeleteFilesystem, DeleteVolume, FilesystemPlan, LabelVolume
+from curve_operator.controllers.filesystem.observed import (
+    DELETED,
+    ObservedFilesystem,
+    claim_cluster_id,
+    claim_filesystem_id,
+)
+from curve_operator.controllers.filesystem.settings import FilesystemSettings
+from curve_operator.model.actions import AnnotateClaim, ConditionUpdate, Delete, SetFinalizers
+from curve_operator.model.observed import Manifest, parse_time
 from curve_storage.units import format_size
 
-PATIENCE = timedelta(minutes=2)
+MDS_TIMEOUT = timedelta(minutes=2)
 """How long a confirmed deletion waits for an unreachable MDS."""
 CLAIM = "PersistentVolumeClaim"
 
 
-def in_use(wanted: Wanted, seen: Seen) -> list[str]:
+def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> list[str]:
     """Return a message for each known user or content of the file system."""
     found = []
-    answers, record = seen.answers, seen.own(wanted.store)
-    if volumes := seen.persistent_volumes:
-        found.append(f"{len(volumes)} PersistentVolume(s) use the file system: {names.some(volumes)}")
+    reported, record = observed.reported, observed.own_record(desired.store)
+    if volumes := observed.persistent_volumes:
+        found.append(f"{len(volumes)} PersistentVolume(s) use the file system: {names.abbreviate(volumes)}")
     if record is not None and record.mounts:
-        found.append(f"the file system is mounted at {names.some(record.mounts)}")
-    if record is not None and answers.usage is not None and answers.usage.files > 1:
+        found.append(f"the file system is mounted at {names.abbreviate(record.mounts)}")
+    if record is not None and reported.usage is not None and reported.usage.files > 1:
         found.append(
-            f"the file system holds {answers.usage.files - 1} files and directories, {format_size(answers.usage.bytes)}"
+            f"the file system holds {reported.usage.files - 1} files and directories, {format_size(reported.usage.bytes)}"
         )
-    if answers.sharing and (record is not None or wanted.spec.s3 is None):
-        others = [each.name for each in answers.sharing]
-        found.append(f"{len(others)} other file system(s) use the same object store: {names.some(others)}")
-    if seen.forgotten and wanted.spec.s3 is None:
-        found.append(f"{seen.place} may hold the file system's data, but the MDS has no record of it")
-    elif answers.found_filesystems and wanted.spec.s3 is None and (seen.volume if seen.on_volume else seen.claim):
-        found.append(f"{seen.place} may hold file systems that a restore has found (curve metadata status)")
+    if reported.sharing and (record is not None or desired.spec.s3 is None):
+        others = [each.name for each in reported.sharing]
+        found.append(f"{len(others)} other file system(s) use the same object store: {names.abbreviate(others)}")
+    if observed.has_orphaned_data and desired.spec.s3 is None:
+        found.append(f"{observed.store_description} may hold the file system's data, but the MDS has no record of it")
+    elif (
+        reported.found_filesystems
+        and desired.spec.s3 is None
+        and (observed.volume if observed.on_volume else observed.claim)
+    ):
+        found.append(
+            f"{observed.store_description} may hold file systems that a restore has found (curve metadata status)"
+        )
     return found
 
 
-def blockers(wanted: Wanted, seen: Seen) -> list[str]:
+def find_deletion_blockers(desired: FilesystemSettings, observed: ObservedFilesystem) -> list[str]:
     """Return a message for everything that blocks the deletion. An empty list means that it may proceed.
 
     If the cluster is gone, only the pods are removed, so no data can be lost and nothing blocks.
     """
-    if wanted.confirmed or seen.cluster_resource is None or seen.elsewhere:
+    if desired.confirmed or observed.cluster_resource is None or observed.is_from_other_cluster:
         return []
-    found = in_use(wanted, seen)
-    if unknown := seen.answers.error or seen.answers.usage_error:
+    found = find_users(desired, observed)
+    if unknown := observed.reported.error or observed.reported.usage_error:
         found.append(f"cannot check whether the file system is empty ({unknown})")
     return found
 
 
-def plan_blocked(wanted: Wanted, found: list[str], plan: FilesystemPlan) -> None:
+def plan_blocked(desired: FilesystemSettings, found: list[str], plan: FilesystemPlan) -> None:
     """Set the DeletionBlocked condition, with the command that forces the deletion."""
     text = (
         f"{'; '.join(found)}. Delete them first, or force the deletion and lose the data: kubectl annotate "
-        f"curvefilesystem {wanted.name} -n {wanted.namespace} {names.ANNOTATION_CONFIRM}={wanted.name}"
+        f"curvefilesystem {desired.name} -n {desired.namespace} {names.ANNOTATION_CONFIRM}={desired.name}"
     )
-    plan.findings.append(Finding("DeletionBlocked", True, "InUse", text))
+    plan.conditions.append(ConditionUpdate("DeletionBlocked", True, "InUse", text))
     plan.waiting.insert(0, found[0])
 
 
-def plan_teardown(wanted: Wanted, seen: Seen, now: datetime, plan: FilesystemPlan) -> None:
+def plan_teardown(
+    desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime, plan: FilesystemPlan
+) -> None:
     """Delete the file system, then its pods, then its PVC or volume, and finally remove the finalizer."""
-    answers, own_store = seen.answers, wanted.spec.s3 is None
-    reached = seen.cluster_resource is not None and not answers.error and not seen.elsewhere
+    reported, own_store = observed.reported, desired.spec.s3 is None
+    reached = observed.cluster_resource is not None and not reported.error and not observed.is_from_other_cluster
     if reached:
-        record = seen.own(wanted.store)
+        record = observed.own_record(desired.store)
         # File systems that share an S3 bucket do not depend on this resource. Those that share its own store would lose
         # their data, so they are deleted too.
-        going = [*(answers.sharing if own_store else ()), *([record] if record else [])]
-        if record and seen.volume and seen.volume.data != DELETED:
+        to_delete = [*(reported.sharing if own_store else ()), *([record] if record else [])]
+        if record and observed.volume and observed.volume.data != DELETED:
             plan.calls.append(
-                MarkVolume(wanted.name, seen.volume.id, DELETED, "the file system is about to be deleted")
+                LabelVolume(desired.name, observed.volume.id, DELETED, "the file system is about to be deleted")
             )
-        elif record and own_store and not seen.on_volume and seen.claim is not None and data_of(seen.claim) != DELETED:
-            plan.add(MarkClaim(names.store_claim(wanted.name), DELETED, "the file system is about to be deleted"))
-        for each in going:
+        elif (
+            record
+            and own_store
+            and not observed.on_volume
+            and observed.claim is not None
+            and claim_filesystem_id(observed.claim) != DELETED
+        ):
+            plan.add(AnnotateClaim(names.store_claim(desired.name), DELETED, "the file system is about to be deleted"))
+        for each in to_delete:
             # There is no need to delete objects from a PVC or volume that is deleted as a whole, and no object server
             # may be running. An unfinished creation may never have reached its store.
             leave = own_store or each.state == "creating"
-            plan.calls.append(Remove(each.name, leave, wanted.confirmed, "the CurveFilesystem is being deleted"))
-        if going:
-            plan.wait(f"file system {names.some([each.name for each in going])} to be deleted")
+            plan.calls.append(
+                DeleteFilesystem(each.name, leave, desired.confirmed, "the CurveFilesystem is being deleted")
+            )
+        if to_delete:
+            plan.wait_for(f"file system {names.abbreviate([each.name for each in to_delete])} to be deleted")
             return
-    waited = now - moment(seen.resource["metadata"]["deletionTimestamp"])
-    if answers.error and seen.cluster_resource is not None and waited < PATIENCE:
-        plan.wait(answers.error)
+    waited = now - parse_time(observed.resource["metadata"]["deletionTimestamp"])
+    if reported.error and observed.cluster_resource is not None and waited < MDS_TIMEOUT:
+        plan.wait_for(reported.error)
         return
-    kept = not reached and not wanted.confirmed
+    kept = not reached and not desired.confirmed
     if not reached:
         text = (
             "the cluster was not reached, so the file system's metadata remains. To remove it: curve fs delete "
-            f"{wanted.name} --yes --leave-objects"
+            f"{desired.name} --yes --leave-objects"
         )
-        if seen.on_volume:
-            text += f"; {seen.place} also remains: curve volume release, then curve volume delete"
+        if observed.on_volume:
+            text += f"; {observed.store_description} also remains: curve volume release, then curve volume delete"
         if kept and own_store:
             text = (
-                f"the cluster is gone, so {seen.place} is kept. A cluster that is recreated from the same disks will "
+                f"the cluster is gone, so {observed.store_description} is kept. A cluster that is recreated from the same disks will "
                 "find the data there"
-            ) + ("" if seen.on_volume else "; otherwise delete it")
-        plan.findings.append(Finding("DataRemoved", False, "NoCluster", text))
-    claim = seen.get(CLAIM, names.store_claim(wanted.name))
+            ) + ("" if observed.on_volume else "; otherwise delete it")
+        plan.conditions.append(ConditionUpdate("DataRemoved", False, "NoCluster", text))
+    claim = observed.get(CLAIM, names.store_claim(desired.name))
     # This resource's own record is gone by now, so a remaining record is another file system with the same name.
-    namesake = answers.record is not None and not wanted.confirmed
-    foreign = not own_store or seen.on_volume or made_for(claim) not in ("", seen.cluster_id)
-    if claim is not None and not kept and (foreign or namesake):
+    name_conflict = reported.record is not None and not desired.confirmed
+    foreign = not own_store or observed.on_volume or claim_cluster_id(claim) not in ("", observed.cluster_id)
+    if claim is not None and not kept and (foreign or name_conflict):
         kept = True
-        text = f"{CLAIM} {names.store_claim(wanted.name)} is kept because it may hold the data of another file system"
+        text = f"{CLAIM} {names.store_claim(desired.name)} is kept because it may hold the data of another file system"
         if reached:
-            plan.findings.append(Finding("DataRemoved", False, "ClaimConflict", text))
-    left = [
+            plan.conditions.append(ConditionUpdate("DataRemoved", False, "ClaimConflict", text))
+    remaining = [
         (kind, name, item["apiVersion"])
-        for (kind, name), item in sorted(seen.objects.items(), reverse=True)
+        for (kind, name), item in sorted(observed.objects.items(), reverse=True)
         if kind != CLAIM or not (kept or item["metadata"].get("deletionTimestamp"))
     ]
-    for kind, name, api in left:
+    for kind, name, api in remaining:
         plan.add(Delete(api, kind, name, "the file system is being deleted"))
-    if left:
-        plan.wait("the object store's Kubernetes objects to be deleted")
+    if remaining:
+        plan.wait_for("the object store's Kubernetes objects to be deleted")
         return
-    if seen.volume is not None and namesake:
-        text = f"{seen.place} is kept because it may hold the data of another file system"
-        plan.findings.append(Finding("DataRemoved", False, "VolumeConflict", text))
-    elif seen.volume is not None:
-        if running := [pod["metadata"]["name"] for pod in seen.pods if not _overdue(pod, now)]:
-            plan.wait(f"pods to terminate: {names.some(running)}")
+    if observed.volume is not None and name_conflict:
+        text = f"{observed.store_description} is kept because it may hold the data of another file system"
+        plan.conditions.append(ConditionUpdate("DataRemoved", False, "VolumeConflict", text))
+    elif observed.volume is not None:
+        if running := [pod["metadata"]["name"] for pod in observed.pods if not _is_overdue(pod, now)]:
+            plan.wait_for(f"pods to terminate: {names.abbreviate(running)}")
         else:
-            plan.calls.append(RemoveVolume(wanted.name, seen.volume.id, "the file system is being deleted"))
-            plan.wait(f"{seen.place} to be deleted")
+            plan.calls.append(DeleteVolume(desired.name, observed.volume.id, "the file system is being deleted"))
+            plan.wait_for(f"{observed.store_description} to be deleted")
         return
-    rest = tuple(name for name in seen.finalizers if name != names.FILESYSTEM_FINALIZER)
+    rest = tuple(name for name in observed.finalizers if name != names.FILESYSTEM_FINALIZER)
     plan.add(SetFinalizers(rest, "all objects of the file system have been deleted"))
 
 
-def _overdue(pod: Manifest, now: datetime) -> bool:
+def _is_overdue(pod: Manifest, now: datetime) -> bool:
     """Return whether the pod's grace period has expired. On a failed node, a terminating pod is never removed."""
     end = pod["metadata"].get("deletionTimestamp")
-    return bool(end) and moment(end) < now
+    return bool(end) and parse_time(end) < now

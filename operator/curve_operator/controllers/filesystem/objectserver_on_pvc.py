@@ -13,15 +13,15 @@ from curve_operator import names
 from curve_operator.api.cluster_spec import Daemon
 from curve_operator.controllers.filesystem import adoption
 from curve_operator.controllers.filesystem.actions import FilesystemPlan
-from curve_operator.controllers.filesystem.observed import Seen, made_for
-from curve_operator.controllers.filesystem.settings import HTTP_PORT, PORT, Wanted
+from curve_operator.controllers.filesystem.observed import ObservedFilesystem, claim_cluster_id
+from curve_operator.controllers.filesystem.settings import HTTP_PORT, PORT, FilesystemSettings
 from curve_operator.model import daemon_config
-from curve_operator.model.actions import Apply, Finding
-from curve_operator.model.observed import ready_replicas, trouble
-from curve_operator.model.settings import PodOptions, Settings, options_of
+from curve_operator.model.actions import Apply, ConditionUpdate
+from curve_operator.model.observed import pod_failure, ready_replicas
+from curve_operator.model.settings import ClusterSettings, PodOptions, options_of
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
-from curve_operator.planning.rollout import keep, roll
+from curve_operator.planning.rollout import plan_objects, plan_rollout
 from curve_storage.errors import InvalidArgument
 from curve_storage.units import parse_size
 
@@ -29,38 +29,40 @@ FILE = "objectserver.yaml"
 REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 
 
-def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPlan) -> Finding | None:
+def plan_store_on_pvc(
+    desired: FilesystemSettings, cluster: ClusterSettings, observed: ObservedFilesystem, plan: FilesystemPlan
+) -> ConditionUpdate | None:
     """Plan the store's objects, and return the StoreReady condition, or None if the pod is ready."""
-    name, claim_name = names.store_name(wanted.name), names.store_claim(wanted.name)
-    claim = seen.get("PersistentVolumeClaim", claim_name)
-    has_data = seen.has_data(wanted.store)
+    name, claim_name = names.store_name(desired.name), names.store_claim(desired.name)
+    claim = observed.get("PersistentVolumeClaim", claim_name)
+    has_data = observed.has_data(desired.store)
     if claim is None and has_data:
         text = (
             f"PersistentVolumeClaim {claim_name} with the file system's data is gone. If its PersistentVolume still "
             f"exists, recreate the claim with that volumeName and the labels of StatefulSet {name}; otherwise delete "
             "this resource"
         )
-        return Finding("StoreReady", False, "ClaimLost", text)
-    if claim is None and not wanted.spec.object_server.storage_class_name:
+        return ConditionUpdate("StoreReady", False, "ClaimLost", text)
+    if claim is None and not desired.spec.object_server.storage_class_name:
         text = (
             f"StatefulSet {name} needs the missing PersistentVolumeClaim {claim_name}: restore the claim, or "
             "delete the StatefulSet"
         )
-        return Finding("StoreReady", False, "ClaimLost", text)
+        return ConditionUpdate("StoreReady", False, "ClaimLost", text)
     # A new, empty PVC would block the one that may be about to be restored.
-    if claim is None and seen.answers.error:
-        return Finding(
+    if claim is None and observed.reported.error:
+        return ConditionUpdate(
             "StoreReady",
             False,
             "Starting",
             f"PersistentVolumeClaim {claim_name} will be created when the cluster is reachable",
         )
-    if claim is None and (text := adoption.adoption(wanted, seen)):
+    if claim is None and (text := adoption.adoption_advice(desired, observed)):
         text += f". If the file system had a claim, restore it first: PersistentVolumeClaim {claim_name}"
-        return Finding("StoreReady", False, "Restored", text)
+        return ConditionUpdate("StoreReady", False, "Restored", text)
     if claim is not None and claim["metadata"].get("deletionTimestamp"):
-        if not has_data and not seen.answers.error:
-            return Finding(
+        if not has_data and not observed.reported.error:
+            return ConditionUpdate(
                 "StoreReady",
                 False,
                 "Starting",
@@ -70,57 +72,61 @@ def plan_store(wanted: Wanted, cluster: Settings, seen: Seen, plan: FilesystemPl
             f"PersistentVolumeClaim {claim_name} was deleted: all data will be lost when pod {name}-0 terminates. "
             f"Set persistentVolumeReclaimPolicy of PersistentVolume {claim['spec'].get('volumeName')} to Retain now"
         )
-        return Finding("StoreReady", False, "ClaimDeleted", text)
-    owner = made_for(claim) or seen.cluster_id
+        return ConditionUpdate("StoreReady", False, "ClaimDeleted", text)
+    owner = claim_cluster_id(claim) or observed.cluster_id
     # Object names are built from IDs that every cluster assigns from the same start, so they would collide.
-    if owner != seen.cluster_id:
+    if owner != observed.cluster_id:
         text = (
             f"PersistentVolumeClaim {claim_name} has data of cluster {owner}: recreate that cluster from its disks, "
             "give this file system another name, or delete the claim with its data"
         )
-        return Finding("StoreReady", False, "ClaimConflict", seen.answers.error or text)
-    _plan_claim(wanted, cluster, claim, owner, plan)
-    labels = names.store_labels(cluster.name, wanted.name)
-    config = configuration(wanted, cluster, {"data": daemon_config.DATA})
+        return ConditionUpdate("StoreReady", False, "ClaimConflict", observed.reported.error or text)
+    _plan_claim(desired, cluster, claim, owner, plan)
+    labels = names.store_labels(cluster.name, desired.name)
+    config = configuration(desired, cluster, {"data": daemon_config.DATA_PATH})
     ports = [{"name": "data", "port": PORT}, {"name": "http", "port": HTTP_PORT}]
     service = manifests.render(cluster, "service.yaml.j2", name=name, labels=labels, selector=labels, ports=ports)
-    keep(plan, [files(wanted, cluster, config), service], seen.get)
-    values = pod_values(wanted, cluster, pod_options(wanted, seen), config)
-    roll(
+    plan_objects(plan, [config_map(desired, cluster, config), service], observed.get)
+    values = pod_values(desired, cluster, pod_options(desired, observed), config)
+    plan_rollout(
         plan,
         "object server",
         [manifests.render(cluster, "objectserver.yaml.j2", **values, claim=claim_name)],
-        lambda each: seen.get("StatefulSet", each),
-        gate=gate(cluster, seen),
-        pods=lambda _: seen.pods,
+        lambda each: observed.get("StatefulSet", each),
+        gate=restart_blocker(cluster, observed),
+        pods=lambda _: observed.pods,
     )
-    if ready_replicas(seen.get("StatefulSet", name)):
+    if ready_replicas(observed.get("StatefulSet", name)):
         return None
-    why = next((text for pod in seen.pods if (text := trouble(pod))), "")
+    why = next((text for pod in observed.pods if (text := pod_failure(pod))), "")
     if claim is None or (claim.get("status") or {}).get("phase") != "Bound":
         why = (
-            f"PersistentVolumeClaim {claim_name} is not bound. It needs StorageClass {_class_of(wanted, claim)}, its "
-            f"CSI driver, and {wanted.spec.object_server.size} of free space: kubectl describe pvc {claim_name} -n "
-            f"{wanted.namespace}"
+            f"PersistentVolumeClaim {claim_name} is not bound. It needs StorageClass {_storage_class(desired, claim)}, its "
+            f"CSI driver, and {desired.spec.object_server.size} of free space: kubectl describe pvc {claim_name} -n "
+            f"{desired.namespace}"
         ) + (f" ({why})" if why else "")
-    return Finding("StoreReady", False, "NotReady", f"pod {name}-0 is not ready" + (f": {why}" if why else ""))
+    return ConditionUpdate("StoreReady", False, "NotReady", f"pod {name}-0 is not ready" + (f": {why}" if why else ""))
 
 
-def _class_of(wanted: Wanted, claim: Mapping[str, Any] | None) -> str | None:
-    return wanted.spec.object_server.storage_class_name or (claim["spec"].get("storageClassName") if claim else None)
+def _storage_class(desired: FilesystemSettings, claim: Mapping[str, Any] | None) -> str | None:
+    return desired.spec.object_server.storage_class_name or (claim["spec"].get("storageClassName") if claim else None)
 
 
 def _plan_claim(
-    wanted: Wanted, cluster: Settings, claim: Mapping[str, Any] | None, owner: str, plan: FilesystemPlan
+    desired: FilesystemSettings,
+    cluster: ClusterSettings,
+    claim: Mapping[str, Any] | None,
+    owner: str,
+    plan: FilesystemPlan,
 ) -> None:
     """Plan the creation or expansion of the store's PVC."""
-    server, name = wanted.spec.object_server, names.store_claim(wanted.name)
+    server, name = desired.spec.object_server, names.store_claim(desired.name)
     spec = {
         "accessModes": ["ReadWriteOnce"],
-        "storageClassName": _class_of(wanted, claim),
+        "storageClassName": _storage_class(desired, claim),
         "resources": {"requests": {"storage": server.size}},
     }
-    labels = names.store_labels(cluster.name, wanted.name)
+    labels = names.store_labels(cluster.name, desired.name)
     metadata = {"name": name, "labels": labels, "annotations": {names.ANNOTATION_CLUSTER_ID: owner}}
     manifest = manifests.complete(
         cluster, {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
@@ -130,26 +136,26 @@ def _plan_claim(
         return
     present = claim["spec"]["resources"]["requests"]["storage"]
     try:
-        more = parse_size(server.size) - parse_size(present)
+        growth = parse_size(server.size) - parse_size(present)
     # Kubernetes has more quantity formats than `parse_size`, such as thousandths of a byte.
     except InvalidArgument:
         return
-    if more and (claim.get("status") or {}).get("phase") != "Bound":
+    if growth and (claim.get("status") or {}).get("phase") != "Bound":
         plan.notes.append(
             f"objectServer.size {server.size} cannot be applied until the claim, which requests {present}, is bound. "
             "If that request is too large, delete and recreate this resource"
         )
-    elif more < 0:
+    elif growth < 0:
         plan.notes.append(f"objectServer.size {server.size} is ignored: the claim has {present} and cannot shrink")
-    elif more:
+    elif growth:
         plan.add(Apply(manifest, f"expanding PersistentVolumeClaim {name} to {server.size}"))
 
 
-def configuration(wanted: Wanted, cluster: Settings, place: Mapping[str, Any]) -> str:
+def configuration(desired: FilesystemSettings, cluster: ClusterSettings, backend: Mapping[str, Any]) -> str:
     """Return the object server's configuration file. `backend` has the keys that say where objects are stored."""
     config: dict[str, Any] = {
-        "name": names.store_name(wanted.name),
-        **place,
+        "name": names.store_name(desired.name),
+        **backend,
         "listen": f"0.0.0.0:{PORT}",
         "http": f"0.0.0.0:{HTTP_PORT}",
         "keyring": daemon_config.KEYRING,
@@ -157,31 +163,31 @@ def configuration(wanted: Wanted, cluster: Settings, place: Mapping[str, Any]) -
     }
     if cluster.tls:
         config["tls"] = daemon_config.TLS
-    return daemon_config.dump(daemon_config.merge(config, wanted.config))
+    return daemon_config.dump(daemon_config.merge(config, desired.config))
 
 
-def files(wanted: Wanted, cluster: Settings, config: str) -> Manifest:
+def config_map(desired: FilesystemSettings, cluster: ClusterSettings, config: str) -> Manifest:
     """Return the ConfigMap with the object server's configuration file."""
-    metadata = {"name": names.store_name(wanted.name), "labels": names.store_labels(cluster.name, wanted.name)}
+    metadata = {"name": names.store_name(desired.name), "labels": names.store_labels(cluster.name, desired.name)}
     manifest = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {FILE: config}}
     return manifests.complete(cluster, manifest)
 
 
-def gate(cluster: Settings, seen: Seen) -> str:
+def restart_blocker(cluster: ClusterSettings, observed: ObservedFilesystem) -> str:
     """Return why object servers must not be restarted now, or "" if they may be."""
-    busy = cluster.paused or seen.cluster_status.get("phase") == "Updating"
-    behind = seen.cluster_status.get("observedGeneration") != cluster.generation
+    busy = cluster.paused or observed.cluster_status.get("phase") == "Updating"
+    behind = observed.cluster_status.get("observedGeneration") != cluster.generation
     return "the cluster's daemons must be updated first" if busy or behind else ""
 
 
-def pod_options(wanted: Wanted, seen: Seen) -> PodOptions:
-    common = Daemon.model_validate({"placement": (seen.cluster_resource or {}).get("spec", {}).get("placement")})
-    return options_of(wanted.spec.object_server, common, wanted.config)
+def pod_options(desired: FilesystemSettings, observed: ObservedFilesystem) -> PodOptions:
+    common = Daemon.model_validate({"placement": (observed.cluster_resource or {}).get("spec", {}).get("placement")})
+    return options_of(desired.spec.object_server, common, desired.config)
 
 
-def pod_values(wanted: Wanted, cluster: Settings, pods: PodOptions, config: str) -> dict[str, Any]:
+def pod_values(desired: FilesystemSettings, cluster: ClusterSettings, pods: PodOptions, config: str) -> dict[str, Any]:
     """Return the variables of the object server template, except `claim`."""
-    name, labels = names.store_name(wanted.name), names.store_labels(cluster.name, wanted.name)
+    name, labels = names.store_name(desired.name), names.store_labels(cluster.name, desired.name)
     return {
         "name": name,
         "labels": labels,
@@ -193,5 +199,5 @@ def pod_values(wanted: Wanted, cluster: Settings, pods: PodOptions, config: str)
         "resources": pods.resources or REQUESTS,
         "port": PORT,
         "http_port": HTTP_PORT,
-        "sources": manifests.sources(cluster, name, FILE, names.OBJECT_SERVER),
+        "sources": manifests.projected_sources(cluster, name, FILE, names.OBJECT_SERVER),
     }

@@ -10,15 +10,20 @@ from typing import Any, TypeVar
 
 from curve_operator import names
 from curve_operator.clients.mds import MdsConnection, describe_error
-from curve_operator.controllers.cluster.dependents import of_cluster
-from curve_operator.controllers.cluster.observe import node_of
-from curve_operator.controllers.cluster.parse_spec import interpret
-from curve_operator.controllers.cluster.reconcile import cluster_named
-from curve_operator.controllers.filesystem.observed import Answers, Record, Seen, made_for
-from curve_operator.controllers.filesystem.settings import Wanted
+from curve_operator.controllers.cluster.dependents import is_in_cluster
+from curve_operator.controllers.cluster.observe import parse_node
+from curve_operator.controllers.cluster.parse_spec import parse_cluster
+from curve_operator.controllers.cluster.reconcile import find_cluster
+from curve_operator.controllers.filesystem.observed import (
+    FilesystemRecord,
+    ObservedFilesystem,
+    ReportedState,
+    claim_cluster_id,
+)
+from curve_operator.controllers.filesystem.settings import FilesystemSettings
 from curve_operator.controllers.filesystem.store_volume_client import with_findings, with_volume
-from curve_operator.kube.client import Kube
-from curve_operator.model.settings import Settings
+from curve_operator.kube.client import KubeClient
+from curve_operator.model.settings import ClusterSettings
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument
 from curve_storage.fs.admin import lifecycle
@@ -40,7 +45,7 @@ TIMEOUT = 15.0
 _STATES = {pb.FILESYSTEM_STATUS_CREATING: "creating", pb.FILESYSTEM_STATUS_READY: "ready"}
 
 
-async def within(seconds: float, who: str, work: Awaitable[T]) -> T:
+async def with_timeout(seconds: float, target: str, work: Awaitable[T]) -> T:
     """Await `work` with a timeout.
 
     Raises:
@@ -50,68 +55,74 @@ async def within(seconds: float, who: str, work: Awaitable[T]) -> T:
         async with asyncio.timeout(seconds):
             return await work
     except TimeoutError:
-        raise DeadlineExceeded(f"no reply within {seconds:g} s", where=who) from None
+        raise DeadlineExceeded(f"no reply within {seconds:g} s", where=target) from None
 
 
-async def connect(kube: Kube, mds: MdsConnection, cluster: Settings) -> Cluster:
+async def connect(kube: KubeClient, mds: MdsConnection, cluster: ClusterSettings) -> Cluster:
     return await mds.cluster(cluster, await kube.get("v1", "Secret", cluster.client_secret, cluster.namespace))
 
 
-async def observe(kube: Kube, mds: MdsConnection, wanted: Wanted, resource: Mapping[str, Any], image: str) -> Seen:
+async def observe(
+    kube: KubeClient, mds: MdsConnection, desired: FilesystemSettings, resource: Mapping[str, Any], image: str
+) -> ObservedFilesystem:
     """Return the file system's observed state. An unreachable cluster is recorded in the result, not raised."""
-    namespace, cluster_name = wanted.namespace, wanted.spec.cluster_name
-    selector = ",".join(f"{key}={value}" for key, value in names.store_labels(cluster_name, wanted.name).items())
+    namespace, cluster_name = desired.namespace, desired.spec.cluster_name
+    selector = ",".join(f"{key}={value}" for key, value in names.store_labels(cluster_name, desired.name).items())
     *groups, pods = await asyncio.gather(
         *(kube.list(api, kind, namespace, selector) for api, kind in (*KINDS, ("v1", "Pod")))
     )
     objects = {(item["kind"], item["metadata"]["name"]): item for group in groups for item in group}
-    key = "PersistentVolumeClaim", names.store_claim(wanted.name)
+    key = "PersistentVolumeClaim", names.store_claim(desired.name)
     # A PVC that was kept from a cluster with another name has other labels. Fetch it by name, because applying our
     # manifest would take it over.
-    if key not in objects and (claim := await kube.get("v1", *key, namespace)) and made_for(claim):
+    if key not in objects and (claim := await kube.get("v1", *key, namespace)) and claim_cluster_id(claim):
         objects[key] = claim
-    found = await cluster_named(kube, namespace, cluster_name)
+    found = await find_cluster(kube, namespace, cluster_name)
     cluster = None
     if found is not None:
         with suppress(InvalidArgument):
-            cluster = interpret(found, default_image=image)
-    seen = Seen(resource, found, cluster, Answers(), objects, pods)
-    why = _not_asked(wanted, seen)
+            cluster = parse_cluster(found, default_image=image)
+    observed = ObservedFilesystem(resource, found, cluster, ReportedState(), objects, pods)
+    why = _cluster_unusable_reason(desired, observed)
     if why:
-        seen = replace(seen, answers=Answers(error=why))
+        observed = replace(observed, reported=ReportedState(error=why))
     else:
         assert cluster is not None
-        seen = replace(seen, answers=await _ask(kube, await connect(kube, mds, cluster), wanted, seen))
-    reference = wanted.spec.s3.secret_ref if wanted.spec.s3 else None
+        observed = replace(
+            observed, reported=await _query_cluster(kube, await connect(kube, mds, cluster), desired, observed)
+        )
+    reference = desired.spec.s3.secret_ref if desired.spec.s3 else None
     secret = await kube.get("v1", "Secret", reference.name, namespace) if reference else None
     try:
-        seen = replace(seen, options=wanted.options(secret))
+        observed = replace(observed, options=desired.options(secret))
     except CurveError as error:
-        seen = replace(seen, options=None, options_error=str(error))
-    if seen.on_volume and seen.only_node:
-        nodes = await kube.list("v1", "Node", keep=lambda item: {"node": node_of(item)})
+        observed = replace(observed, options=None, options_error=str(error))
+    if observed.on_volume and observed.only_node:
+        nodes = await kube.list("v1", "Node", keep=lambda item: {"node": parse_node(item)})
         daemons = await kube.list("apps/v1", "StatefulSet", namespace, names.selector(cluster_name), keep=_metadata)
-        seen = replace(seen, nodes=[item["node"] for item in nodes], daemons=daemons)
-    if seen.answers.found_filesystems:
+        observed = replace(observed, nodes=[item["node"] for item in nodes], daemons=daemons)
+    if observed.reported.found_filesystems:
         handles = (
             item["spec"]["csi"]["volumeHandle"].split("/")
             for item in await kube.list("v1", "PersistentVolume")
-            if lies_in(item, seen.answers.cluster_id, wanted.name)
+            if is_in_filesystem(item, observed.reported.cluster_id, desired.name)
         )
         dedicated = {parts[1] for parts in handles if len(parts) > 1 and parts[1].startswith("csi.")}
-        seen = replace(seen, dedicated=tuple(sorted(dedicated)))
-    if not seen.deleting:
-        return seen
-    cluster_id = str(seen.status.get("clusterId") or "")
-    volumes = [item for item in await kube.list("v1", "PersistentVolume") if lies_in(item, cluster_id, wanted.name)]
-    return replace(seen, persistent_volumes=tuple(sorted(item["metadata"]["name"] for item in volumes)))
+        observed = replace(observed, dedicated=tuple(sorted(dedicated)))
+    if not observed.deleting:
+        return observed
+    cluster_id = str(observed.status.get("clusterId") or "")
+    volumes = [
+        item for item in await kube.list("v1", "PersistentVolume") if is_in_filesystem(item, cluster_id, desired.name)
+    ]
+    return replace(observed, persistent_volumes=tuple(sorted(item["metadata"]["name"] for item in volumes)))
 
 
 def _metadata(item: Mapping[str, Any]) -> dict[str, Any]:
     return {"metadata": {key: item["metadata"].get(key) for key in ("annotations", "creationTimestamp")}}
 
 
-def lies_in(volume: Mapping[str, Any], cluster_id: str, filesystem: str) -> bool:
+def is_in_filesystem(volume: Mapping[str, Any], cluster_id: str, filesystem: str) -> bool:
     """Return whether the PersistentVolume is stored in the file system or in its object store.
 
     A statically provisioned volume names no cluster, and is counted as this cluster's.
@@ -119,74 +130,80 @@ def lies_in(volume: Mapping[str, Any], cluster_id: str, filesystem: str) -> bool
     csi = (volume.get("spec") or {}).get("csi") or {}
     cluster, *path = str(csi.get("volumeHandle", "")).split("/")
     named = filesystem in (*path[:1], (csi.get("volumeAttributes") or {}).get("filesystem"))
-    return named and (of_cluster(volume, cluster_id) or (not cluster and "curve" in csi.get("driver", "")))
+    return named and (is_in_cluster(volume, cluster_id) or (not cluster and "curve" in csi.get("driver", "")))
 
 
-def _not_asked(wanted: Wanted, seen: Seen) -> str:
+def _cluster_unusable_reason(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
     """Return why the cluster cannot be queried about the file system, or "" if it can."""
-    name = wanted.spec.cluster_name
-    if seen.cluster_resource is None:
+    name = desired.spec.cluster_name
+    if observed.cluster_resource is None:
         return (
             f"there is no cluster {name} in this namespace: create it, or recreate this resource with another "
             "clusterName"
         )
-    if seen.cluster is None:
+    if observed.cluster is None:
         return f"cluster {name} has an invalid spec: see its status"
-    if seen.cluster.metaserver is None:
+    if observed.cluster.metaserver is None:
         return f"cluster {name} has no metaservers: add `metaserver: {{}}` to its spec"
-    if not seen.cluster_status.get("metaPoolCreated"):
-        conditions = {item["type"]: item for item in seen.cluster_status.get("conditions") or []}
-        told = conditions.get("MetaPoolReady") or conditions.get("MetaserverReady") or {}
-        return f"cluster {name} has no metaserver pool yet" + (f" ({told['message']})" if told else "")
+    if not observed.cluster_status.get("metaPoolCreated"):
+        conditions = {item["type"]: item for item in observed.cluster_status.get("conditions") or []}
+        condition = conditions.get("MetaPoolReady") or conditions.get("MetaserverReady") or {}
+        return f"cluster {name} has no metaserver pool yet" + (f" ({condition['message']})" if condition else "")
     return ""
 
 
-async def _ask(kube: Kube, cluster: Cluster, wanted: Wanted, seen: Seen) -> Answers:
+async def _query_cluster(
+    kube: KubeClient, cluster: Cluster, desired: FilesystemSettings, observed: ObservedFilesystem
+) -> ReportedState:
     """Query the MDS, the metaservers and the object store about the file system."""
     service = cluster.mds.filesystems
     try:
         cluster_id = (await cluster.mds.admin.GetStatus(mds_pb2.Empty())).cluster_id
         listed = (await service.List(pb.ListRequest())).filesystems
     except CurveError as error:
-        return Answers(error=f"the MDS is unreachable: {describe_error(error)}")
-    if cluster_id != seen.cluster_status.get("clusterId"):
-        return Answers(error=f"the MDS has metadata of another cluster: see the status of {wanted.spec.cluster_name}")
+        return ReportedState(error=f"the MDS is unreachable: {describe_error(error)}")
+    if cluster_id != observed.cluster_status.get("clusterId"):
+        return ReportedState(
+            error=f"the MDS has metadata of another cluster: see the status of {desired.spec.cluster_name}"
+        )
     records = {item.name: _record(item) for item in listed}
-    record = records.pop(wanted.name, None)
-    sharing = [each for each in records.values() if each.store == wanted.store]
+    record = records.pop(desired.name, None)
+    sharing = [each for each in records.values() if each.store == desired.store]
     # Several CurveFilesystems may share one bucket. Each manages its own record.
-    if sharing and wanted.spec.s3 is not None:
-        resources = await kube.list_known(names.FILESYSTEM_KIND, wanted.namespace)
+    if sharing and desired.spec.s3 is not None:
+        resources = await kube.list_custom(names.FILESYSTEM_KIND, desired.namespace)
         sharing = [each for each in sharing if each.name not in {item["metadata"]["name"] for item in resources}]
-    answers = Answers(cluster_id=cluster_id, record=record, sharing=tuple(sharing))
+    reported = ReportedState(cluster_id=cluster_id, record=record, sharing=tuple(sharing))
     try:
-        answers = await with_findings(cluster.mds, answers)
-        if wanted.spec.s3 is None and wanted.spec.object_server.storage_class_name is None:
-            answers = await with_volume(cluster.mds, answers, wanted.name, int(seen.status.get("volumeId") or 0))
+        reported = await with_findings(cluster.mds, reported)
+        if desired.spec.s3 is None and desired.spec.object_server.storage_class_name is None:
+            reported = await with_volume(cluster.mds, reported, desired.name, int(observed.status.get("volumeId") or 0))
     except CurveError as error:
-        return Answers(error=f"the MDS is unreachable: {describe_error(error)}")
-    if record is None or record.store != wanted.store or record.state != "ready":
-        return answers
+        return ReportedState(error=f"the MDS is unreachable: {describe_error(error)}")
+    if record is None or record.store != desired.store or record.state != "ready":
+        return reported
     try:
-        answers = replace(
-            answers, options=dict((await service.Administer(pb.NameRequest(name=record.name))).store_options)
+        reported = replace(
+            reported, options=dict((await service.Administer(pb.NameRequest(name=record.name))).store_options)
         )
     except CurveError as error:
-        return Answers(error=f"the MDS is unreachable: {describe_error(error)}")
+        return ReportedState(error=f"the MDS is unreachable: {describe_error(error)}")
     try:
-        answers = replace(answers, usage=await within(TIMEOUT, "metaservers", lifecycle.usage(cluster, record.name)))
-        answers = replace(
-            answers, backlog=await within(TIMEOUT, "metaservers", lifecycle.backlog(cluster, record.name))
+        reported = replace(
+            reported, usage=await with_timeout(TIMEOUT, "metaservers", lifecycle.usage(cluster, record.name))
+        )
+        reported = replace(
+            reported, backlog=await with_timeout(TIMEOUT, "metaservers", lifecycle.backlog(cluster, record.name))
         )
     except CurveError as error:
-        answers = replace(answers, usage_error=str(error))
+        reported = replace(reported, usage_error=str(error))
     try:
-        await within(TIMEOUT, record.store, lifecycle.check(cluster, record.name))
+        await with_timeout(TIMEOUT, record.store, lifecycle.check(cluster, record.name))
     except CurveError as error:
-        answers = replace(answers, store_error=str(error))
-    return answers
+        reported = replace(reported, store_error=str(error))
+    return reported
 
 
-def _record(item: pb.Filesystem) -> Record:
+def _record(item: pb.Filesystem) -> FilesystemRecord:
     mounts = tuple(f"{mount.node}:{mount.path}" for mount in item.mounts)
-    return Record(item.name, item.id, item.store, _STATES.get(item.status, "deleting"), mounts)
+    return FilesystemRecord(item.name, item.id, item.store, _STATES.get(item.status, "deleting"), mounts)

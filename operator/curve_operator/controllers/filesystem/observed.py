@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from curve_operator import names
-from curve_operator.model.observed import Manifest, OfResource
+from curve_operator.model.observed import Manifest, ObservedResource
 from curve_operator.model.placement import Node
-from curve_operator.model.settings import Settings
-from curve_storage.fs.protocol.model import Usage
-from curve_storage.fs.protocol.requests import Backlog
+from curve_operator.model.settings import ClusterSettings
+from curve_storage.fs.protocol.model import QuotaUsage
+from curve_storage.fs.protocol.requests import DeletionBacklog
 
 DELETED = "deleted"
 """Replaces the file system ID on the store's PVC or volume before the operator deletes the MDS record."""
@@ -19,19 +19,19 @@ UNKNOWN = "unknown"
 """Replaces the file system ID on a volume that a restore has found, until the file system is adopted."""
 
 
-def made_for(claim: Manifest | None) -> str:
+def claim_cluster_id(claim: Manifest | None) -> str:
     """Return the ID of the cluster whose data the store's PVC holds, or "" if the PVC is not annotated."""
     annotations = (claim["metadata"].get("annotations") if claim else None) or {}
     return str(annotations.get(names.ANNOTATION_CLUSTER_ID, ""))
 
 
-def data_of(claim: Manifest) -> str:
+def claim_filesystem_id(claim: Manifest) -> str:
     """Return the ID of the file system whose data the store's PVC holds, DELETED, or "" if it is not annotated."""
     return str((claim["metadata"].get("annotations") or {}).get(names.ANNOTATION_FILESYSTEM_ID, ""))
 
 
 @dataclass(frozen=True)
-class Record:
+class FilesystemRecord:
     """A file system as recorded in the MDS.
 
     Attributes:
@@ -47,7 +47,7 @@ class Record:
 
 
 @dataclass(frozen=True)
-class Volume:
+class StoreVolume:
     """A block volume as recorded in the MDS.
 
     Attributes:
@@ -73,7 +73,7 @@ class Volume:
 
 
 @dataclass(frozen=True)
-class Answers:
+class ReportedState:
     """What the MDS, the metaservers and the object store report about a file system.
 
     Attributes:
@@ -91,21 +91,21 @@ class Answers:
 
     error: str = ""
     cluster_id: str = ""
-    record: Record | None = None
-    sharing: tuple[Record, ...] = ()
+    record: FilesystemRecord | None = None
+    sharing: tuple[FilesystemRecord, ...] = ()
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
-    usage: Usage | None = None
+    usage: QuotaUsage | None = None
     usage_error: str = ""
     store_error: str = ""
-    volume: Volume | None = None
-    stray: Volume | None = None
-    found: tuple[int, ...] = ()
+    volume: StoreVolume | None = None
+    stray: StoreVolume | None = None
+    found_volumes: tuple[int, ...] = ()
     found_filesystems: tuple[int, ...] = ()
-    backlog: Backlog | None = None
+    backlog: DeletionBacklog | None = None
 
 
 @dataclass(frozen=True)
-class Seen(OfResource):
+class ObservedFilesystem(ObservedResource):
     """Everything that one reconcile observed about a file system.
 
     Attributes:
@@ -119,8 +119,8 @@ class Seen(OfResource):
     """
 
     cluster_resource: Manifest | None
-    cluster: Settings | None
-    answers: Answers
+    cluster: ClusterSettings | None
+    reported: ReportedState
     objects: Mapping[tuple[str, str], Manifest] = field(default_factory=dict)
     pods: Sequence[Manifest] = ()
     options: Mapping[str, str] | None = field(default_factory=dict, repr=False)
@@ -136,31 +136,35 @@ class Seen(OfResource):
         return dict((self.cluster_resource or {}).get("status") or {})
 
     @property
-    def elsewhere(self) -> bool:
+    def is_from_other_cluster(self) -> bool:
         """Whether the file system was created in a different cluster than the one that now has this name."""
-        return not self.answers.error and self.status.get("clusterId", "") not in ("", self.answers.cluster_id)
+        return not self.reported.error and self.status.get("clusterId", "") not in ("", self.reported.cluster_id)
 
     @property
     def cluster_id(self) -> str:
         """The ID of the cluster in which the file system was or will be created, or "" if unknown."""
-        return str(self.status.get("clusterId") or self.answers.cluster_id)
+        return str(self.status.get("clusterId") or self.reported.cluster_id)
 
     @property
     def claim(self) -> Manifest | None:
         """The store's PVC, or None if it is missing, being deleted or another cluster's."""
         claim = self.get("PersistentVolumeClaim", names.store_claim(self.resource["metadata"]["name"]))
-        if claim is None or claim["metadata"].get("deletionTimestamp") or made_for(claim) not in ("", self.cluster_id):
+        if (
+            claim is None
+            or claim["metadata"].get("deletionTimestamp")
+            or claim_cluster_id(claim) not in ("", self.cluster_id)
+        ):
             return None
         return claim
 
     @property
-    def volume(self) -> Volume | None:
+    def volume(self) -> StoreVolume | None:
         """The store's volume, or None if the volume at its path is not this file system's.
 
         The ID in the status takes precedence over the labels, because a restore can lose labels but never changes IDs.
         """
-        volume, metadata = self.answers.volume, self.resource["metadata"]
-        if volume is None or self.elsewhere:
+        volume, metadata = self.reported.volume, self.resource["metadata"]
+        if volume is None or self.is_from_other_cluster:
             return None
         known = self.status.get("volumeId")
         named = (metadata.get("annotations") or {}).get(names.ANNOTATION_STORE_VOLUME) == str(volume.id)
@@ -181,7 +185,7 @@ class Seen(OfResource):
         return not claim and not self.get("StatefulSet", names.store_name(name))
 
     @property
-    def place(self) -> str:
+    def store_description(self) -> str:
         """The volume or PVC of the object store, as text for messages."""
         name = self.resource["metadata"]["name"]
         return (
@@ -202,31 +206,31 @@ class Seen(OfResource):
         return nodes.pop() if len(nodes) == 1 else ""
 
     @property
-    def forgotten(self) -> bool:
+    def has_orphaned_data(self) -> bool:
         """Whether the store holds data of which the MDS has no record, although the operator did not delete it.
 
         This happens when etcd is restored from an older backup.
         """
-        record = self.answers.record
-        if self.answers.error or self.elsewhere or (record and record.state != "creating"):
+        record = self.reported.record
+        if self.reported.error or self.is_from_other_cluster or (record and record.state != "creating"):
             return False
         if self.on_volume:
-            stray = self.answers.stray
+            stray = self.reported.stray
             volume = self.volume or (stray if stray and not stray.recycled else None)
             mark = volume.content if volume else None
         else:
-            mark = data_of(self.claim) if self.claim else None
+            mark = claim_filesystem_id(self.claim) if self.claim else None
         return mark is not None and (mark or self.status.get("id") or DELETED) != DELETED
 
     def has_data(self, store: str) -> bool:
         """Return whether the file system has been created, so that its store must not be replaced by an empty one."""
-        record = self.own(store)
+        record = self.own_record(store)
         return bool(self.status.get("id")) or (record is not None and record.state == "ready")
 
     def get(self, kind: str, name: str) -> Manifest | None:
         return self.objects.get((kind, name))
 
-    def own(self, store: str) -> Record | None:
+    def own_record(self, store: str) -> FilesystemRecord | None:
         """Return the MDS record, or None if there is none or it has another object store or cluster."""
-        record = self.answers.record
-        return record if record is not None and record.store == store and not self.elsewhere else None
+        record = self.reported.record
+        return record if record is not None and record.store == store and not self.is_from_other_cluster else None

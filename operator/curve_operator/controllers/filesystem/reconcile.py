@@ -11,14 +11,14 @@ from typing import Any
 from curve_operator import names
 from curve_operator.api.filesystem import FilesystemStatus
 from curve_operator.clients.mds import MdsConnection
-from curve_operator.controllers.filesystem.apply import act
+from curve_operator.controllers.filesystem.apply import apply_plan
 from curve_operator.controllers.filesystem.observe import observe
 from curve_operator.controllers.filesystem.plan import make_plan
-from curve_operator.controllers.filesystem.settings import read
-from curve_operator.controllers.filesystem.status import make_status
-from curve_operator.kube.client import Kube
-from curve_operator.kube.work_queue import ACTED, SETTLED, WAITING, Outcome
-from curve_operator.status.publisher import Teller, unreadable
+from curve_operator.controllers.filesystem.settings import parse_filesystem
+from curve_operator.controllers.filesystem.status import build_status
+from curve_operator.kube.client import KubeClient
+from curve_operator.kube.work_queue import REQUEUE_CHANGED, REQUEUE_IDLE, REQUEUE_WAITING, ReconcileResult
+from curve_operator.status.publisher import StatusPublisher, rejected_status
 from curve_storage.errors import InvalidArgument
 
 
@@ -26,23 +26,23 @@ from curve_storage.errors import InvalidArgument
 class FilesystemReconciler:
     """The reconciler for all CurveFilesystems. It keeps one MDS connection for each resource."""
 
-    kube: Kube
+    kube: KubeClient
     image: str
     identity: str
-    leading: Callable[[], bool]
+    is_leader: Callable[[], bool]
     wall: Callable[[], float] = time.time
     _connections: dict[str, MdsConnection] = field(default_factory=dict)
 
     @property
-    def _teller(self) -> Teller:
-        return Teller(self.kube, names.FILESYSTEM_KIND, self.identity, self.leading, self.wall)
+    def _publisher(self) -> StatusPublisher:
+        return StatusPublisher(self.kube, names.FILESYSTEM_KIND, self.identity, self.is_leader, self.wall)
 
     async def close(self) -> None:
         for connection in self._connections.values():
             await connection.close()
         self._connections.clear()
 
-    async def round(self, namespace: str, name: str) -> Outcome:
+    async def reconcile(self, namespace: str, name: str) -> ReconcileResult:
         """Reconcile one resource and return when to requeue it.
 
         An error is recorded in the resource's status and then re-raised, so that the work queue retries with backoff.
@@ -52,22 +52,26 @@ class FilesystemReconciler:
             connection = self._connections.pop(f"{namespace}/{name}", None)
             if connection is not None:
                 await connection.close()
-            return Outcome(0, gone=True)
-        return Outcome(await self._teller.guarded(FilesystemStatus, resource, lambda now: self._round(resource, now)))
+            return ReconcileResult(0, gone=True)
+        return ReconcileResult(
+            await self._publisher.run_reporting_errors(
+                FilesystemStatus, resource, lambda now: self._reconcile(resource, now)
+            )
+        )
 
-    async def _round(self, resource: dict[str, Any], now: datetime) -> float:
+    async def _reconcile(self, resource: dict[str, Any], now: datetime) -> float:
         try:
-            wanted = read(resource)
+            desired = parse_filesystem(resource)
         except InvalidArgument as error:
-            await self._teller.tell(resource, unreadable(FilesystemStatus, resource, str(error), now))
-            return SETTLED
-        mds = self._connections.setdefault(f"{wanted.namespace}/{wanted.name}", MdsConnection())
-        seen = await observe(self.kube, mds, wanted, resource, self.image)
-        plan = make_plan(wanted, seen, now)
-        if not self.leading():
-            return WAITING
-        errors, different = await act(self.kube, mds, seen, plan)
-        await self._teller.tell(resource, make_status(wanted, seen, plan, now, errors))
-        if different and not errors:
-            return ACTED
-        return WAITING if errors or plan.waiting else SETTLED
+            await self._publisher.publish(resource, rejected_status(FilesystemStatus, resource, str(error), now))
+            return REQUEUE_IDLE
+        mds = self._connections.setdefault(f"{desired.namespace}/{desired.name}", MdsConnection())
+        observed = await observe(self.kube, mds, desired, resource, self.image)
+        plan = make_plan(desired, observed, now)
+        if not self.is_leader():
+            return REQUEUE_WAITING
+        errors, changed = await apply_plan(self.kube, mds, observed, plan)
+        await self._publisher.publish(resource, build_status(desired, observed, plan, now, errors))
+        if changed and not errors:
+            return REQUEUE_CHANGED
+        return REQUEUE_WAITING if errors or plan.waiting else REQUEUE_IDLE

@@ -11,7 +11,7 @@ from curve_operator.api.cluster_spec import ClusterSpec
 from curve_operator.api.filesystem import FilesystemSpec
 from curve_operator.controllers.cluster.parse_spec import validated
 from curve_operator.kube.secrets import data
-from curve_operator.model.spec_reader import Reader
+from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.units import parse_size
 
@@ -22,7 +22,7 @@ CREDENTIALS = {"access_key_id": "AWS_ACCESS_KEY_ID", "secret_access_key": "AWS_S
 
 
 @dataclass(frozen=True)
-class Wanted:
+class FilesystemSettings:
     """The desired state of a file system.
 
     Attributes:
@@ -85,7 +85,7 @@ class Wanted:
         return found
 
 
-def read(resource: Mapping[str, Any]) -> Wanted:
+def parse_filesystem(resource: Mapping[str, Any]) -> FilesystemSettings:
     """Parse the resource.
 
     Raises:
@@ -94,13 +94,13 @@ def read(resource: Mapping[str, Any]) -> Wanted:
     metadata = resource["metadata"]
     annotations = metadata.get("annotations") or {}
     spec = validated(FilesystemSpec, resource.get("spec") or {}, names.FILESYSTEM_KIND, metadata)
-    reader = Reader(ClusterSpec(), "")
-    return Wanted(
+    reader = SpecReader(ClusterSpec(), "")
+    return FilesystemSettings(
         name=metadata["name"],
         namespace=metadata["namespace"],
         spec=spec,
         config=reader.config("objectServer", spec.object_server.config),
         confirmed=annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
-        paused=names.paused(annotations),
+        paused=names.is_paused(annotations),
         problems=tuple(reader.problems),
     )

@@ -8,31 +8,35 @@ from datetime import datetime
 from curve_operator import names
 from curve_operator.api.filesystem import FilesystemStatus
 from curve_operator.controllers.filesystem.actions import FilesystemPlan
-from curve_operator.controllers.filesystem.deletion import in_use
-from curve_operator.controllers.filesystem.observed import Seen
-from curve_operator.controllers.filesystem.settings import Wanted
-from curve_operator.model.actions import Finding
-from curve_operator.status.publisher import conditions
+from curve_operator.controllers.filesystem.deletion import find_users
+from curve_operator.controllers.filesystem.observed import ObservedFilesystem
+from curve_operator.controllers.filesystem.settings import FilesystemSettings
+from curve_operator.model.actions import ConditionUpdate
+from curve_operator.status.publisher import merge_conditions
 from curve_storage.units import format_size
 
 
-def make_status(
-    wanted: Wanted, seen: Seen, plan: FilesystemPlan, now: datetime, errors: Sequence[str] = ()
+def build_status(
+    desired: FilesystemSettings,
+    observed: ObservedFilesystem,
+    plan: FilesystemPlan,
+    now: datetime,
+    errors: Sequence[str] = (),
 ) -> FilesystemStatus:
     """Return the new status. Fields that could not be observed keep their previous values.
 
     `errors` are the messages of the actions that failed in this reconcile.
     """
-    before = FilesystemStatus.model_validate(seen.status)
-    generation = int(seen.resource["metadata"].get("generation") or 0)
-    answers, record = seen.answers, seen.own(wanted.store)
-    made = record if record is not None and record.state == "ready" else None
-    usage = answers.usage if made else None
-    bad = {finding.type: finding.message for finding in plan.findings if finding.ok is False}
-    trouble = [bad[name] for name in ("Accepted", "ClusterReady", "StoreReady", "MetadataReady") if name in bad]
-    trouble += [text for text in (answers.error, answers.store_error, answers.usage_error) if text]
-    ready = usage is not None and not trouble
-    if seen.deleting:
+    before = FilesystemStatus.model_validate(observed.status)
+    generation = int(observed.resource["metadata"].get("generation") or 0)
+    reported, record = observed.reported, observed.own_record(desired.store)
+    created = record if record is not None and record.state == "ready" else None
+    usage = reported.usage if created else None
+    bad = {update.type: update.message for update in plan.conditions if update.ok is False}
+    problems = [bad[name] for name in ("Accepted", "ClusterReady", "StoreReady", "MetadataReady") if name in bad]
+    problems += [text for text in (reported.error, reported.store_error, reported.usage_error) if text]
+    ready = usage is not None and not problems
+    if observed.deleting:
         phase, message = (
             "Deleting",
             f"deletion is blocked: {next(iter([*errors, *plan.waiting]), 'the finalizer is being removed')}",
@@ -42,15 +46,15 @@ def make_status(
     elif ready:
         phase, message = "Ready", next(iter([*errors, *bad.values()]), "the file system can be mounted")
     else:
-        started = names.FILESYSTEM_FINALIZER in seen.finalizers
-        phase = "Unavailable" if before.id or made else "Creating" if started else "Pending"
-        message = next(iter([*errors, *trouble, *plan.waiting]), "")
-    findings = [
-        *plan.findings,
-        Finding("Reconciled", not errors, "ActionFailed" if errors else "Succeeded", "; ".join(errors)),
-        Finding("Ready", ready, "Serving" if ready else "NotServing", message),
+        started = names.FILESYSTEM_FINALIZER in observed.finalizers
+        phase = "Unavailable" if before.id or created else "Creating" if started else "Pending"
+        message = next(iter([*errors, *problems, *plan.waiting]), "")
+    updates = [
+        *plan.conditions,
+        ConditionUpdate("Reconciled", not errors, "ActionFailed" if errors else "Succeeded", "; ".join(errors)),
+        ConditionUpdate("Ready", ready, "Serving" if ready else "NotServing", message),
     ]
-    unknown = seen.cluster_resource is not None and (answers.error or answers.usage_error)
+    unknown = observed.cluster_resource is not None and (reported.error or reported.usage_error)
     return before.model_copy(
         update={
             "observed_generation": generation,
@@ -58,13 +62,13 @@ def make_status(
             "message": message,
             "waiting_for": plan.waiting,
             "notes": plan.notes,
-            "store": wanted.store,
+            "store": desired.store,
             "in_use": ""
-            if seen.cluster_resource is None
-            else "; ".join(in_use(wanted, seen)) or (before.in_use if unknown else ""),
-            "conditions": conditions(findings, seen.status.get("conditions") or [], generation, now),
-            **({"id": made.id, "cluster_id": answers.cluster_id, "mounts": len(made.mounts)} if made else {}),
-            **({"volume_id": seen.volume.id} if made and seen.volume else {}),
+            if observed.cluster_resource is None
+            else "; ".join(find_users(desired, observed)) or (before.in_use if unknown else ""),
+            "conditions": merge_conditions(updates, observed.status.get("conditions") or [], generation, now),
+            **({"id": created.id, "cluster_id": reported.cluster_id, "mounts": len(created.mounts)} if created else {}),
+            **({"volume_id": observed.volume.id} if created and observed.volume else {}),
             **(
                 {"used_bytes": usage.bytes, "used": format_size(usage.bytes), "files": usage.files - 1} if usage else {}
             ),

@@ -6,8 +6,14 @@ from contextlib import suppress
 from dataclasses import replace
 
 from curve_operator import names
-from curve_operator.controllers.filesystem.actions import GrowVolume, MakeVolume, MarkVolume, RemoveVolume, VolumeCall
-from curve_operator.controllers.filesystem.observed import Answers, Volume
+from curve_operator.controllers.filesystem.actions import (
+    CreateVolume,
+    DeleteVolume,
+    ExtendVolume,
+    LabelVolume,
+    VolumeCall,
+)
+from curve_operator.controllers.filesystem.observed import ReportedState, StoreVolume
 from curve_storage.errors import CurveError, NotFound, Unimplemented
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.proto import mds_pb2 as pb
@@ -17,7 +23,7 @@ from curve_storage.rpc.mds_client import MdsClient
 DATA_LABEL = "filesystem-id"
 
 
-async def with_volume(mds: MdsClient, answers: Answers, name: str, known: int) -> Answers:
+async def with_volume(mds: MdsClient, reported: ReportedState, name: str, known: int) -> ReportedState:
     """Return `reported` with the volume at the store's path, and with the earlier volume if that has moved.
 
     Args:
@@ -26,46 +32,46 @@ async def with_volume(mds: MdsClient, answers: Answers, name: str, known: int) -
     """
     path = names.store_volume(name)
     if volume := await _get(mds, pb.VolumeRef(path=path)):
-        answers = replace(answers, volume=_volume(volume))
+        reported = replace(reported, volume=_volume(volume))
         if known in (0, volume.id):
-            return answers
+            return reported
     if known:
         stray = await _get(mds, pb.VolumeRef(id=known))
     else:
         recycled = (await mds.namespace.ListRecycleBin(pb.ListRecycleBinRequest())).entries
         stray = max((each for each in recycled if each.original_path == path), key=lambda e: e.deleted_ms, default=None)
-    return replace(answers, stray=_volume(stray) if stray and stray.status != pb.VOLUME_STATUS_DELETING else None)
+    return replace(reported, stray=_volume(stray) if stray and stray.status != pb.VOLUME_STATUS_DELETING else None)
 
 
-async def with_findings(mds: MdsClient, answers: Answers) -> Answers:
+async def with_findings(mds: MdsClient, reported: ReportedState) -> ReportedState:
     """Return `reported` with the IDs of the volumes and file systems that a metadata restore has found."""
     try:
         findings = (await mds.metadata.GetState(metadata_pb2.Empty())).findings
     # The MDS of release 0.1.0 does not support restores.
     except Unimplemented:
-        return answers
+        return reported
     return replace(
-        answers,
-        found=tuple(each.id for each in findings if each.kind == "volume_found"),
+        reported,
+        found_volumes=tuple(each.id for each in findings if each.kind == "volume_found"),
         found_filesystems=tuple(each.id for each in findings if each.kind == "filesystem_found"),
     )
 
 
-async def change(mds: MdsClient, call: VolumeCall) -> None:
+async def apply_volume_call(mds: MdsClient, call: VolumeCall) -> None:
     """Execute a volume call against the MDS."""
     service, labels = mds.namespace, {VOLUME_LABEL: call.name}
     match call:
-        case MakeVolume():
+        case CreateVolume():
             path = names.store_volume(call.name)
             await service.CreateVolume(
                 pb.CreateVolumeRequest(path=path, size=call.size, labels=labels, create_parents=True)
             )
-        case GrowVolume():
+        case ExtendVolume():
             await service.ExtendVolume(pb.ExtendVolumeRequest(volume=pb.VolumeRef(id=call.id), size=call.size))
-        case MarkVolume():
+        case LabelVolume():
             labels[DATA_LABEL] = call.data
             await service.UpdateVolume(pb.UpdateVolumeRequest(volume=pb.VolumeRef(id=call.id), labels=labels))
-        case RemoveVolume():
+        case DeleteVolume():
             volume = pb.VolumeRef(id=call.id)
             # A forced attach ends the session of an object server that was killed or cut off. It fails if no
             # chunkserver is reachable, and the session then has to expire.
@@ -83,6 +89,6 @@ async def _get(mds: MdsClient, reference: pb.VolumeRef) -> pb.Volume | None:
     return volume
 
 
-def _volume(item: pb.Volume) -> Volume:
+def _volume(item: pb.Volume) -> StoreVolume:
     store_of, data = (item.labels.get(key, "") for key in (VOLUME_LABEL, DATA_LABEL))
-    return Volume(item.id, item.path, item.size, store_of, data, item.attached_node, bool(item.deleted_ms))
+    return StoreVolume(item.id, item.path, item.size, store_of, data, item.attached_node, bool(item.deleted_ms))

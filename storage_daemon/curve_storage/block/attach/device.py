@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from curve_storage.errors import Fenced
-from curve_storage.fuse.ops import Done
+from curve_storage.fuse.ops import CompletionCallback
 
 Buffer = bytes | bytearray | memoryview
 
@@ -35,18 +35,18 @@ class BlockDevice(Protocol):
         """Write `data` at `offset`. It is durable on return, and the buffer is no longer used."""
         ...
 
-    def start_read(self, offset: int, length: int, done: Done) -> bool:
+    def start_read(self, offset: int, length: int, done: CompletionCallback) -> bool:
         """Queue a small read on the fast path. The next call to `submit` sends all queued requests together.
 
         Return False if the request does not qualify, in which case the caller must use `read`.
         """
         ...
 
-    def start_write(self, offset: int, data: memoryview, done: Done) -> bool:
+    def start_write(self, offset: int, data: memoryview, done: CompletionCallback) -> bool:
         """Queue a small write on the fast path, like `start_read`. `data` is in use until `done` is called."""
         ...
 
-    def push(self) -> None: ...
+    def submit(self) -> None: ...
 
     async def discard(self, offset: int, length: int) -> None:
         """Make the range read as zeros, and free its space where possible."""
@@ -65,7 +65,7 @@ class BlockDevice(Protocol):
 
     async def close(self) -> None: ...
 
-    def stalled(self) -> str | None:
+    def stall_reason(self) -> str | None:
         """Return a description of what stalled I/O is waiting for, or None if I/O is not stalled."""
         ...
 
@@ -86,13 +86,13 @@ class FencedDevice:
     async def read(self, offset: int, length: int) -> Buffer:
         raise self._reason
 
-    def start_read(self, offset: int, length: int, done: Done) -> bool:
+    def start_read(self, offset: int, length: int, done: CompletionCallback) -> bool:
         return False
 
-    def start_write(self, offset: int, data: memoryview, done: Done) -> bool:
+    def start_write(self, offset: int, data: memoryview, done: CompletionCallback) -> bool:
         return False
 
-    def push(self) -> None:
+    def submit(self) -> None:
         """Do nothing, because this device never queues requests."""
 
     async def write(self, offset: int, data: memoryview) -> None:
@@ -110,7 +110,7 @@ class FencedDevice:
     async def close(self) -> None:
         """Do nothing, because this device holds no resources."""
 
-    def stalled(self) -> str | None:
+    def stall_reason(self) -> str | None:
         return None
 
     def on_fenced(self, callback: Callable[[], None]) -> None:

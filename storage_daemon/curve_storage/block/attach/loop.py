@@ -26,7 +26,7 @@ _READ_ONLY, _AUTOCLEAR, _DIRECT_IO = 1, 4, 16
 # struct loop_info64: device inode rdevice offset sizelimit, number - - flags, names, key, init
 _INFO = Struct("<5Q4I64s64s32s2Q")
 _CONFIG = Struct(f"<II{_INFO.size}s64x")  # struct loop_config: fd, block size, info, reserved
-_ATTEMPTS = 64
+_MAX_ATTACH_ATTEMPTS = 64
 """How many free devices `attach` tries when other programs keep taking them first."""
 
 
@@ -80,7 +80,7 @@ def _sequence(number: int, sys: Path) -> int:
         return 0
 
 
-def known(number: int, sequence: int, sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> LoopDevice | None:
+def find_binding(number: int, sequence: int, sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> LoopDevice | None:
     """Return the binding with this device number and sequence number, or None if it no longer exists."""
     for device in bound_devices(sys, dev):
         if device.number == number and device.sequence == sequence != 0:
@@ -88,7 +88,7 @@ def known(number: int, sequence: int, sys: Path = Path("/sys"), dev: Path = Path
     return None
 
 
-def candidates(path: Path, sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> list[LoopDevice]:
+def find_candidates(path: Path, sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> list[LoopDevice]:
     """Return the devices that may be backed by `path`. Use `backing_file` to confirm each one.
 
     Paths are ambiguous: in another mount namespace the same path can be a different file. For a device that was created
@@ -104,7 +104,7 @@ def backing_file(device: LoopDevice) -> BackingFile | None:
     """
     buffer = bytearray(_INFO.size)
     try:
-        with _opened(device, os.O_RDONLY) as fd:
+        with _OpenDevice(device, os.O_RDONLY) as fd:
             fcntl.ioctl(fd.number, _GET_STATUS, buffer)
     except (OSError, CurveError):
         return None
@@ -118,16 +118,16 @@ def ensure_node(device: LoopDevice) -> None:
         major, minor = map(int, (device.sys / "block" / f"loop{device.number}" / "dev").read_text().split(":"))
     except OSError as error:
         raise NotFound("no such loop device", where=str(device.path)) from error
-    wanted = os.makedev(major, minor)
+    device_number = os.makedev(major, minor)
     try:
         info = device.path.stat()
-        if stat.S_ISBLK(info.st_mode) and info.st_rdev == wanted:
+        if stat.S_ISBLK(info.st_mode) and info.st_rdev == device_number:
             return
         device.path.unlink()
     except FileNotFoundError:
         pass
     try:
-        os.mknod(device.path, stat.S_IFBLK | 0o600, wanted)
+        os.mknod(device.path, stat.S_IFBLK | 0o600, device_number)
     except FileExistsError:
         pass
 
@@ -143,7 +143,7 @@ def attach(path: Path, *, read_only: bool = False, block_size: int = 0, dev: Pat
     """
     backing = os.open(path, os.O_CLOEXEC | (os.O_RDONLY if read_only else os.O_RDWR))
     try:
-        for _ in range(_ATTEMPTS):
+        for _ in range(_MAX_ATTACH_ATTEMPTS):
             device = _configure(LoopDevice(_free_number(dev), str(path), dev=dev), backing, read_only, block_size)
             if device is not None:
                 return device
@@ -174,7 +174,7 @@ def _configure(device: LoopDevice, backing: int, read_only: bool, block_size: in
     name = os.fsencode(device.backing)[-63:]
     info = _INFO.pack(0, 0, 0, 0, 0, 0, 0, 0, flags, name, b"", b"", 0, 0)
     config = _CONFIG.pack(backing, block_size, info)
-    with _opened(device, os.O_RDONLY if read_only else os.O_RDWR) as fd:
+    with _OpenDevice(device, os.O_RDONLY if read_only else os.O_RDWR) as fd:
         try:
             fcntl.ioctl(fd.number, _CONFIGURE, config)
         except OSError as error:
@@ -186,7 +186,7 @@ def _configure(device: LoopDevice, backing: int, read_only: bool, block_size: in
 
 def set_capacity(device: LoopDevice) -> None:
     """Resize the device to the current size of its backing file."""
-    with _opened(device, os.O_RDONLY) as fd:
+    with _OpenDevice(device, os.O_RDONLY) as fd:
         fcntl.ioctl(fd.number, _SET_CAPACITY)
 
 
@@ -198,13 +198,13 @@ def size(device: LoopDevice) -> int:
 def is_bound(device: LoopDevice) -> bool:
     """Return whether this exact binding still exists."""
     return any(
-        found.number == device.number and found.sequence == device.sequence and found.backing == device.backing
-        for found in bound_devices(device.sys, device.dev)
+        bound.number == device.number and bound.sequence == device.sequence and bound.backing == device.backing
+        for bound in bound_devices(device.sys, device.dev)
     )
 
 
 def detach(
-    device: LoopDevice, *, force: bool = False, patience: float = 2.0, sleep: Callable[[float], None] = time.sleep
+    device: LoopDevice, *, force: bool = False, timeout: float = 2.0, sleep: Callable[[float], None] = time.sleep
 ) -> None:
     """Unbind the device, waiting up to `timeout` seconds for it to be closed. Succeed if it is already unbound.
 
@@ -218,15 +218,15 @@ def detach(
     while True:
         if _try_detach(device):
             return
-        if waited >= patience:
+        if waited >= timeout:
             break
         sleep(pause)
         waited += pause
     if force:
-        with _opened(device, os.O_RDONLY) as fd:
+        with _OpenDevice(device, os.O_RDONLY) as fd:
             fcntl.ioctl(fd.number, _CLR_FD)
         return
-    _keep(device)
+    _cancel_autoclear(device)
     if is_bound(device):
         raise InUse("the device is mounted or held open", where=str(device.path), todo="Unmount it, then detach")
 
@@ -234,7 +234,7 @@ def detach(
 def _try_detach(device: LoopDevice) -> bool:
     try:
         # O_EXCL fails while a file system on the device is mounted.
-        with _opened(device, os.O_RDWR | os.O_EXCL) as fd:
+        with _OpenDevice(device, os.O_RDWR | os.O_EXCL) as fd:
             fcntl.ioctl(fd.number, _CLR_FD)
     except NotFound:
         return True
@@ -244,16 +244,16 @@ def _try_detach(device: LoopDevice) -> bool:
         if error.errno not in (errno.EBUSY, errno.EROFS, errno.EACCES):
             raise
         if error.errno != errno.EBUSY:
-            with _opened(device, os.O_RDONLY) as fd:
+            with _OpenDevice(device, os.O_RDONLY) as fd:
                 fcntl.ioctl(fd.number, _CLR_FD)
     return not is_bound(device)
 
 
-def _keep(device: LoopDevice) -> None:
+def _cancel_autoclear(device: LoopDevice) -> None:
     """Cancel a pending request to unbind the device on its last close."""
     buffer = bytearray(_INFO.size)
     try:
-        with _opened(device, os.O_RDONLY) as fd:
+        with _OpenDevice(device, os.O_RDONLY) as fd:
             fcntl.ioctl(fd.number, _GET_STATUS, buffer)
             fields = list(_INFO.unpack(buffer))
             fields[8] &= ~_AUTOCLEAR
@@ -263,14 +263,14 @@ def _keep(device: LoopDevice) -> None:
         pass
 
 
-class _opened:
+class _OpenDevice:
     """A context manager that opens a loop device and provides its descriptor as `number`."""
 
     def __init__(self, device: LoopDevice, flags: int) -> None:
         ensure_node(device)
         self.number = os.open(device.path, flags | os.O_CLOEXEC | os.O_NONBLOCK)
 
-    def __enter__(self) -> _opened:
+    def __enter__(self) -> _OpenDevice:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -236,11 +236,11 @@ class Negotiation:
         if export is None:
             _reply(out, option, OptionReply.ERR_UNKNOWN)
             return
-        wanted = {int.from_bytes(body[at : at + 2], "big") for at in range(6 + length, len(body), 2)}
+        requested = {int.from_bytes(body[at : at + 2], "big") for at in range(6 + length, len(body), 2)}
         _reply(out, option, OptionReply.INFO, Struct(">HQH").pack(Info.EXPORT, export.size, export.flags))
-        if Info.NAME in wanted:
+        if Info.NAME in requested:
             _reply(out, option, OptionReply.INFO, Info.NAME.to_bytes(2, "big") + export.name.encode())
-        if Info.DESCRIPTION in wanted:
+        if Info.DESCRIPTION in requested:
             _reply(out, option, OptionReply.INFO, Info.DESCRIPTION.to_bytes(2, "big") + export.description.encode())
         sizes = Struct(">HIII").pack(Info.BLOCK_SIZE, 1, PREFERRED_BLOCK, MAX_PAYLOAD)
         _reply(out, option, OptionReply.INFO, sizes)

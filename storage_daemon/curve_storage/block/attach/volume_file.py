@@ -16,11 +16,11 @@ from curve_storage.fuse import abi
 from curve_storage.fuse.ops import (
     Attributes,
     Buffer,
-    Caching,
+    CacheTimeouts,
+    CompletionCallback,
     DirectoryEntry,
-    Done,
     FilesystemSpace,
-    Opened,
+    OpenResult,
     Operations,
 )
 from curve_storage.fuse.request import Request
@@ -31,7 +31,7 @@ FILE_INODE: Final = 2
 
 _NAME: Final = FILE_NAME.encode()
 _ROOT: Final = Attributes(inode=abi.ROOT_INODE, mode=stat.S_IFDIR | 0o500, links=2)
-_OPENED: Final = Opened(flags=abi.Open.DIRECT_IO | abi.Open.NOFLUSH | abi.Open.PARALLEL_DIRECT_WRITES)
+_OPENED: Final = OpenResult(flags=abi.Open.DIRECT_IO | abi.Open.NOFLUSH | abi.Open.PARALLEL_DIRECT_WRITES)
 """The reply to every OPEN.
 
 NOFLUSH is safe because acknowledged writes are already durable. It is also necessary: a new process closes the
@@ -48,7 +48,7 @@ class VolumeFile(Operations):
     caller invalidates the kernel's cache. Caching also lets stat(2) succeed while no process is serving the file.
     """
 
-    caching = Caching(entry=86400, attributes=86400)
+    caching = CacheTimeouts(entry=86400, attributes=86400)
 
     def __init__(self, device: BlockDevice) -> None:
         self._device = device
@@ -57,7 +57,7 @@ class VolumeFile(Operations):
         self._size = device.size
         self._mode = stat.S_IFREG | (0o400 if device.read_only else 0o600)
 
-    def resized(self) -> None:
+    def update_size(self) -> None:
         """Adopt the device's current size."""
         self._size = self._device.size
 
@@ -72,14 +72,14 @@ class VolumeFile(Operations):
     async def getattr(self, request: Request, inode: int) -> Attributes:
         return _ROOT if inode == abi.ROOT_INODE else self._attributes()
 
-    async def setattr(self, request: Request, inode: int, valid: abi.SetAttr, wanted: Attributes) -> Attributes:
-        if valid & abi.SetAttr.SIZE and wanted.size != self._size:
+    async def setattr(self, request: Request, inode: int, valid: abi.SetAttr, requested: Attributes) -> Attributes:
+        if valid & abi.SetAttr.SIZE and requested.size != self._size:
             raise PermissionError(
                 errno.EPERM, "a volume cannot be resized by truncating its file; expand the volume instead"
             )
         return await self.getattr(request, inode)
 
-    async def open(self, request: Request, inode: int, flags: int) -> Opened:
+    async def open(self, request: Request, inode: int, flags: int) -> OpenResult:
         if self._device.read_only and flags & os.O_ACCMODE != os.O_RDONLY:
             raise OSError(errno.EROFS, os.strerror(errno.EROFS))
         return _OPENED
@@ -97,14 +97,14 @@ class VolumeFile(Operations):
         await self._write(offset, data)
         return len(data)
 
-    def start_read(self, inode: int, handle: int, offset: int, size: int, done: Done) -> bool:
+    def start_read(self, inode: int, handle: int, offset: int, size: int, done: CompletionCallback) -> bool:
         return offset + size <= self._size and self._device.start_read(offset, size, done)
 
-    def start_write(self, inode: int, handle: int, offset: int, data: memoryview, done: Done) -> bool:
+    def start_write(self, inode: int, handle: int, offset: int, data: memoryview, done: CompletionCallback) -> bool:
         return offset + len(data) <= self._size and self._device.start_write(offset, data, done)
 
-    def push(self) -> None:
-        self._device.push()
+    def submit(self) -> None:
+        self._device.submit()
 
     async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
         """Flush the device, or fail with ENOSYS if its writes are always durable.

@@ -18,21 +18,21 @@ from curve_storage.block.chunkserver import inventory
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
-from curve_storage.block.chunkserver.copyset.state_machine import Surroundings
+from curve_storage.block.chunkserver.copyset.state_machine import CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
-from curve_storage.block.chunkserver.integrity.repair import RemoteReplicas, Repairer
+from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher, Repairer
 from curve_storage.block.chunkserver.integrity.scrub import Scrubber
 from curve_storage.block.chunkserver.metrics import ChunkServerGauges
 from curve_storage.block.chunkserver.service import ChunkService
-from curve_storage.block.chunkserver.space.deferred_drain import Relief
-from curve_storage.block.chunkserver.statistics import Statistics
+from curve_storage.block.chunkserver.space.deferred_drain import DeferredWriteDrainer
+from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.block.chunkserver.store import ChunkStore
 from curve_storage.clock import Clock
-from curve_storage.consensus.host.raft_host import Host
+from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2
-from curve_storage.replica_server.daemon import Daemon
+from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk import identity as identity_file
 from curve_storage.replica_server.inventory import InventoryService
 from curve_storage.units import CHUNK_SIZE
@@ -52,8 +52,13 @@ class ChunkServer:
         on_failed: Callable[[CurveError], None] | None = None,
     ) -> None:
         self.config = config
-        self.daemon = Daemon(
-            config, "chunkserver", mds_pb2.POOL_KIND_BLOCK, missing=self._missing, clock=clock, on_failed=on_failed
+        self.daemon = ReplicaDaemon(
+            config,
+            "chunkserver",
+            mds_pb2.POOL_KIND_BLOCK,
+            missing=self._not_ready_reason,
+            clock=clock,
+            on_failed=on_failed,
         )
 
     async def start(self) -> None:
@@ -74,52 +79,58 @@ class ChunkServer:
         config, daemon = self.config, self.daemon
         self.pool = ChunkPool(config.data / "pool", config.pool, self._failed_in_thread, log_size=config.log.max_size)
         self.disk = DiskMonitor(config.data, self.pool, daemon.failed)
-        self._around = around = Surroundings(
+        self._context = context = CopysetContext(
             self.pool, OpenFiles(config.open_chunks), daemon.io, self.disk, self.disk.failed
         )
-        self.copysets = BlockCopysets(config.data, around, trash_retention=config.trash_retention)
+        self.copysets = BlockCopysets(config.data, context, trash_retention=config.trash_retention)
         self.pool.scan(self.copysets.count_chunk_files())
         self.pool.start()
         daemon.closing.callback(self.pool.stop)
 
-    def _serve(self) -> Host:
+    def _serve(self) -> RaftHost:
         """Create the components that need the chunkserver's ID, and register the request handlers.
 
         This does not await, so a request finds either all handlers or none.
         """
         daemon = self.daemon
-        host = daemon.make_host(self.disk.failed)
-        self.statistics = Statistics()
-        self.repairer = self._around.others = Repairer(host.node_id, RemoteReplicas(daemon.channels, daemon.book))
+        host = daemon.create_host(self.disk.failed)
+        self.statistics = IoStatistics()
+        self.repairer = self._context.peers = Repairer(
+            host.member_id, RemoteBlockFetcher(daemon.channels, daemon.address_book)
+        )
         self.service = ChunkService(
             host, self.copysets, self.pool, self.disk, self.repairer, self.statistics, daemon.level
         )
         self.service.register(daemon.server)
-        InventoryService(daemon, self.copysets.by_group, inventory.take).register()
+        InventoryService(daemon, self.copysets.by_group, inventory.build_inventory).register()
         daemon.closing.push_async_callback(self.service.stop)
         daemon.serve()
         return host
 
-    async def _run(self, host: Host) -> None:
+    async def _run(self, host: RaftHost) -> None:
         config, daemon = self.config, self.daemon
         await daemon.replay(self.copysets)
         self.service.loading = False
         daemon.publish(ChunkServerGauges(host, self.copysets, self.pool, self.disk))
-        daemon.beat(self.copysets, ChunkStore(self.copysets, self.pool, self.disk, self.statistics, daemon.clock))
+        daemon.start_heartbeats(
+            self.copysets, ChunkStore(self.copysets, self.pool, self.disk, self.statistics, daemon.clock)
+        )
         scrubber = Scrubber(
             self.copysets, self.repairer, self.disk, config.scrub, daemon.clock,
             small_files=lambda: identity_file.check(config.data, daemon.identity),
         )  # fmt: skip
         daemon.start(scrubber.run())
-        relief = Relief(self.copysets, self.repairer, self.disk, daemon.clock, pause=host.set_apply_paused)
-        self._around.deferring = relief.deferring
-        daemon.start(relief.run())
+        drainer = DeferredWriteDrainer(
+            self.copysets, self.repairer, self.disk, daemon.clock, pause=host.set_apply_paused
+        )
+        self._context.on_deferred = drainer.on_deferred
+        daemon.start(drainer.run())
         daemon.started(self.copysets)
 
     def _failed_in_thread(self, error: CurveError) -> None:
         self.daemon.loop.call_soon_threadsafe(self.disk.failed, error)
 
-    def _missing(self) -> str | None:
+    def _not_ready_reason(self) -> str | None:
         """Return the reason why the chunkserver is not ready yet, or None."""
         if not self.pool.first_batch_ready:
             return f"preallocating the chunk pool: {self.pool.status().format_percent}% done"

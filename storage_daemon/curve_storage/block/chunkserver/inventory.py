@@ -8,17 +8,17 @@ from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.wire.inventory import Allocations, Inventory, InventoryRequest, VolumeWriter
 
 
-async def take(copyset: Copyset, wish: InventoryRequest) -> Inventory:
+async def build_inventory(copyset: Copyset, request: InventoryRequest) -> Inventory:
     """Return the copyset's inventory, or only the owners of chunks if the request lists any.
 
     Raises:
         DiskFailed: A chunk cannot be read.
         Unavailable: The replica was removed.
     """
-    if wish.owners:
+    if request.owners:
         owners = []
-        for chunk in wish.owners:
-            await copyset.chunks.ready(chunk, copyset.around.io)
+        for chunk in request.owners:
+            await copyset.chunks.prefetch(chunk, copyset.context.io)
             owners.append(copyset.owner(chunk))
         return Inventory(owners=owners)
     table = copyset.writers.dump()

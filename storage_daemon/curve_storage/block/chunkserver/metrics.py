@@ -28,7 +28,7 @@ class ChunkServerGauges(Collector):
     def collect(self) -> Iterator[Metric]:
         pool = self._pool.status()
         statuses = self._host.statuses()
-        hollow = sum(len(one.chunks.hollow) for one in self._copysets.by_group.values())
+        missing_chunks = sum(len(one.chunks.missing_chunks) for one in self._copysets.by_group.values())
         values: dict[str, tuple[str, float]] = {
             "pool_free": ("Free chunk files in the pool", pool.free),
             "pool_total": ("Chunk files, used and free", pool.total),
@@ -49,7 +49,10 @@ class ChunkServerGauges(Collector):
             ),
             "apply_lag": ("Committed entries not yet applied", sum(one.commit - one.applied for one in statuses)),
             "chunks": ("Chunks on this disk", sum(len(one.chunks) for one in self._copysets.by_group.values())),
-            "chunks_hollow": ("Chunks that have no file on this disk and must be fetched from another replica", hollow),
+            "chunks_hollow": (
+                "Chunks that have no file on this disk and must be fetched from another replica",
+                missing_chunks,
+            ),
             "read_only": ("1 while the file system is full", float(self._disk.read_only)),
         }
         for name, (text, value) in values.items():

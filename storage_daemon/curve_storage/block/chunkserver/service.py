@@ -19,19 +19,19 @@ from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.pending_owners import PendingOwners
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
-from curve_storage.block.chunkserver.copyset.state_machine import Copyset, fenced, not_allocated
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, fenced_error, not_allocated_error
 from curve_storage.block.chunkserver.copyset.writer_table import MAX_WINDOW
 from curve_storage.block.chunkserver.disk.chunk_file import read_buffer
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.integrity.verified_read import (
+    ensure_durable,
     read,
+    read_cached,
     read_checked,
+    read_deferred_for_peer,
     read_into,
-    read_now,
-    settled,
-    show_deferred,
 )
 from curve_storage.block.chunkserver.messages import (
     AllocateMeta,
@@ -41,11 +41,11 @@ from curve_storage.block.chunkserver.messages import (
     GroupMeta,
     decode,
 )
-from curve_storage.block.chunkserver.space.admission import NewChunks
-from curve_storage.block.chunkserver.space.peer_chunks import PlacedChunks
-from curve_storage.block.chunkserver.space.peer_space import AbsentMembers, SpaceNotices
-from curve_storage.block.chunkserver.statistics import Statistics
-from curve_storage.consensus.api import Buffer, ConsensusHost, Ended
+from curve_storage.block.chunkserver.space.admission import ChunkAdmission
+from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
+from curve_storage.block.chunkserver.space.peer_space import OfflineMembers, SpaceNotices
+from curve_storage.block.chunkserver.statistics import IoStatistics
+from curve_storage.consensus.api import Buffer, CompletionCallback, ConsensusHost
 from curve_storage.errors import (
     Aborted,
     ChunkNotExist,
@@ -76,7 +76,7 @@ from curve_storage.wire.messages import (
 from curve_storage.wire.server import Request, Server
 from curve_storage.wire.token import VOLUME
 
-_LONGEST: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
+_MAX_READ_LENGTH: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
 _MASK: Final = BLOCK_SIZE - 1
 _TABLE_ENTRIES: Final = CHUNK_SIZE // BLOCK_SIZE
 
@@ -94,7 +94,7 @@ class ChunkService:
         pool: ChunkPool,
         disk: DiskMonitor,
         repairer: Repairer,
-        statistics: Statistics,
+        statistics: IoStatistics,
         level: FeatureLevel,
     ) -> None:
         self._host = host
@@ -102,14 +102,14 @@ class ChunkService:
         self._copysets = copysets
         self._groups = copysets.by_group
         self._pool = pool
-        self._new_chunks = NewChunks(pool)
+        self._admission = ChunkAdmission(pool)
         self._pending = PendingOwners()
         self._notices = host.notices
-        self._crowded = copysets.crowded
-        self._placed = PlacedChunks(repairer.has_file)
-        absent = AbsentMembers(host.last_notices, copysets.by_group)
-        self._space = SpaceNotices(pool, host.notices, copysets.crowded, self._placed, absent)
-        host.notice = self._space.own
+        self._with_deferred_writes = copysets.with_deferred_writes
+        self._peer_chunks = PeerChunkCache(repairer.has_file)
+        absent = OfflineMembers(host.last_notices, copysets.by_group)
+        self._space = SpaceNotices(pool, host.notices, copysets.with_deferred_writes, self._peer_chunks, absent)
+        host.notice = self._space.local_notice
         self._disk = disk
         self._repairer = repairer
         self._statistics = statistics
@@ -134,7 +134,7 @@ class ChunkService:
         server.handle(kind.GET_LEADER, self.get_leader, scope="any")
 
     async def stop(self) -> None:
-        await self._placed.stop()
+        await self._peer_chunks.stop()
         await self._tasks.cancel_and_wait()
 
     # ---- Mutations
@@ -150,14 +150,14 @@ class ChunkService:
             self._start(request, self._after_election(request, copyset, self.write))
             return
         self._check_chunk(copyset, meta.chunk, meta.volume)
-        if self._notices or self._crowded:
+        if self._notices or self._with_deferred_writes:
             self._space.check(copyset, (meta.chunk,))
         header = commands.WRITE_PREFIX + request.meta
-        ended = partial(self._written, request, started, 1)
+        on_done = partial(self._on_written, request, started, 1)
         if copyset.chunks.exists(meta.chunk):
-            self._submit(meta.group, meta.volume, (meta.chunk,), header, request.payload, ended)
+            self._submit(meta.group, meta.volume, (meta.chunk,), header, request.payload, on_done)
         else:
-            self._submit_new({meta.chunk}, copyset, meta.volume, (meta.chunk,), header, request.payload, ended)
+            self._submit_new({meta.chunk}, copyset, meta.volume, (meta.chunk,), header, request.payload, on_done)
 
     def write_vector(self, request: Request) -> None:
         """Propose a batch of writes as one command, so that they share a WAL record, a sync and the Raft messages."""
@@ -167,13 +167,13 @@ class ChunkService:
         if copyset.applied_term != copyset.term:
             self._start(request, self._after_election(request, copyset, self.write_vector))
             return
-        if self._notices or self._crowded:
+        if self._notices or self._with_deferred_writes:
             self._space.check(copyset, (extent[0] for extent in extents))
         exists, total = copyset.chunks.exists, 0
         new: set[int] = set()
         for chunk, seq, offset, length in extents:
             _check_extent(offset, length, CHUNK_SIZE)
-            _check_number(meta.volume, seq, meta.low)
+            _check_sequence(meta.volume, seq, meta.low)
             self._check_chunk(copyset, chunk, meta.volume)
             if not exists(chunk):
                 new.add(chunk)
@@ -182,13 +182,13 @@ class ChunkService:
             raise InvalidArgument(
                 f"the payload has {len(request.payload)} bytes, but the request header specifies {total}"
             )
-        ended = partial(self._written, request, started, len(extents))
+        on_done = partial(self._on_written, request, started, len(extents))
         header = commands.WRITEV_PREFIX + request.meta
         touched = [extent[0] for extent in extents]
         if new:
-            self._submit_new(new, copyset, meta.volume, touched, header, request.payload, ended)
+            self._submit_new(new, copyset, meta.volume, touched, header, request.payload, on_done)
         else:
-            self._submit(meta.group, meta.volume, touched, header, request.payload, ended)
+            self._submit(meta.group, meta.volume, touched, header, request.payload, on_done)
 
     async def _after_election(self, request: Request, copyset: Copyset, handler: Callable[[Request], None]) -> None:
         """Handle a request once the commands of earlier leaders are applied: they can change chunk owners."""
@@ -198,27 +198,33 @@ class ChunkService:
         handler(request)
 
     def _submit(
-        self, group: int, volume: int, chunks: Sequence[int], header: bytes, payload: Buffer, ended: Ended
+        self,
+        group: int,
+        volume: int,
+        chunks: Sequence[int],
+        header: bytes,
+        payload: Buffer,
+        on_done: CompletionCallback,
     ) -> None:
         """Propose a command, and keep other volumes from its chunks until it has been applied."""
         if self._groups[group].allocations.complete:  # The table decides when the command is applied.
-            self._host.submit(group, header, payload, ended)
+            self._host.submit(group, header, payload, on_done)
             return
         for chunk in chunks:
             if self._pending.is_foreign(group, chunk, volume):
                 raise Unavailable(f"another volume is changing chunk {chunk}", where=f"volume {volume}", todo="Retry")
         self._pending.add(group, chunks, volume)
         try:
-            self._host.submit(group, header, payload, partial(self._command_ended, group, chunks, ended))
+            self._host.submit(group, header, payload, partial(self._on_command_done, group, chunks, on_done))
         except CurveError:
             self._pending.remove(group, chunks)
             raise
 
-    def _command_ended(
-        self, group: int, chunks: Sequence[int], ended: Ended, result: Any, error: CurveError | None
+    def _on_command_done(
+        self, group: int, chunks: Sequence[int], on_done: CompletionCallback, result: Any, error: CurveError | None
     ) -> None:
         self._pending.remove(group, chunks)
-        ended(result, error)
+        on_done(result, error)
 
     def _submit_new(
         self,
@@ -228,27 +234,29 @@ class ChunkService:
         touched: Sequence[int],
         header: bytes,
         payload: Buffer,
-        ended: Ended,
+        on_done: CompletionCallback,
     ) -> None:
         """Propose a command that creates `chunks`. `touched` lists all chunks that it writes."""
         group = copyset.group
-        if not self._new_chunks.admit(group, chunks, self._space.room(copyset)):
-            if self._pool.accepts_new_chunk(len(self._new_chunks) + len(chunks)):
-                raise self._space.no_room(copyset)
-            raise self._disk.no_space()
+        if not self._admission.admit(group, chunks, self._space.peer_capacity(copyset)):
+            if self._pool.accepts_new_chunk(len(self._admission) + len(chunks)):
+                raise self._space.peer_full_error(copyset)
+            raise self._disk.no_space_error()
         try:
-            self._submit(group, volume, touched, header, payload, partial(self._created, chunks, group, ended))
+            self._submit(group, volume, touched, header, payload, partial(self._on_created, chunks, group, on_done))
         except CurveError:
-            self._new_chunks.release(group, chunks)
+            self._admission.release(group, chunks)
             raise
 
-    def _created(self, chunks: set[int], group: int, ended: Ended, result: Any, error: CurveError | None) -> None:
-        self._new_chunks.release(group, chunks)
-        ended(result, error)
+    def _on_created(
+        self, chunks: set[int], group: int, on_done: CompletionCallback, result: Any, error: CurveError | None
+    ) -> None:
+        self._admission.release(group, chunks)
+        on_done(result, error)
 
-    def _written(self, request: Request, started: float, count: int, refusal: Any, error: CurveError | None) -> None:
-        self._mutated(request, refusal, error)
-        self._statistics.wrote(len(request.payload), perf_counter() - started, count)
+    def _on_written(self, request: Request, started: float, count: int, refusal: Any, error: CurveError | None) -> None:
+        self._reply_to_mutation(request, refusal, error)
+        self._statistics.record_write(len(request.payload), perf_counter() - started, count)
 
     def discard(self, request: Request) -> None:
         self._chunk_mutation(request, commands.DISCARD_PREFIX)
@@ -265,27 +273,29 @@ class ChunkService:
             self._start(request, self._after_election(request, copyset, partial(self._chunk_mutation, prefix=prefix)))
             return
         if not self._check_chunk(copyset, meta.chunk, meta.volume, wait):
-            self._start(request, self._mutation_later(request, prefix, copyset, meta.chunk))
+            self._start(request, self._mutate_after_prefetch(request, prefix, copyset, meta.chunk))
             return
         header = commands.chunk_command(prefix, meta.pack())
-        self._submit(meta.group, meta.volume, (meta.chunk,), header, b"", partial(self._mutated, request))
+        self._submit(meta.group, meta.volume, (meta.chunk,), header, b"", partial(self._reply_to_mutation, request))
 
-    async def _mutation_later(self, request: Request, prefix: bytes, copyset: Copyset, chunk: int) -> None:
-        await copyset.chunks.ready(chunk, copyset.around.io)
+    async def _mutate_after_prefetch(self, request: Request, prefix: bytes, copyset: Copyset, chunk: int) -> None:
+        await copyset.chunks.prefetch(chunk, copyset.context.io)
         self._chunk_mutation(request, prefix, wait=True)
 
     def fence(self, request: Request) -> None:
         """Propose a fence that rejects the volume's requests from older epochs."""
         meta = decode(FenceMeta, request.meta)
         self._group(meta.group)
-        self._host.submit(meta.group, commands.fence(meta.volume, meta.epoch), b"", partial(self._mutated, request))
+        self._host.submit(
+            meta.group, commands.fence(meta.volume, meta.epoch), b"", partial(self._reply_to_mutation, request)
+        )
 
     def allocate(self, request: Request) -> None:
         """Record chunk allocations. The MDS sends them only when the feature level allows it."""
         meta = decode(AllocateMeta, request.meta)
         self._group(meta.group)
         header, payload = commands.allocate(meta.chunks, meta.complete)
-        self._host.submit(meta.group, header, payload, partial(self._mutated, request))
+        self._host.submit(meta.group, header, payload, partial(self._reply_to_mutation, request))
 
     def delete_volume(self, request: Request) -> None:
         self._start(request, self._delete_volume(request, decode(DeleteVolumeMeta, request.meta)))
@@ -298,18 +308,18 @@ class ChunkService:
         await self._host.read_barrier(meta.group)
         for chunk in meta.chunks:
             if copyset.chunks.exists(chunk):
-                await copyset.chunks.ready(chunk, copyset.around.io)
+                await copyset.chunks.prefetch(chunk, copyset.context.io)
         own = [
             chunk
             for chunk in meta.chunks
             if copyset.owner(chunk) in (0, meta.volume) and not self._pending.is_foreign(meta.group, chunk, meta.volume)
         ]
         self._group(meta.group)  # The replica may have been removed in the meantime.
-        forgotten = copyset.writers.too_old() if self._level.allows(Feature.FORGET_DELETED) else ()
-        header, payload = commands.delete_volume(meta.volume, own, forgotten)
-        self._submit(meta.group, meta.volume, own, header, payload, partial(self._mutated, request))
+        expired = copyset.writers.expired_tombstones() if self._level.allows(Feature.FORGET_DELETED) else ()
+        header, payload = commands.delete_volume(meta.volume, own, expired)
+        self._submit(meta.group, meta.volume, own, header, payload, partial(self._reply_to_mutation, request))
 
-    def _mutated(self, request: Request, refusal: CurveError | None, error: CurveError | None) -> None:
+    def _reply_to_mutation(self, request: Request, refusal: CurveError | None, error: CurveError | None) -> None:
         """Send the reply to a mutation immediately, without waiting for its data to be written to the chunk file."""
         error = error or refusal
         if error is None:
@@ -321,7 +331,7 @@ class ChunkService:
     def _check_mutation(self, request: Request, meta: ChunkMeta) -> Copyset:
         _check_extent(meta.offset, meta.length, CHUNK_SIZE)
         copyset = self._check_writer(request, meta)
-        _check_number(meta.volume, meta.seq, meta.low)
+        _check_sequence(meta.volume, meta.seq, meta.low)
         return copyset
 
     def _check_writer(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
@@ -331,8 +341,8 @@ class ChunkService:
         copyset = self._group(meta.group)
         if not copyset.leader:
             raise self._not_leader(meta.group)
-        if copyset.writers.fenced(meta.volume, meta.epoch, meta.generation):
-            raise fenced(meta.volume, copyset.writers.epoch(meta.volume))
+        if copyset.writers.is_fenced(meta.volume, meta.epoch, meta.generation):
+            raise fenced_error(meta.volume, copyset.writers.epoch(meta.volume))
         if self._disk.read_only:
             raise self._disk.store_read_only()
         return copyset
@@ -344,7 +354,7 @@ class ChunkService:
         are refused when a command is applied, because this replica may not have applied the allocation yet.
         """
         if copyset.allocations.is_foreign(chunk, volume):
-            raise not_allocated(chunk, volume)
+            raise not_allocated_error(chunk, volume)
         try:
             owner = copyset.owner(chunk, wait)
         except BlockingIOError:
@@ -361,7 +371,7 @@ class ChunkService:
 
         Raise PermissionDenied for another volume's chunk, or any error of the module's `read`.
         """
-        await copyset.chunks.ready(chunk, copyset.around.io)
+        await copyset.chunks.prefetch(chunk, copyset.context.io)
         self._check_chunk(copyset, chunk, volume)
         data = await read(copyset, chunk, offset, length, self._repairer)
         self._check_chunk(copyset, chunk, volume)  # Another volume may have created the chunk during the read.
@@ -379,25 +389,25 @@ class ChunkService:
     def read(self, request: Request) -> None:
         started = perf_counter()
         meta = unpack_chunk(request.meta)
-        _check_extent(meta.offset, meta.length, _LONGEST)
+        _check_extent(meta.offset, meta.length, _MAX_READ_LENGTH)
         copyset = self._check_reader(request, meta)
         known = self._check_chunk(copyset, meta.chunk, meta.volume, False)
         leased = self._host.lease_valid(meta.group)
         if leased and known:
             try:
-                data = read_now(copyset, meta.chunk, meta.offset, meta.length)
+                data = read_cached(copyset, meta.chunk, meta.offset, meta.length)
             except DiskFailed as error:
                 self._disk.failed(error)
                 raise
             if data is not None:
                 request.reply(b"", data)
-                self._statistics.read(meta.length, perf_counter() - started, 1)
+                self._statistics.record_read(meta.length, perf_counter() - started, 1)
                 return
         elif not leased and not copyset.leader:
             raise self._not_leader(meta.group)
-        self._start(request, self._read_later(request, copyset, meta, started, leased))
+        self._start(request, self._read_slow_path(request, copyset, meta, started, leased))
 
-    async def _read_later(
+    async def _read_slow_path(
         self, request: Request, copyset: Copyset, meta: ChunkMeta, started: float, leased: bool
     ) -> None:
         if not leased:
@@ -405,7 +415,7 @@ class ChunkService:
             _check_epoch(copyset, meta)
         data = await self._read(copyset, meta.volume, meta.chunk, meta.offset, meta.length)
         request.reply(b"", data)
-        self._statistics.read(meta.length, perf_counter() - started, 1)
+        self._statistics.record_read(meta.length, perf_counter() - started, 1)
 
     def read_vector(self, request: Request) -> None:
         """Serve a batch of reads in one reply. Chunks that were never written read as zeros."""
@@ -413,30 +423,32 @@ class ChunkService:
         meta, extents = unpack_vector(request.meta)
         total = 0
         for _, _, offset, length in extents:
-            _check_extent(offset, length, _LONGEST)
+            _check_extent(offset, length, _MAX_READ_LENGTH)
             total += length
-        if total > _LONGEST:
+        if total > _MAX_READ_LENGTH:
             raise InvalidArgument(
-                f"the batch reads {total} bytes, but at most {_LONGEST} are allowed", todo="Split the request"
+                f"the batch reads {total} bytes, but at most {_MAX_READ_LENGTH} are allowed", todo="Split the request"
             )
         copyset = self._check_reader(request, meta)
         leased = self._host.lease_valid(meta.group)
         if not leased and not copyset.leader:
             raise self._not_leader(meta.group)
         target = memoryview(read_buffer(total))
-        late: list[tuple[Extent, int]] = []
+        remaining: list[tuple[Extent, int]] = []
         start = 0
         for extent in extents:
             chunk, _, offset, length = extent
             known = self._check_chunk(copyset, chunk, meta.volume, False)
             if not (leased and known and self._read_into(copyset, chunk, offset, target[start : start + length])):
-                late.append((extent, start))
+                remaining.append((extent, start))
             start += length
-        if late:
-            self._start(request, self._read_rest(request, copyset, meta, target, late, started, len(extents), leased))
+        if remaining:
+            self._start(
+                request, self._read_remaining(request, copyset, meta, target, remaining, started, len(extents), leased)
+            )
             return
         request.reply(b"", target)
-        self._statistics.read(total, perf_counter() - started, len(extents))
+        self._statistics.record_read(total, perf_counter() - started, len(extents))
 
     def _read_into(self, copyset: Copyset, chunk: int, offset: int, target: memoryview) -> bool:
         try:
@@ -445,13 +457,13 @@ class ChunkService:
             self._disk.failed(error)
             raise
 
-    async def _read_rest(
+    async def _read_remaining(
         self,
         request: Request,
         copyset: Copyset,
         meta: VectorMeta,
         target: memoryview,
-        late: list[tuple[Extent, int]],
+        remaining: list[tuple[Extent, int]],
         started: float,
         count: int,
         leased: bool,
@@ -468,12 +480,12 @@ class ChunkService:
             except ChunkNotExist:
                 target[start : start + length] = bytes(length)
 
-        results = await asyncio.gather(*[fill(*each) for each in late], return_exceptions=True)
+        results = await asyncio.gather(*[fill(*each) for each in remaining], return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException):
                 raise result
         request.reply(b"", target)
-        self._statistics.read(len(target), perf_counter() - started, count)
+        self._statistics.record_read(len(target), perf_counter() - started, count)
 
     def info(self, request: Request) -> None:
         """Report whether a chunk exists and how many of its blocks are written. This is a linearizable read."""
@@ -488,13 +500,13 @@ class ChunkService:
         self._check_owner(request, copyset.allocations.volumes.get(meta.chunk, 0))
         self._check_owner(request, chunk.volume if chunk is not None else 0)
         exists = copyset.chunks.exists(meta.chunk) or meta.chunk in copyset.deferred
-        answer = {
+        info = {
             "exists": exists,
             "sn": chunk.sn if chunk is not None else 0,
             "length": CHUNK_SIZE if exists else 0,
             "blocks": chunk.written_blocks if chunk is not None else 0,
         }
-        request.reply(_encode(answer))
+        request.reply(_encode(info))
 
     def checksums(self, request: Request) -> None:
         """Return the local replica's checksum table for a chunk, whether or not it leads, to compare replicas."""
@@ -516,16 +528,16 @@ class ChunkService:
         self._start(request, self._fetch(request, decode(FetchRequest, request.meta)))
 
     async def _fetch(self, request: Request, meta: FetchRequest) -> None:
-        _check_span(meta.offset, meta.length, _LONGEST)
-        copyset = await settled(self._group(meta.group), meta)
-        where = f"chunkserver {self._host.node_id} chunk {meta.chunk}"
+        _check_span(meta.offset, meta.length, _MAX_READ_LENGTH)
+        copyset = await ensure_durable(self._group(meta.group), meta)
+        where = f"chunkserver {self._host.member_id} chunk {meta.chunk}"
         if copyset.applied < meta.applied:
             raise Unavailable("this replica is behind", where=where, todo="Retry in a moment")
         first, count = meta.offset // BLOCK_SIZE, meta.length // BLOCK_SIZE
-        if copyset.crowded and meta.chunk in copyset.deferred:
-            request.reply(*await show_deferred(copyset, meta, where))
+        if copyset.has_deferred_writes and meta.chunk in copyset.deferred:
+            request.reply(*await read_deferred_for_peer(copyset, meta, where))
             return
-        if meta.chunk in copyset.chunks.hollow:
+        if meta.chunk in copyset.chunks.missing_chunks:
             raise Corruption("this replica does not have the chunk's data either", where=where)
         data: Buffer | None = None
         while data is None:
@@ -561,7 +573,7 @@ class ChunkService:
 
     def _not_leader(self, group: int) -> NotLeader:
         leader = self._host.status(group).leader
-        hint = str(leader) if leader and leader != self._host.node_id else ""
+        hint = str(leader) if leader and leader != self._host.member_id else ""
         return NotLeader("another chunkserver leads this copyset", leader=hint, where=f"copyset {group:#x}")
 
     def _start(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
@@ -592,10 +604,10 @@ class ChunkService:
 
 def _check_epoch(copyset: Copyset, meta: ChunkMeta | VectorMeta) -> None:
     if meta.epoch < copyset.writers.epoch(meta.volume):
-        raise fenced(meta.volume, copyset.writers.epoch(meta.volume))
+        raise fenced_error(meta.volume, copyset.writers.epoch(meta.volume))
 
 
-def _check_number(volume: int, seq: int, low: int) -> None:
+def _check_sequence(volume: int, seq: int, low: int) -> None:
     """Validate a mutation's sequence number, and reject it if the writer has too many requests outstanding."""
     if seq < 1 or not volume:
         raise InvalidArgument(f"invalid volume ID {volume} or sequence number {seq}: both must be at least 1")
@@ -606,15 +618,15 @@ def _check_number(volume: int, seq: int, low: int) -> None:
         )
 
 
-def _check_extent(offset: int, length: int, longest: int) -> None:
-    if (offset | length) & _MASK or not 0 < length <= longest or offset + length > CHUNK_SIZE:
-        _check_span(offset, length, longest)
+def _check_extent(offset: int, length: int, max_length: int) -> None:
+    if (offset | length) & _MASK or not 0 < length <= max_length or offset + length > CHUNK_SIZE:
+        _check_span(offset, length, max_length)
 
 
-def _check_span(offset: int, length: int, longest: int) -> None:
-    if offset < 0 or (offset | length) & _MASK or not 0 < length <= longest or offset + length > CHUNK_SIZE:
+def _check_span(offset: int, length: int, max_length: int) -> None:
+    if offset < 0 or (offset | length) & _MASK or not 0 < length <= max_length or offset + length > CHUNK_SIZE:
         raise InvalidArgument(
             f"invalid offset {offset} or length {length}: both must be multiples of {BLOCK_SIZE} within a chunk of "
-            f"{CHUNK_SIZE} bytes, and the length must be at most {longest}",
+            f"{CHUNK_SIZE} bytes, and the length must be at most {max_length}",
             todo="Split the request",
         )

@@ -30,7 +30,7 @@ class Rates:
     write_bps: int = 0
 
 
-class Statistics:
+class IoStatistics:
     """The cumulative read and write counters of a chunkserver."""
 
     def __init__(self) -> None:
@@ -39,13 +39,13 @@ class Statistics:
         self.reads = self.writes = self.bytes_read = self.bytes_written = 0
         self._last: tuple[float, int, int, int, int] | None = None
 
-    def read(self, length: int, seconds: float, count: int) -> None:
+    def record_read(self, length: int, seconds: float, count: int) -> None:
         """Record `count` reads of `length` bytes in total that were answered together after `seconds`."""
         self.reads += count
         self.bytes_read += length
         _reads.observe(seconds, count)
 
-    def wrote(self, length: int, seconds: float, count: int) -> None:
+    def record_write(self, length: int, seconds: float, count: int) -> None:
         """Record `count` writes of `length` bytes in total that were answered together after `seconds`."""
         self.writes += count
         self.bytes_written += length

@@ -5,10 +5,10 @@ from __future__ import annotations
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
-from curve_storage.block.chunkserver.statistics import Statistics
+from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
-from curve_storage.replica_server.store import Usage
+from curve_storage.replica_server.store import DiskUsage
 from curve_storage.units import CHUNK_SIZE
 
 
@@ -16,7 +16,7 @@ class ChunkStore:
     """The chunkserver's implementation of `replica_server.store.Store`. `clock` is the machine's local clock."""
 
     def __init__(
-        self, copysets: BlockCopysets, pool: ChunkPool, disk: DiskMonitor, statistics: Statistics, clock: Clock
+        self, copysets: BlockCopysets, pool: ChunkPool, disk: DiskMonitor, statistics: IoStatistics, clock: Clock
     ) -> None:
         self._copysets = copysets
         self._pool = pool
@@ -24,11 +24,11 @@ class ChunkStore:
         self._statistics = statistics
         self._clock = clock
 
-    def usage(self) -> Usage:
+    def usage(self) -> DiskUsage:
         state, message = self._disk.state()
         pool = self._pool.status()
         rates = self._statistics.rates(self._clock.monotonic())
-        return Usage(
+        return DiskUsage(
             state=state,
             message=message,
             capacity=pool.usable * CHUNK_SIZE,
@@ -42,7 +42,7 @@ class ChunkStore:
 
     async def housekeeping(self) -> None:
         """Recheck the disk's state and recycle expired trash, or all trash if the pool has run out."""
-        self._disk.look_again()
+        self._disk.probe_free_space()
         urgent = not self._pool.accepts_new_chunk() and not self._pool.status().formatting
         self._copysets.empty_trash(self._clock.monotonic(), urgent=urgent)
 

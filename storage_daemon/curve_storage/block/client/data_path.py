@@ -8,17 +8,17 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from curve_storage.block.client.session import Session
+from curve_storage.block.client.session import VolumeSession
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, Failure, GroupCaller
-from curve_storage.client.sequence import Attempts, Sequence
+from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient, FailedAttempt
+from curve_storage.client.sequence import RetryNumbering, SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import Cancelled, CurveError, Fenced
 from curve_storage.telemetry import logs
 from curve_storage.wire.channel import Reply
 from curve_storage.wire.messages import CHUNK, MessageType
 
-_WORDS: Final[dict[int, str]] = {
+_OPERATION_NAMES: Final[dict[int, str]] = {
     MessageType.CHUNK_READ: "read",
     MessageType.CHUNK_WRITE: "write",
     MessageType.CHUNK_DISCARD: "discard",
@@ -34,11 +34,13 @@ class DataPath:
     `calls` sends and retries the requests, and records the error after which none can succeed.
     """
 
-    def __init__(self, cluster: Cluster, session: Session, stall: StallMonitor, *, patience: float | None) -> None:
+    def __init__(self, cluster: Cluster, session: VolumeSession, stall: StallMonitor, *, timeout: float | None) -> None:
         self._session = session
-        self._sequences: dict[int, Sequence] = {}
-        self.calls = GroupCaller(cluster, session, stall, patience=patience, words=_WORDS, member="chunkserver")
-        self.calls.on_fenced = self._fenced
+        self._sequences: dict[int, SequenceAllocator] = {}
+        self.calls = CopysetClient(
+            cluster, session, stall, timeout=timeout, operation_names=_OPERATION_NAMES, server_kind="chunkserver"
+        )
+        self.calls.on_fenced = self._handle_fenced
         self.on_fenced: Callable[[Fenced], None] = lambda _error: None
 
     @property
@@ -65,12 +67,12 @@ class DataPath:
         finally:
             sequence.end(seq)
 
-    def sequence(self, group: int) -> Sequence:
+    def sequence(self, group: int) -> SequenceAllocator:
         """Return the sequence number allocator for a copyset, creating it on first use."""
-        found = self._sequences.get(group)
-        if found is None:
-            found = self._sequences[group] = Sequence()
-        return found
+        allocator = self._sequences.get(group)
+        if allocator is None:
+            allocator = self._sequences[group] = SequenceAllocator()
+        return allocator
 
     def request(
         self,
@@ -80,30 +82,30 @@ class DataPath:
         offset: int,
         length: int,
         payload: Buffer,
-        sequence: Sequence | None,
+        sequence: SequenceAllocator | None,
         seq: int,
-        failure: Failure | None = None,
+        failure: FailedAttempt | None = None,
     ) -> Coroutine[Any, Any, Reply]:
         """Return a coroutine that sends one chunk request, with retries. See `CopysetClient.call` for `failure`."""
         session = self._session
-        attempts: Attempts | None = None
+        attempts: RetryNumbering | None = None
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
             nonlocal attempts, seq
             low = 0
             if sequence is not None:
                 if failed is not None:
-                    attempts = attempts or Attempts(sequence, seq)
-                    seq = attempts.failed(failed)
+                    attempts = attempts or RetryNumbering(sequence, seq)
+                    seq = attempts.next_after(failed)
                 low = sequence.low
             return CHUNK.pack(group, chunk, session.volume_id, session.epoch, generation, offset, length, 0, seq, low)
 
-        wanted = length if kind == _READ else ANY_LENGTH
-        return self.calls.call(kind, group, pack, payload, length=wanted, failure=failure)
+        expected_length = length if kind == _READ else ANY_LENGTH
+        return self.calls.call(kind, group, pack, payload, length=expected_length, failure=failure)
 
     async def close(self) -> None:
         await self.calls.close(Cancelled("the volume is closed", where=self._session.where, todo="Open it again"))
 
-    def _fenced(self, error: Fenced) -> None:
+    def _handle_fenced(self, error: Fenced) -> None:
         _log.error("volume_fenced", volume=self._session.where, error=str(error))
         self.on_fenced(error)

@@ -26,39 +26,39 @@ class _Entry:
         self.done: asyncio.Future[None] | None = None
 
 
-class RangeOrder:
+class RangeLock:
     """Shared and exclusive locks on byte ranges of one volume, granted in order of arrival."""
 
     def __init__(self) -> None:
         self._entries: dict[int, _Entry] = {}
         self._next = 0
-        self.exclusives = 0
+        self.exclusive_count = 0
         """The number of exclusive locks that are held or requested."""
 
-    def shared(self, start: int, end: int) -> tuple[int, list[asyncio.Future[None]]]:
+    def acquire_shared(self, start: int, end: int) -> tuple[int, list[asyncio.Future[None]]]:
         """Request a shared lock on the bytes [start, end) for a whole-block mutation.
 
         Return the key to pass to `release`, and the futures that the caller must await first. Usually there are none.
         """
         key = self._next
         self._next = key + 1
-        waits = self._conflicts(start, end, only_exclusive=True) if self.exclusives else []
+        waits = self._conflicts(start, end, only_exclusive=True) if self.exclusive_count else []
         self._entries[key] = _Entry(start, end, False)
         return key, waits
 
-    def exclusive(self, start: int, end: int) -> tuple[int, list[asyncio.Future[None]]]:
+    def acquire_exclusive(self, start: int, end: int) -> tuple[int, list[asyncio.Future[None]]]:
         """Request an exclusive lock on the bytes [start, end) for a read-modify-write. See `acquire_shared`."""
         key = self._next
         self._next = key + 1
         waits = self._conflicts(start, end, only_exclusive=False)
         self._entries[key] = _Entry(start, end, True)
-        self.exclusives += 1
+        self.exclusive_count += 1
         return key, waits
 
-    def leave(self, key: int) -> None:
+    def release(self, key: int) -> None:
         entry = self._entries.pop(key)
         if entry.exclusive:
-            self.exclusives -= 1
+            self.exclusive_count -= 1
         if entry.done is not None and not entry.done.done():
             entry.done.set_result(None)
 
@@ -67,10 +67,10 @@ class RangeOrder:
 
     def _conflicts(self, start: int, end: int, *, only_exclusive: bool) -> list[asyncio.Future[None]]:
         # A request waits only for earlier requests, so deadlock is impossible.
-        found: list[asyncio.Future[None]] = []
+        conflicts: list[asyncio.Future[None]] = []
         for entry in self._entries.values():
             if entry.start < end and start < entry.end and (entry.exclusive or not only_exclusive):
                 if entry.done is None:
                     entry.done = asyncio.get_running_loop().create_future()
-                found.append(entry.done)
-        return found
+                conflicts.append(entry.done)
+        return conflicts

@@ -21,19 +21,19 @@ from curve_storage.wire.messages import group_id, split_group
 
 ABSENT_SECONDS: Final = 1.0
 """Seconds for which a reader assumes that an unallocated segment is still unallocated."""
-UNPACKED: Final = 1024
+MAX_UNPACKED_SEGMENTS: Final = 1024
 """How many segments are also kept as lists, which take about 8 KiB each."""
 
 # The layout for consecutive chunk IDs in one pool: the pool ID, the first chunk ID and the copyset IDs.
-_PLAIN: Final = struct.Struct(f"<IQ{CHUNKS_PER_SEGMENT}I")
+_COMPACT_LAYOUT: Final = struct.Struct(f"<IQ{CHUNKS_PER_SEGMENT}I")
 # The general layout: all Raft group IDs, then all chunk IDs.
-_ANY: Final = struct.Struct(f"<{2 * CHUNKS_PER_SEGMENT}Q")
+_GENERAL_LAYOUT: Final = struct.Struct(f"<{2 * CHUNKS_PER_SEGMENT}Q")
 
 Chunks = list[tuple[int, int]]
 """The (Raft group ID, chunk ID) of each chunk in a segment, in order of offset."""
 
 
-class Absent:
+class UnallocatedSegment:
     """Marks a segment as unallocated, and so all zeros, until the monotonic time `until`."""
 
     __slots__ = ("until",)
@@ -59,15 +59,15 @@ def pack(chunks: Chunks) -> bytes:
     places = [split_group(group) for group, _ in chunks]
     ids = [chunk for _, chunk in chunks]
     if ids == list(range(first, first + len(ids))) and all(place[0] == pool for place in places):
-        return _PLAIN.pack(pool, first, *(copyset for _, copyset in places))
-    return _ANY.pack(*(group for group, _ in chunks), *ids)
+        return _COMPACT_LAYOUT.pack(pool, first, *(copyset for _, copyset in places))
+    return _GENERAL_LAYOUT.pack(*(group for group, _ in chunks), *ids)
 
 
 def unpack(packed: bytes) -> Chunks:
-    if len(packed) == _PLAIN.size:
-        pool, first, *copysets = _PLAIN.unpack(packed)
+    if len(packed) == _COMPACT_LAYOUT.size:
+        pool, first, *copysets = _COMPACT_LAYOUT.unpack(packed)
         return [(group_id(pool, copyset), first + number) for number, copyset in enumerate(copysets)]
-    values = _ANY.unpack(packed)
+    values = _GENERAL_LAYOUT.unpack(packed)
     return list(zip(values[:CHUNKS_PER_SEGMENT], values[CHUNKS_PER_SEGMENT:], strict=True))
 
 
@@ -80,22 +80,22 @@ class SegmentMap:
         self._packed: dict[int, bytes] = {}
         # The recently used subset of the segments, unpacked.
         self._lists: dict[int, Chunks] = {}
-        self._absent: dict[int, Absent] = {}
+        self._absent: dict[int, UnallocatedSegment] = {}
         self.loading: dict[tuple[int, bool], asyncio.Task[Chunks | None]] = {}
 
     def get(self, index: int) -> Chunks | None:
         chunks = self._lists.get(index)
         if chunks is None and (packed := self._packed.get(index)) is not None:
             chunks = unpack(packed)
-            self._keep(index, chunks)
+            self._cache_unpacked(index, chunks)
         return chunks
 
-    def _keep(self, index: int, chunks: Chunks) -> None:
-        if len(self._lists) >= UNPACKED:
+    def _cache_unpacked(self, index: int, chunks: Chunks) -> None:
+        if len(self._lists) >= MAX_UNPACKED_SEGMENTS:
             del self._lists[next(iter(self._lists))]
         self._lists[index] = chunks
 
-    def known_absent(self, index: int) -> bool:
+    def is_known_unallocated(self, index: int) -> bool:
         """Return whether the segment is known to be unallocated."""
         absent = self._absent.get(index)
         return absent is not None and (self._exclusive or absent.until > self._clock.monotonic())
@@ -104,23 +104,23 @@ class SegmentMap:
         """Cache the MDS's reply, and return the segment's chunks, or None if it is unallocated."""
         if not reply.allocated:
             if index not in self._packed:
-                self._absent[index] = Absent(self._clock.monotonic() + ABSENT_SECONDS)
+                self._absent[index] = UnallocatedSegment(self._clock.monotonic() + ABSENT_SECONDS)
             return self.get(index)
         chunks = chunks_of(reply.segment)
         self._absent.pop(index, None)
         self._packed[index] = pack(chunks)
         self._lists.pop(index, None)
-        self._keep(index, chunks)
+        self._cache_unpacked(index, chunks)
         return chunks
 
-    def claimed(self) -> list[mds_pb2.ClaimedSegment]:
+    def to_claims(self) -> list[mds_pb2.ClaimedSegment]:
         """Return all cached segments, to report them to an MDS that was restored from a backup."""
-        found = []
+        claims = []
         for index, packed in self._packed.items():
             # The MDS only allocates segments that fit the compact layout.
-            pool, first, *copysets = _PLAIN.unpack(packed)
-            found.append(mds_pb2.ClaimedSegment(index=index, pool_id=pool, first_chunk=first, copyset_ids=copysets))
-        return found
+            pool, first, *copysets = _COMPACT_LAYOUT.unpack(packed)
+            claims.append(mds_pb2.ClaimedSegment(index=index, pool_id=pool, first_chunk=first, copyset_ids=copysets))
+        return claims
 
     def __len__(self) -> int:
         return len(self._packed)

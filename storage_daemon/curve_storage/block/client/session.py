@@ -31,12 +31,12 @@ from curve_storage.telemetry import logs
 
 OPEN_TIMEOUT = 5.0
 RENEW_TIMEOUT = 5.0
-_CLAIM_PAUSE = 0.5
+_CLAIM_RETRY_INTERVAL = 0.5
 """Seconds between attempts to report the volume's state to a restored MDS."""
 _log = logs.get("client")
 
 
-class Session:
+class VolumeSession:
     """The session of one open volume.
 
     Attributes:
@@ -115,9 +115,9 @@ class Session:
         self._id = reply.session
         self._ttl = reply.session_ttl_ms / 1000 or 30.0
         self.token = reply.token
-        self._take(reply.volume)
+        self._update_volume(reply.volume)
 
-    def keep(self) -> None:
+    def start_renewal(self) -> None:
         """Start renewing the session in the background, three times per TTL."""
         self._renewal = asyncio.get_running_loop().create_task(self._renew_forever())
 
@@ -145,7 +145,7 @@ class Session:
         if reply.token and reply.token != self.token:
             # Open connections send the new token with their next request.
             self.token = reply.token
-            self._take(reply.volume)
+            self._update_volume(reply.volume)
 
     async def renew_or_reopen(self, generation: int, timeout: float = RENEW_TIMEOUT) -> None:
         """Get a fresh token, reopening the session if necessary. Concurrent callers share one attempt.
@@ -173,7 +173,7 @@ class Session:
         except CurveError as error:
             _log.info("session_not_closed", volume=self.volume.path, error=str(error))
 
-    def _take(self, volume: mds_pb2.Volume) -> None:
+    def _update_volume(self, volume: mds_pb2.Volume) -> None:
         if volume.size:
             self.volume = volume
             self.on_volume(volume)
@@ -195,7 +195,7 @@ class Session:
     async def _renew_forever(self) -> None:
         failing = False
         while True:
-            await asyncio.sleep(_CLAIM_PAUSE if self._claiming else self._ttl / 3)
+            await asyncio.sleep(_CLAIM_RETRY_INTERVAL if self._claiming else self._ttl / 3)
             try:
                 await self.renew_or_reopen(self.generation)
             except (NotFound, FailedPrecondition, PermissionDenied, InvalidArgument) as error:
@@ -211,12 +211,12 @@ class Session:
                 failing = False
 
 
-async def open_patiently(session: Session, patience: float | None, clock: Clock, stall: StallMonitor) -> None:
+async def open_with_retries(session: VolumeSession, timeout: float | None, clock: Clock, stall: StallMonitor) -> None:
     """Open `session`, retrying for up to `timeout` seconds (forever if None) while the cluster is unavailable.
 
     Errors that are not retryable are raised immediately.
     """
-    deadline = None if patience is None else clock.monotonic() + patience
+    deadline = None if timeout is None else clock.monotonic() + timeout
     backoff = Backoff(0.1, 2.0)
     while True:
         try:

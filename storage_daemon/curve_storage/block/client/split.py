@@ -13,7 +13,7 @@ _CHUNK_MASK: Final = CHUNK_SIZE - 1
 _ZEROS: Final = memoryview(bytes(MAX_REQUEST))
 
 
-def pieces(offset: int, length: int, limit: int = MAX_REQUEST) -> Iterator[tuple[int, int]]:
+def split_range(offset: int, length: int, limit: int = MAX_REQUEST) -> Iterator[tuple[int, int]]:
     """Yield (offset, length) parts of a range that are at most `limit` bytes long and cross no chunk boundary."""
     end = offset + length
     while offset < end:

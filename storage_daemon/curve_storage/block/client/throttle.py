@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Bucket:
+class TokenBucket:
     """A token bucket that can go into debt: a request larger than the burst is admitted and delays later ones.
 
     `rate` is in tokens per second, and 0 means unlimited. `burst` defaults to one second's worth of tokens.
@@ -13,14 +13,14 @@ class Bucket:
         self.rate = rate
         self.burst = burst if burst is not None else rate
         self._tokens = self.burst
-        self._at = now
+        self._refilled_at = now
 
     def take(self, amount: float, now: float) -> float:
         """Take `amount` tokens and return the seconds that the caller must wait. Callers are served in order."""
         if not self.rate:
             return 0.0
-        self._tokens = min(self.burst, self._tokens + (now - self._at) * self.rate)
-        self._at = now
+        self._tokens = min(self.burst, self._tokens + (now - self._refilled_at) * self.rate)
+        self._refilled_at = now
         self._tokens -= amount
         return max(0.0, -self._tokens / self.rate)
 
@@ -29,8 +29,8 @@ class VolumeThrottle:
     """Combines the IOPS limit and the bandwidth limit. A request waits until both allow it."""
 
     def __init__(self) -> None:
-        self._iops = Bucket(0, 0.0)
-        self._bytes = Bucket(0, 0.0)
+        self._iops = TokenBucket(0, 0.0)
+        self._bytes = TokenBucket(0, 0.0)
         self.limits = (0, 0)
         self.active = False
 
@@ -39,8 +39,8 @@ class VolumeThrottle:
         if (iops, bytes_per_second) == self.limits:
             return
         self.limits = (iops, bytes_per_second)
-        self._iops = Bucket(iops, now)
-        self._bytes = Bucket(bytes_per_second, now)
+        self._iops = TokenBucket(iops, now)
+        self._bytes = TokenBucket(bytes_per_second, now)
         self.active = bool(iops or bytes_per_second)
 
     def take(self, length: int, now: float) -> float:

@@ -15,11 +15,11 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from curve_storage.aio.tasks import gather_all
-from curve_storage.block.client.batching import SMALL, Done, Small, VectorPath
-from curve_storage.block.client.range_lock import RangeOrder
+from curve_storage.block.client.batching import MAX_BATCHED_LENGTH, BatchedRequest, BatchingDataPath, CompletionCallback
+from curve_storage.block.client.range_lock import RangeLock
 from curve_storage.block.client.segment_map import Chunks, SegmentMap
-from curve_storage.block.client.session import RENEW_TIMEOUT, Session, open_patiently
-from curve_storage.block.client.split import MAX_REQUEST, pieces, zeros
+from curve_storage.block.client.session import RENEW_TIMEOUT, VolumeSession, open_with_retries
+from curve_storage.block.client.split import MAX_REQUEST, split_range, zeros
 from curve_storage.block.client.throttle import VolumeThrottle
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import Buffer
@@ -40,7 +40,7 @@ from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, SEGMENT_SIZE
 from curve_storage.wire.messages import MessageType
 
-DISCARD_WINDOW: Final = 16
+MAX_CONCURRENT_DISCARDS: Final = 16
 """How many chunks are discarded concurrently."""
 SEGMENT_TIMEOUT: Final = 5.0
 CLOSE_GRACE: Final = 10.0
@@ -67,15 +67,15 @@ class BlockVolume:
         throttled_seconds: The total time that requests were delayed by the volume's throttle.
     """
 
-    def __init__(self, cluster: Cluster, session: Session, stall: StallMonitor, *, patience: float | None) -> None:
+    def __init__(self, cluster: Cluster, session: VolumeSession, stall: StallMonitor, *, timeout: float | None) -> None:
         """Wrap a session that is already open. Callers should use `open` instead."""
         self._clock = cluster.clock
         self._session = session
         self._stall = stall
-        self._data = VectorPath(cluster, session, stall, patience=patience)
+        self._data = BatchingDataPath(cluster, session, stall, timeout=timeout)
         self._mds = cluster.mds
         self._segments = SegmentMap(cluster.clock, exclusive=not session.read_only)
-        self._order = RangeOrder()
+        self._range_lock = RangeLock()
         self._throttle = VolumeThrottle()
         self._fence_callbacks: list[Callable[[], None]] = []
         self._closed = False
@@ -83,10 +83,14 @@ class BlockVolume:
         self.read_only = session.read_only
         self.size = 0
         self.fenced = False
-        session.on_volume, session.on_lost, session.segments = self._take, self._lost, self._segments.claimed
+        session.on_volume, session.on_lost, session.segments = (
+            self._on_volume_update,
+            self._on_session_lost,
+            self._segments.to_claims,
+        )
         self._calls = self._data.calls
         self._data.on_fenced = self._on_fenced
-        self._take(session.volume)
+        self._on_volume_update(session.volume)
 
     @classmethod
     async def open(
@@ -97,7 +101,7 @@ class BlockVolume:
         volume_id: int = 0,
         epoch: int = 0,
         read_only: bool = False,
-        patience: float | None = None,
+        timeout: float | None = None,
     ) -> BlockVolume:
         """Open a volume by path or by ID.
 
@@ -105,7 +109,7 @@ class BlockVolume:
             epoch: The epoch that AttachVolume returned, or 0 for the current one. An outdated epoch raises Fenced.
             timeout: Seconds for which each operation is retried. None retries forever, as an attached volume should.
         """
-        session = Session(
+        session = VolumeSession(
             cluster.mds,
             cluster.clock,
             path=path,
@@ -115,9 +119,9 @@ class BlockVolume:
             host=cluster.host,
         )
         stall = StallMonitor(cluster.clock, path or f"volume {volume_id}")
-        await open_patiently(session, patience, cluster.clock, stall)
-        volume = cls(cluster, session, stall, patience=patience)
-        session.keep()
+        await open_with_retries(session, timeout, cluster.clock, stall)
+        volume = cls(cluster, session, stall, timeout=timeout)
+        session.start_renewal()
         volume._calls.start()
         return volume
 
@@ -137,7 +141,7 @@ class BlockVolume:
     def path(self) -> str:
         return self._session.volume.path
 
-    def stalled(self) -> str | None:
+    def stall_reason(self) -> str | None:
         """Return what I/O has been waiting for, or None if no request has waited for more than a second."""
         return self._stall.reason()
 
@@ -156,7 +160,7 @@ class BlockVolume:
         if length == 0:
             return b""
         if self._throttle.active:
-            await self._pace(length)
+            await self._apply_throttle(length)
         if (offset | length) & _BLOCK_MASK:
             start, end = offset & ~_BLOCK_MASK, (offset + length + _BLOCK_MASK) & ~_BLOCK_MASK
             data: Buffer = memoryview(await self._read_aligned(start, end - start))
@@ -176,56 +180,58 @@ class BlockVolume:
         if length == 0:
             return
         if self._throttle.active:
-            await self._pace(length)
+            await self._apply_throttle(length)
         if (offset | length) & _BLOCK_MASK:
             await self._write_unaligned(offset, memoryview(data))
         else:
-            key, waits = self._order.shared(offset, offset + length)
+            key, waits = self._range_lock.acquire_shared(offset, offset + length)
             try:
                 if waits:
                     await asyncio.wait(waits)
                 await self._write_aligned(offset, data)
             finally:
-                self._order.leave(key)
+                self._range_lock.release(key)
 
-    def start_read(self, offset: int, length: int, done: Done) -> bool:
+    def start_read(self, offset: int, length: int, done: CompletionCallback) -> bool:
         """Queue a small, block-aligned read for the next `submit`. Return False if the caller must use `read`."""
-        place = self._simple(offset, length)
-        if place is None:
+        location = self._fast_path_target(offset, length)
+        if location is None:
             return False
-        self._data.start_read(place[0], Small(place[1], offset & _CHUNK_MASK, length, b"", done))
+        self._data.start_read(location[0], BatchedRequest(location[1], offset & _CHUNK_MASK, length, b"", done))
         return True
 
-    def start_write(self, offset: int, data: Buffer, done: Done) -> bool:
+    def start_write(self, offset: int, data: Buffer, done: CompletionCallback) -> bool:
         """Queue a small, block-aligned write for the next `submit`. Return False if the caller must use `write`.
 
         `data` must not change until `done` is called.
         """
         length = len(data)
-        place = None if self.read_only or self._order.exclusives else self._simple(offset, length)
-        if place is None:
+        location = (
+            None if self.read_only or self._range_lock.exclusive_count else self._fast_path_target(offset, length)
+        )
+        if location is None:
             return False
-        key, _ = self._order.shared(offset, offset + length)
+        key, _ = self._range_lock.acquire_shared(offset, offset + length)
 
-        def ended(nothing: Buffer, error: BaseException | None) -> None:
-            self._order.leave(key)
-            done(nothing, error)
+        def ended(result: Buffer, error: BaseException | None) -> None:
+            self._range_lock.release(key)
+            done(result, error)
 
-        self._data.start_write(place[0], Small(place[1], offset & _CHUNK_MASK, length, data, ended))
+        self._data.start_write(location[0], BatchedRequest(location[1], offset & _CHUNK_MASK, length, data, ended))
         return True
 
-    def push(self) -> None:
+    def submit(self) -> None:
         """Send the requests that were queued since the last call, in batches."""
-        self._data.push()
+        self._data.submit()
 
-    def _simple(self, offset: int, length: int) -> tuple[int, int] | None:
+    def _fast_path_target(self, offset: int, length: int) -> tuple[int, int] | None:
         """Return the (Raft group ID, chunk ID) for a request that can use the fast path, or None if it cannot."""
         if (
-            not 0 < length <= SMALL
+            not 0 < length <= MAX_BATCHED_LENGTH
             or (offset | length) & _BLOCK_MASK
             or not 0 <= offset <= self.size - length
             or (offset & _CHUNK_MASK) + length > CHUNK_SIZE
-            or self._calls.dead is not None
+            or self._calls.fatal_error is not None
             or self._throttle.active
         ):
             return None
@@ -246,23 +252,23 @@ class BlockVolume:
                 await self._zero_edge(offset, first)
             if last < end:
                 await self._zero_edge(last, end)
-            key, waits = self._order.shared(first, last)
+            key, waits = self._range_lock.acquire_shared(first, last)
             try:
                 if waits:
                     await asyncio.wait(waits)
                 await self._discard_aligned(first, last)
             finally:
-                self._order.leave(key)
+                self._range_lock.release(key)
 
     @property
     def flushed(self) -> bool:
         """Whether `flush` can be skipped, which is true until the volume is fenced or closed."""
-        return self._calls.dead is None
+        return self._calls.fatal_error is None
 
     async def flush(self) -> None:
         """Raise an error if the volume is fenced or closed. Completed writes are already durable."""
-        if self._calls.dead is not None:
-            raise self._calls.dead
+        if self._calls.fatal_error is not None:
+            raise self._calls.fatal_error
 
     async def refresh(self) -> int:
         """Fetch the current size and throttle limits from the MDS, and return the size in bytes."""
@@ -275,8 +281,8 @@ class BlockVolume:
             return
         self._closed = True
         deadline = self._clock.monotonic() + grace
-        while self._calls.dead is None and self._clock.monotonic() < deadline:
-            if not (self._data.inflight or len(self._order) or self._segments.loading):
+        while self._calls.fatal_error is None and self._clock.monotonic() < deadline:
+            if not (self._data.inflight or len(self._range_lock) or self._segments.loading):
                 break
             await asyncio.sleep(0.01)
         await self._data.close()
@@ -287,8 +293,8 @@ class BlockVolume:
     # ---- Validation and throttling
 
     def _check(self, offset: int, length: int) -> None:
-        if self._calls.dead is not None:
-            raise self._calls.dead
+        if self._calls.fatal_error is not None:
+            raise self._calls.fatal_error
         if offset < 0 or length < 0 or offset + length > self.size:
             raise OutOfRange(
                 f"bytes {offset} to {offset + length} are outside the volume of {self.size} bytes",
@@ -301,7 +307,7 @@ class BlockVolume:
         if self.read_only:
             raise PermissionDenied("the volume is open for reading only", where=self.path, todo="Open it for writing")
 
-    async def _pace(self, length: int) -> None:
+    async def _apply_throttle(self, length: int) -> None:
         delay = self._throttle.take(length, self._clock.monotonic())
         if delay > 0:
             self.throttled_seconds += delay
@@ -317,7 +323,7 @@ class BlockVolume:
         async def part(start: int, size: int) -> None:
             target[start - offset : start - offset + size] = await self._read_piece(start, size)
 
-        await gather_all([part(start, size) for start, size in pieces(offset, length)])
+        await gather_all([part(start, size) for start, size in split_range(offset, length)])
         return target
 
     async def _read_piece(self, offset: int, length: int) -> memoryview:
@@ -339,7 +345,10 @@ class BlockVolume:
             return
         view = memoryview(data)
         await gather_all(
-            [self._write_piece(start, view[start - offset : start - offset + n]) for start, n in pieces(offset, length)]
+            [
+                self._write_piece(start, view[start - offset : start - offset + n])
+                for start, n in split_range(offset, length)
+            ]
         )
 
     async def _write_piece(self, offset: int, data: Buffer) -> None:
@@ -353,7 +362,7 @@ class BlockVolume:
     async def _discard_aligned(self, first: int, last: int) -> None:
         # Limit the concurrency, because a large range spans thousands of chunks.
         window: list[Coroutine[Any, Any, None]] = []
-        for start, size in pieces(first, last - first, CHUNK_SIZE):
+        for start, size in split_range(first, last - first, CHUNK_SIZE):
             chunks = self._segments.get(start >> _SEGMENT_SHIFT)
             if chunks is None:
                 chunks = await self._segment(start >> _SEGMENT_SHIFT, allocate=False)
@@ -361,7 +370,7 @@ class BlockVolume:
                 continue
             group, chunk = chunks[(start & _SEGMENT_MASK) >> _CHUNK_SHIFT]
             window.append(self._discard_piece(group, chunk, start & _CHUNK_MASK, size))
-            if len(window) == DISCARD_WINDOW:
+            if len(window) == MAX_CONCURRENT_DISCARDS:
                 await gather_all(window)
                 window = []
         await gather_all(window)
@@ -377,26 +386,26 @@ class BlockVolume:
     async def _write_unaligned(self, offset: int, data: memoryview) -> None:
         end = offset + len(data)
         start, stop = offset & ~_BLOCK_MASK, (end + _BLOCK_MASK) & ~_BLOCK_MASK
-        key, waits = self._order.exclusive(start, stop)
+        key, waits = self._range_lock.acquire_exclusive(start, stop)
         try:
             if waits:
                 await asyncio.wait(waits)
             if stop - start == BLOCK_SIZE:
-                await self._merge(start, offset, data)
+                await self._read_modify_write(start, offset, data)
                 return
             first, last = (offset + _BLOCK_MASK) & ~_BLOCK_MASK, end & ~_BLOCK_MASK
             parts: list[Coroutine[Any, Any, None]] = []
             if offset < first:
-                parts.append(self._merge(start, offset, data[: first - offset]))
+                parts.append(self._read_modify_write(start, offset, data[: first - offset]))
             if first < last:
                 parts.append(self._write_aligned(first, data[first - offset : last - offset]))
             if last < end:
-                parts.append(self._merge(last, last, data[last - offset :]))
+                parts.append(self._read_modify_write(last, last, data[last - offset :]))
             await gather_all(parts)
         finally:
-            self._order.leave(key)
+            self._range_lock.release(key)
 
-    async def _merge(self, block: int, offset: int, data: memoryview) -> None:
+    async def _read_modify_write(self, block: int, offset: int, data: memoryview) -> None:
         """Read, modify and rewrite the block at offset `block`. The caller must hold an exclusive lock on it."""
         merged = bytearray(await self._read_piece(block, BLOCK_SIZE))
         merged[offset - block : offset - block + len(data)] = data
@@ -404,7 +413,7 @@ class BlockVolume:
 
     async def _zero_edge(self, offset: int, end: int) -> None:
         """Write zeros to the unaligned edge of a discarded range, without allocating a segment for it."""
-        for start, size in pieces(offset, end - offset):
+        for start, size in split_range(offset, end - offset):
             if await self._segment(start >> _SEGMENT_SHIFT, allocate=False) is not None:
                 await self._write_unaligned(start, zeros(size))
 
@@ -413,7 +422,7 @@ class BlockVolume:
     async def _segment(self, index: int, *, allocate: bool) -> Chunks | None:
         """Return the chunks of a segment, or None if it is unallocated. Concurrent lookups share one MDS request."""
         known = self._segments.get(index)
-        if known is not None or (not allocate and self._segments.known_absent(index)):
+        if known is not None or (not allocate and self._segments.is_known_unallocated(index)):
             return known
         loading = self._segments.loading
         task = loading.get((index, allocate))
@@ -424,8 +433,8 @@ class BlockVolume:
         try:
             return await asyncio.shield(task)
         except asyncio.CancelledError:
-            if task.cancelled() and self._calls.dead is not None:
-                raise self._calls.dead from None
+            if task.cancelled() and self._calls.fatal_error is not None:
+                raise self._calls.fatal_error from None
             raise
 
     async def _load_segment(self, index: int, allocate: bool) -> Chunks | None:
@@ -436,8 +445,8 @@ class BlockVolume:
         deadline = self._calls.deadline()
         try:
             while True:
-                if self._calls.dead is not None:
-                    raise self._calls.dead
+                if self._calls.fatal_error is not None:
+                    raise self._calls.fatal_error
                 generation = session.generation
                 try:
                     reply = await self._mds.namespace.GetSegment(
@@ -480,17 +489,17 @@ class BlockVolume:
 
     # ---- Session callbacks
 
-    def _take(self, volume: mds_pb2.Volume) -> None:
+    def _on_volume_update(self, volume: mds_pb2.Volume) -> None:
         # Volumes only grow, and replies may arrive out of order.
         self.size = max(self.size, volume.size)
         limits = volume.throttle
         self._throttle.configure(limits.iops, limits.bytes_per_second, self._clock.monotonic())
 
-    def _lost(self, error: CurveError) -> None:
+    def _on_session_lost(self, error: CurveError) -> None:
         if isinstance(error, InUse):
             # Another client holds the volume for now. The session is retried later.
             return
-        self._calls.die(
+        self._calls.fail_all(
             error
             if isinstance(error, Fenced)
             else Fenced(f"the volume cannot be opened again: {error.what}", where=self.path, todo="Detach the volume")

@@ -9,8 +9,17 @@ from typing import Annotated, Any
 import typer
 
 from curve_storage.cli.commands.volume import VolumeArgument, show_volume
-from curve_storage.cli.connect import ConfigOption, Host, HostOption, OutputOption, mds, run, volume_host, volume_ref
-from curve_storage.cli.output import Column, Format, plain, show, show_rows, size, word
+from curve_storage.cli.connect import (
+    ConfigOption,
+    HostOption,
+    OutputOption,
+    VolumeHostClient,
+    connect_mds,
+    connect_volume_host,
+    run,
+    volume_ref,
+)
+from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size, styled_state
 from curve_storage.errors import CurveError, NotFound, Unavailable
 from curve_storage.proto import mds_pb2, volumehost_pb2
 from curve_storage.rpc.mds_client import MdsClient
@@ -26,7 +35,7 @@ COLUMNS = (
     Column("ID", lambda r: str(r["volume_id"]), right=True),
     Column("DEVICE", lambda r: r["device"] or r["nbd_socket"]),
     Column("SIZE", lambda r: size(r["size"]), right=True),
-    Column("HEALTH", lambda r: word(r["health"])),
+    Column("HEALTH", lambda r: styled_state(r["health"])),
     Column("PID", lambda r: str(r["pid"] or "-"), right=True),
     Column("TAKEOVERS", lambda r: str(r["takeovers"]), right=True),
     Column("MESSAGE", lambda r: r["message"]),
@@ -39,7 +48,7 @@ def register(app: typer.Typer) -> None:
         app.command()(command)
 
 
-async def _node(host: Host) -> str:
+async def _node_name(host: VolumeHostClient) -> str:
     return str((await host.call("Info", volumehost_pb2.InfoRequest())).node)
 
 
@@ -57,7 +66,7 @@ def attach(
     """Attach a volume to this node as a block device, and print the device path. Safe to repeat."""
 
     async def work() -> dict[str, Any]:
-        async with volume_host(host_socket) as host, mds(config) as client:
+        async with connect_volume_host(host_socket) as host, connect_mds(config) as client:
             return await _attach(client, host, volume, read_only=read_only, nbd=nbd, force=force)
 
     data = run(work())
@@ -65,9 +74,9 @@ def attach(
 
 
 async def _attach(
-    client: MdsClient, host: Host, volume: str, *, read_only: bool, nbd: bool, force: bool
+    client: MdsClient, host: VolumeHostClient, volume: str, *, read_only: bool, nbd: bool, force: bool
 ) -> dict[str, Any]:
-    node = await _node(host)
+    node = await _node_name(host)
     ref = volume_ref(volume)
     before = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=ref))).volume
     granted = await client.namespace.AttachVolume(
@@ -81,7 +90,7 @@ async def _attach(
         read_only=read_only,
     )
     try:
-        return plain((await host.call("Attach", request, timeout=ATTACH_TIMEOUT)).attachment)
+        return message_to_dict((await host.call("Attach", request, timeout=ATTACH_TIMEOUT)).attachment)
     except CurveError:
         if before.attached_node != node:
             # The device was not created, so release the volume to let another node attach it immediately.
@@ -109,24 +118,24 @@ def detach(
     """Remove a volume's block device from this node, and release the volume so that other nodes can attach it."""
 
     async def work() -> None:
-        async with volume_host(host_socket) as host, mds(config) as client:
+        async with connect_volume_host(host_socket) as host, connect_mds(config) as client:
             await _detach(client, host, volume, force=force)
 
     run(work())
     print(f"{volume} detached")
 
 
-async def _detach(client: MdsClient, host: Host, volume: str, *, force: bool) -> None:
-    node = await _node(host)
-    question = mds_pb2.GetVolumeRequest(volume=volume_ref(volume))
-    if question.volume.path:
+async def _detach(client: MdsClient, host: VolumeHostClient, volume: str, *, force: bool) -> None:
+    node = await _node_name(host)
+    lookup = mds_pb2.GetVolumeRequest(volume=volume_ref(volume))
+    if lookup.volume.path:
         # Resolve the path to an ID. The volume host knows only the path at the time of attaching, which may now belong
         # to another volume.
         with contextlib.suppress(CurveError):
-            volume = str((await client.namespace.GetVolume(question, timeout=LOOKUP_TIMEOUT)).volume.id)
-    volume_id = await _attached(host, volume)
+            volume = str((await client.namespace.GetVolume(lookup, timeout=LOOKUP_TIMEOUT)).volume.id)
+    volume_id = await _find_attached_id(host, volume)
     if volume_id is None:
-        known = (await client.namespace.GetVolume(question)).volume
+        known = (await client.namespace.GetVolume(lookup)).volume
         if known.attached_node != node:
             raise NotFound(
                 "the volume is not attached to this node",
@@ -140,15 +149,15 @@ async def _detach(client: MdsClient, host: Host, volume: str, *, force: bool) ->
     await _release(client, volume_id, node)
 
 
-async def _attached(host: Host, volume: str) -> int | None:
+async def _find_attached_id(host: VolumeHostClient, volume: str) -> int | None:
     """Return the ID of a volume if it is attached to this node, or None.
 
     This queries only the volume host, so that a volume which the MDS no longer knows can still be detached.
     """
     ref = volume_ref(volume)
-    for one in (await host.call("List", volumehost_pb2.ListRequest())).attachments:
-        if one.volume_id == ref.id or (ref.path and one.path == ref.path):
-            return int(one.volume_id)
+    for attachment in (await host.call("List", volumehost_pb2.ListRequest())).attachments:
+        if attachment.volume_id == ref.id or (ref.path and attachment.path == ref.path):
+            return int(attachment.volume_id)
     return None
 
 
@@ -156,8 +165,11 @@ def attachments(host_socket: HostOption = None, output: OutputOption = Format.TA
     """List the volumes attached to this node, with their devices and health."""
 
     async def work() -> list[dict[str, Any]]:
-        async with volume_host(host_socket) as host:
-            return [plain(one) for one in (await host.call("List", volumehost_pb2.ListRequest())).attachments]
+        async with connect_volume_host(host_socket) as host:
+            return [
+                message_to_dict(attachment)
+                for attachment in (await host.call("List", volumehost_pb2.ListRequest())).attachments
+            ]
 
     show_rows(run(work()), COLUMNS, output, empty="No volume is attached to this node.")
 
@@ -173,17 +185,17 @@ def extend(
     wanted = parse_size(new_size)
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.ExtendVolumeRequest(volume=volume_ref(volume), size=wanted)
-            data = plain((await client.namespace.ExtendVolume(request)).volume)
+            data = message_to_dict((await client.namespace.ExtendVolume(request)).volume)
         if data["attached_node"]:
             await _resize_here(data)
         return data
 
     async def _resize_here(data: dict[str, Any]) -> None:
         try:
-            async with volume_host(host_socket) as host:
-                if await _node(host) == data["attached_node"]:
+            async with connect_volume_host(host_socket) as host:
+                if await _node_name(host) == data["attached_node"]:
                     request = volumehost_pb2.ResizeRequest(volume_id=data["id"], size=data["size"])
                     await host.call("Resize", request, timeout=DETACH_TIMEOUT)
         except (Unavailable, NotFound) as error:
@@ -205,10 +217,10 @@ def upgrade(
     """Restart the data processes of attached volumes with the installed version, without failing I/O."""
 
     async def work() -> list[dict[str, Any]]:
-        async with volume_host(host_socket) as host:
+        async with connect_volume_host(host_socket) as host:
             volume_id = 0
             if volume is not None:
-                found = await _attached(host, volume)
+                found = await _find_attached_id(host, volume)
                 if found is None:
                     raise NotFound(
                         "the volume is not attached to this node", where=volume, todo="See `curve volume attachments`"
@@ -216,7 +228,7 @@ def upgrade(
                 volume_id = found
             request = volumehost_pb2.UpgradeRequest(volume_id=volume_id)
             reply = await host.call("Upgrade", request, timeout=UPGRADE_TIMEOUT)
-            return [plain(one) for one in reply.upgraded]
+            return [message_to_dict(attachment) for attachment in reply.upgraded]
 
     first = Column("ID", lambda r: str(r["volume_id"]), right=True)
     show_upgraded(run(work()), first, output, empty="No volume is attached to this node.")

@@ -6,8 +6,8 @@ from typing import Any
 
 import typer
 
-from curve_storage.cli.connect import ConfigOption, OutputOption, mds, run
-from curve_storage.cli.output import Format, plain, show
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.output import Format, message_to_dict, show
 from curve_storage.proto import mds_pb2
 
 app = typer.Typer(
@@ -15,7 +15,7 @@ app = typer.Typer(
 )
 
 
-def sentence(level: dict[str, Any]) -> str:
+def describe_level(level: dict[str, Any]) -> str:
     """Describe the current feature level, and what the next one is waiting for."""
     text = f"the cluster is at feature level {level['level']}"
     return f"{text}. {level['next']}: {level['note']}" if level["next"] else text
@@ -26,11 +26,11 @@ def show_level(config: ConfigOption = None, output: OutputOption = Format.TABLE)
     """Show the cluster's feature level, and what the next level is waiting for."""
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
-            return plain((await client.admin.GetStatus(mds_pb2.Empty())).feature_level)
+        async with connect_mds(config) as client:
+            return message_to_dict((await client.admin.GetStatus(mds_pb2.Empty())).feature_level)
 
     level = run(work())
-    show(level, output, lambda out: out.print(sentence(level)))
+    show(level, output, lambda out: out.print(describe_level(level)))
 
 
 @app.command("raise")
@@ -38,7 +38,7 @@ def raise_level(config: ConfigOption = None) -> None:
     """Raise the feature level now, if all daemons support it. This rules out a rollback to the previous release."""
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
-            return plain(await client.admin.RaiseFeatureLevel(mds_pb2.Empty()))
+        async with connect_mds(config) as client:
+            return message_to_dict(await client.admin.RaiseFeatureLevel(mds_pb2.Empty()))
 
-    print(sentence(run(work())))
+    print(describe_level(run(work())))

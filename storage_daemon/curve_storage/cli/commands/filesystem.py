@@ -24,16 +24,26 @@ from curve_storage.cli.commands.s3_options import (
     without_empty,
 )
 from curve_storage.cli.commands.volume import short_time
-from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, find_host_socket, run, volume_host
-from curve_storage.cli.output import Column, Format, console, plain, show_fields, show_rows, size, table, word
+from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, connect_volume_host, find_host_socket, run
+from curve_storage.cli.output import (
+    Column,
+    Format,
+    console,
+    message_to_dict,
+    show_fields,
+    show_rows,
+    size,
+    styled_state,
+    table,
+)
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.admin import eviction, lifecycle, quotas
-from curve_storage.fs.admin.lifecycle import KEEP, LEAST_KEEP
+from curve_storage.fs.admin.lifecycle import DEFAULT_RETENTION, MIN_RETENTION
 from curve_storage.fs.admin.lock_holders import list_locks
-from curve_storage.fs.protocol.model import LARGEST, Usage
-from curve_storage.fs.protocol.requests import Backlog, SetQuota
+from curve_storage.fs.protocol.model import MAX_INT64, QuotaUsage
+from curve_storage.fs.protocol.requests import DeletionBacklog, SetQuota
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import volumehost_pb2
@@ -43,7 +53,7 @@ app = typer.Typer(help="Create, mount, inspect and delete shared file systems.",
 
 T = TypeVar("T")
 HOST_TIMEOUT = 90.0
-_MOST_LINKS = 40
+_MAX_SYMLINKS = 40
 """The maximum number of symbolic links followed when resolving a mount point, as in Linux."""
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the file system.")]
 DirectoryArgument = Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The mount point.")]
@@ -74,14 +84,14 @@ MOUNT_COLUMNS = (
 LOCAL_COLUMNS = (
     Column("NAME", lambda r: r["filesystem"]),
     Column("PATH", lambda r: r["path"] + " (read-only)" * r["read_only"]),
-    Column("HEALTH", lambda r: word(r["health"])),
+    Column("HEALTH", lambda r: styled_state(r["health"])),
     Column("PID", lambda r: str(r["pid"] or "-"), right=True),
     Column("TAKEOVERS", lambda r: str(r["takeovers"]), right=True),
     Column("MESSAGE", lambda r: r["message"]),
 )
 
 
-def on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> T:
+def run_on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> T:
     """Connect to the cluster, run `work` with the connection, and return its result."""
 
     async def connected() -> T:
@@ -94,24 +104,24 @@ def on_cluster(config: Path | None, work: Callable[[Cluster], Awaitable[T]]) -> 
     return run(connected())
 
 
-def _on_host(socket: Path | None, method: str, request: Any) -> Any:
+def _call_volume_host(socket: Path | None, method: str, request: Any) -> Any:
     async def connected() -> Any:
-        async with volume_host(socket) as host:
+        async with connect_volume_host(socket) as host:
             return await host.call(method, request, timeout=HOST_TIMEOUT)
 
     return run(connected())
 
 
 def _get(config: Path | None, name: str) -> pb.Filesystem:
-    return on_cluster(config, lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
+    return run_on_cluster(config, lambda cluster: cluster.mds.filesystems.Get(pb.NameRequest(name=name)))
 
 
 def _plain_mount(mount: pb.Mount | volumehost_pb2.Mount) -> dict[str, Any]:
-    return {**plain(mount), "id": f"{mount.id:016x}"}
+    return {**message_to_dict(mount), "id": f"{mount.id:016x}"}
 
 
 def _plain(filesystem: pb.Filesystem) -> dict[str, Any]:
-    return {**plain(filesystem), "mounts": [_plain_mount(each) for each in filesystem.mounts]}
+    return {**message_to_dict(filesystem), "mounts": [_plain_mount(each) for each in filesystem.mounts]}
 
 
 def _show(filesystem: pb.Filesystem, output: Format) -> None:
@@ -139,9 +149,9 @@ def create(
     keep: Annotated[
         int,
         typer.Option(
-            min=LEAST_KEEP, max=1 << 30, help="Seconds for which deleted data is kept for clients still reading it."
+            min=MIN_RETENTION, max=1 << 30, help="Seconds for which deleted data is kept for clients still reading it."
         ),
-    ] = KEEP,
+    ] = DEFAULT_RETENTION,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -153,11 +163,11 @@ def create(
     given = store_options(store, endpoint, region, ca_file, s3_option)
 
     async def work(cluster: Cluster) -> tuple[pb.Filesystem, dict[str, str]]:
-        made = await lifecycle.create(cluster, name, store=store, options=given, poolset=poolset, keep=keep)
+        made = await lifecycle.create(cluster, name, store=store, options=given, poolset=poolset, retention=keep)
         return made, await _stored_options(cluster, name)
 
     with stored_options_only():
-        filesystem, stored = on_cluster(config, work)
+        filesystem, stored = run_on_cluster(config, work)
     if ignored := sorted(key for key, value in given.items() if stored.get(key) != value):
         typer.echo(
             f"warning: {name} already exists with different store options, so these were ignored: "
@@ -200,14 +210,14 @@ def set_store(
         await lifecycle.set_store_options(cluster, name, options)
 
     with stored_options_only():
-        on_cluster(config, work)
+        run_on_cluster(config, work)
     print(f"the store options of {name} were changed")
 
 
-def _refuse_unless_empty(held: Usage, where: str) -> None:
-    if held.files > 1:
+def _refuse_unless_empty(used: QuotaUsage, where: str) -> None:
+    if used.files > 1:
         raise FailedPrecondition(
-            f"not deleted, because it holds {held.files - 1} files and directories, {size(held.bytes)}",
+            f"not deleted, because it holds {used.files - 1} files and directories, {size(used.bytes)}",
             where=where,
             todo="To delete them permanently, add --yes",
         )
@@ -242,14 +252,14 @@ def delete(
             _refuse_unless_empty(await lifecycle.usage(cluster, name), name)
         await lifecycle.delete(cluster, name, leave_objects=leave_objects, leave_metadata=leave_metadata)
 
-    on_cluster(config, work)
+    run_on_cluster(config, work)
     print(f"{name} deleted")
 
 
 @app.command("list")
 def list_(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """List the file systems."""
-    reply = on_cluster(config, lambda cluster: cluster.mds.filesystems.List(pb.ListRequest()))
+    reply = run_on_cluster(config, lambda cluster: cluster.mds.filesystems.List(pb.ListRequest()))
     rows = [_plain(each) for each in reply.filesystems]
     show_rows(rows, COLUMNS, output, empty="There is no file system. To create one: curve fs create NAME")
 
@@ -279,7 +289,7 @@ def mount(
         ) from error
     request = volumehost_pb2.MountRequest(filesystem=name, path=str(directory.resolve()), read_only=read_only)
     try:
-        mounted = _on_host(host_socket, "MountFilesystem", request)
+        mounted = _call_volume_host(host_socket, "MountFilesystem", request)
     except Exception:
         with suppress(OSError):
             for each in missing:
@@ -293,7 +303,7 @@ def _mount_point(directory: str) -> Path:
     path = Path(os.path.abspath(directory))
     # `readlink` fails once the path is not a symbolic link.
     with suppress(OSError):
-        for _ in range(_MOST_LINKS):
+        for _ in range(_MAX_SYMLINKS):
             path = Path(os.path.abspath(path.parent.resolve() / path.readlink()))
     return path.parent.resolve() / path.name
 
@@ -309,7 +319,7 @@ def umount(
 ) -> None:
     """Unmount a file system, and wait until all written data is stored."""
     request = volumehost_pb2.UnmountRequest(path=str(_mount_point(directory)), force=force)
-    _on_host(host_socket, "UnmountFilesystem", request)
+    _call_volume_host(host_socket, "UnmountFilesystem", request)
     print(f"{request.path} unmounted")
 
 
@@ -324,11 +334,11 @@ def kept(
     from curve_storage.volumehost.fs import kept_writes
 
     root = find_host_socket(host_socket).parent
-    folder = root / kept_writes.FOLDER
+    directory_path = root / kept_writes.DIRECTORY_NAME
     try:
         # Fail if the directory is unreadable, because it would otherwise appear to be empty.
         os.listdir(root)
-        found = [each for each in kept_writes.find(folder) if mount in (None, each.mount)]
+        found = [each for each in kept_writes.find(directory_path) if mount in (None, each.mount)]
         if export is None and not discard:
             for each in found:
                 print(f"{each.mount}  {each.filesystem}  {each.path}  {format_size(each.size)}")
@@ -336,11 +346,13 @@ def kept(
                 print("No writes are kept aside.")
             return
         if mount is None or not found:
-            raise NotFound("no kept writes match", where=str(folder), todo="Name a mount that `curve fs kept` lists")
-        if export is not None and (problems := kept_writes.export(folder / mount, export)):
+            raise NotFound(
+                "no kept writes match", where=str(directory_path), todo="Name a mount that `curve fs kept` lists"
+            )
+        if export is not None and (problems := kept_writes.export(directory_path / mount, export)):
             raise FailedPrecondition("; ".join(problems), where=str(export), todo="The rest has been exported")
         if discard:
-            shutil.rmtree(folder / mount)
+            shutil.rmtree(directory_path / mount)
     except OSError as error:
         raise FailedPrecondition(
             f"cannot access the kept writes: {error}", where=str(root), todo="Run the command as root on the node"
@@ -362,7 +374,9 @@ def mounts(
             _plain(_get(config, name))["mounts"], MOUNT_COLUMNS, output, empty=f"{name} is not mounted on any node."
         )
         return
-    rows = [_plain_mount(each) for each in _on_host(host_socket, "ListMounts", volumehost_pb2.ListRequest()).mounts]
+    rows = [
+        _plain_mount(each) for each in _call_volume_host(host_socket, "ListMounts", volumehost_pb2.ListRequest()).mounts
+    ]
     show_rows(rows, LOCAL_COLUMNS, output, empty="No file system is mounted on this node.")
 
 
@@ -379,11 +393,11 @@ def locks(
             "node": node,
             "mount": f"{lock.session:016x}",
             "pid": lock.pid,
-            "type": "flock" if lock.whole else "fcntl",
+            "type": "flock" if lock.is_flock else "fcntl",
             "mode": "write" if lock.exclusive else "read",
-            "range": f"{lock.start}-{'end' if lock.last == LARGEST else lock.last}",
+            "range": f"{lock.start}-{'end' if lock.last == MAX_INT64 else lock.last}",
         }
-        for node, lock in on_cluster(config, lambda cluster: list_locks(cluster, name, path))
+        for node, lock in run_on_cluster(config, lambda cluster: list_locks(cluster, name, path))
     ]
 
     def column(key: str) -> Column:
@@ -408,7 +422,7 @@ def release(
             raise NotFound(f"the file system has no mount {mount_id}", where=name, todo=f"See `curve fs mounts {name}`")
         await eviction.release(cluster, name, found.id)
 
-    on_cluster(config, work)
+    run_on_cluster(config, work)
     print(f"mount {mount_id} released")
 
 
@@ -429,49 +443,56 @@ def publish(
     On Kubernetes the CSI driver manages this list, and removes nodes that were added by hand.
     """
     request = pb.PublishRequest(name=name, remove=nodes) if remove else pb.PublishRequest(name=name, add=nodes)
-    known = on_cluster(config, lambda cluster: cluster.mds.filesystems.Publish(request))
+    known = run_on_cluster(config, lambda cluster: cluster.mds.filesystems.Publish(request))
     print(f"{name} is published to {', '.join(known.nodes) or 'no node'}")
 
 
 @app.command()
 def upgrade(host_socket: HostOption = None, output: OutputOption = Format.TABLE) -> None:
     """Restart the data processes of this node's mounts with the installed version, without failing I/O."""
-    rows = [plain(each) for each in _on_host(host_socket, "UpgradeMounts", volumehost_pb2.Empty()).upgraded]
+    rows = [
+        message_to_dict(each)
+        for each in _call_volume_host(host_socket, "UpgradeMounts", volumehost_pb2.Empty()).upgraded
+    ]
     show_upgraded(rows, Column("PATH", lambda r: r["path"]), output, empty="No file system is mounted on this node.")
 
 
-def _data(held: dict[str, Any]) -> str:
-    return size(held["bytes"]) + (f" of {size(held['max_bytes'])}" if held["max_bytes"] else "")
+def _format_bytes(row: dict[str, Any]) -> str:
+    return size(row["bytes"]) + (f" of {size(row['max_bytes'])}" if row["max_bytes"] else "")
 
 
-def _files(held: dict[str, Any]) -> str:
-    return str(held["files"]) + (f" of {held['max_files']}" if held["max_files"] else "")
+def _format_files(row: dict[str, Any]) -> str:
+    return str(row["files"]) + (f" of {row['max_files']}" if row["max_files"] else "")
 
 
-def _usage_fields(usage: Usage) -> dict[str, Any]:
-    return {"bytes": usage.bytes, "files": usage.files, "max_bytes": usage.most_bytes, "max_files": usage.most_files}
+def _usage_fields(usage: QuotaUsage) -> dict[str, Any]:
+    return {"bytes": usage.bytes, "files": usage.files, "max_bytes": usage.max_bytes, "max_files": usage.max_files}
 
 
-def _show_usage(held: Usage, output: Format, **more: Any) -> None:
-    data = _usage_fields(held)
-    show_fields(data | more, (("data", _data(data)), ("files", _files(data))), output)
+def _show_usage(used: QuotaUsage, output: Format, **more: Any) -> None:
+    data = _usage_fields(used)
+    show_fields(data | more, (("data", _format_bytes(data)), ("files", _format_files(data))), output)
 
 
 @app.command()
 def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """Show the usage and quota of a file system and of each quota directory. Directories count as files."""
 
-    async def work(cluster: Cluster) -> tuple[Usage, dict[str, Usage], Backlog]:
+    async def work(cluster: Cluster) -> tuple[QuotaUsage, dict[str, QuotaUsage], DeletionBacklog]:
         held = await lifecycle.usage(cluster, name)
         return held, await quotas.usages(cluster, name), await lifecycle.backlog(cluster, name)
 
-    held, of_trees, backlog = on_cluster(config, work)
+    held, of_trees, backlog = run_on_cluster(config, work)
     rows = [{"name": tree, **_usage_fields(each)} for tree, each in of_trees.items()]
     _show_usage(held, output, trees=rows, deletion_backlog=msgspec.structs.asdict(backlog))
     if backlog.objects and output is Format.TABLE:
         print(f"\n{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
     if rows and output is Format.TABLE:
-        columns = (Column("TREE", lambda r: Text(r["name"])), Column("DATA", _data), Column("FILES", _files))
+        columns = (
+            Column("TREE", lambda r: Text(r["name"])),
+            Column("DATA", _format_bytes),
+            Column("FILES", _format_files),
+        )
         console().print("", table(rows, columns))
 
 
@@ -482,7 +503,7 @@ def quota(
         str | None, typer.Option("--size", "-s", help="Size limit, such as 10Gi. 0 removes the limit.")
     ] = None,
     files: Annotated[
-        int | None, typer.Option(min=0, max=LARGEST, help="Limit on files and directories. 0: none.")
+        int | None, typer.Option(min=0, max=MAX_INT64, help="Limit on files and directories. 0: none.")
     ] = None,
     tree: Annotated[
         str | None,
@@ -492,17 +513,17 @@ def quota(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """Set or show the quota of a file system or of a top-level directory. Limits that are not given stay unchanged."""
-    wanted = SetQuota(None if most is None else 0 if most == "0" else min(parse_size(most), LARGEST), files)
+    wanted = SetQuota(None if most is None else 0 if most == "0" else min(parse_size(most), MAX_INT64), files)
 
-    async def work(cluster: Cluster) -> Usage:
+    async def work(cluster: Cluster) -> QuotaUsage:
         if tree is None:
             return await lifecycle.usage(cluster, name, wanted)
         if most is None and files is None:
             return await quotas.usage(cluster, name, tree.strip("/"))
-        await quotas.create(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes or 0, most_files=files or 0)
-        return await quotas.set_quota(cluster, name, tree.strip("/"), most_bytes=wanted.most_bytes, most_files=files)
+        await quotas.create(cluster, name, tree.strip("/"), max_bytes=wanted.max_bytes or 0, max_files=files or 0)
+        return await quotas.set_quota(cluster, name, tree.strip("/"), max_bytes=wanted.max_bytes, max_files=files)
 
-    _show_usage(on_cluster(config, work), output)
+    _show_usage(run_on_cluster(config, work), output)
 
 
 @app.command("delete-tree")
@@ -522,7 +543,7 @@ def delete_tree(
             _refuse_unless_empty(held, f"{name}/{tree}")
         await quotas.delete(cluster, name, tree.strip("/"))
 
-    on_cluster(config, work)
+    run_on_cluster(config, work)
     print(f"{tree} deleted")
 
 
@@ -534,8 +555,8 @@ def gc(name: NameArgument, config: ConfigOption = None) -> None:
     """
 
     async def work(cluster: Cluster) -> None:
-        while not await lifecycle.collect(cluster, name):
+        while not await lifecycle.collect_garbage(cluster, name):
             pass
 
-    on_cluster(config, work)
+    run_on_cluster(config, work)
     print("garbage collection is complete")

@@ -25,7 +25,7 @@ from curve_storage.cli.commands.filesystem import (
     PoolsetOption,
     RegionOption,
     StoreOption,
-    on_cluster,
+    run_on_cluster,
 )
 from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options, stored_options_only
 from curve_storage.cli.connect import ConfigOption, OutputOption
@@ -37,7 +37,7 @@ from curve_storage.fs.protocol import wal_format
 from curve_storage.objectstore.location import open_store
 from curve_storage.wire.messages import group_id
 
-DAMAGED = 8
+EXIT_DAMAGED = 8
 """The exit status when damage is found."""
 DumpArgument = Annotated[Path, typer.Argument(metavar="FILE", help="Path of the dump file.", dir_okay=False)]
 
@@ -76,7 +76,7 @@ def dump(name: NameArgument, file: DumpArgument, config: ConfigOption = None) ->
     from curve_storage.fs.admin import dump as dumps
 
     with _local_files(file):
-        pairs = on_cluster(config, lambda cluster: dumps.save(cluster, name, file))
+        pairs = run_on_cluster(config, lambda cluster: dumps.save(cluster, name, file))
         print(f"{file}: {pairs} pairs, {size(file.stat().st_size)}")
 
 
@@ -108,7 +108,7 @@ def import_(
         async with AsyncExitStack() as closing:
             source = None
             if objects_of:
-                grant, _ = await closing.enter_async_context(lifecycle.administered(cluster, objects_of))
+                grant, _ = await closing.enter_async_context(lifecycle.admin_access(cluster, objects_of))
                 source = grant.store(cluster)
             elif objects:
                 location, _, prefix = objects.rstrip("/").rpartition("/")
@@ -123,12 +123,12 @@ def import_(
         return store_options(location, endpoint, region, ca_file, s3_option)
 
     with _local_files(file):
-        lacking = on_cluster(config, work)
+        lacking = run_on_cluster(config, work)
     for path in lacking:
         print(f"{_printable(path)}: some of its objects are missing")
     print(f"{name} imported")
     if lacking:
-        raise typer.Exit(DAMAGED)
+        raise typer.Exit(EXIT_DAMAGED)
 
 
 def waldump(
@@ -156,7 +156,7 @@ def waldump(
             )
         scratch = Path(closing.enter_context(tempfile.TemporaryDirectory(prefix="curvefs-")))
         out = None if to is None else closing.enter_context(open(to, "xb"))
-        for index, changes in wal_decoder.changes(path, group_id(int(named[1]), int(named[2])), scratch):
+        for index, changes in wal_decoder.decode_changes(path, group_id(int(named[1]), int(named[2])), scratch):
             if out is None:
                 sys.stdout.writelines([f"# entry {index}\n", *map(_line, changes)])
             else:
@@ -172,7 +172,7 @@ def repair_marker(name: NameArgument, config: ConfigOption = None) -> None:
     """Recreate the marker object that identifies a file system in its object store, after verifying the data."""
     from curve_storage.fs.admin import fsck as checking
 
-    repaired = on_cluster(config, lambda cluster: checking.repair_marker(cluster, name))
+    repaired = run_on_cluster(config, lambda cluster: checking.repair_marker(cluster, name))
     print(f"the marker of {name} {'was restored' if repaired else 'is intact'}")
 
 
@@ -188,11 +188,11 @@ def fsck(
     """
     from curve_storage.fs.admin import fsck as checking
 
-    report = on_cluster(config, lambda cluster: checking.run(cluster, name, read_data=data))
+    report = run_on_cluster(config, lambda cluster: checking.run(cluster, name, read_data=data))
 
     def render(out: Console) -> None:
         for each in report.findings:
-            out.print(Text(f"{_printable(each.path) or '(no path)'}, inode {each.node}: {each.what}"))
+            out.print(Text(f"{_printable(each.path) or '(no path)'}, inode {each.ino}: {each.what}"))
         if report.unnamed:
             out.print(
                 f"{report.unnamed} objects ({size(report.unnamed_bytes)}) belong to no file; they may be garbage "
@@ -202,4 +202,4 @@ def fsck(
 
     show(dataclasses.asdict(report), output, render)
     if report.problems:
-        raise typer.Exit(DAMAGED)
+        raise typer.Exit(EXIT_DAMAGED)

@@ -13,12 +13,18 @@ import typer
 from rich.console import Console
 
 from curve_storage.cli import backup_store
-from curve_storage.cli.backup_store import Place
-from curve_storage.cli.commands.filesystem import EndpointOption, NameArgument, RegionOption, StoreOption, on_cluster
+from curve_storage.cli.backup_store import BackupLocation
+from curve_storage.cli.commands.filesystem import (
+    EndpointOption,
+    NameArgument,
+    RegionOption,
+    StoreOption,
+    run_on_cluster,
+)
 from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options
 from curve_storage.cli.commands.volume import parse_labels
-from curve_storage.cli.connect import ConfigOption, OutputOption, mds, run
-from curve_storage.cli.output import Column, Format, plain, show, show_rows, size
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size
 from curve_storage.client import metadata_backup
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Corruption, InvalidArgument, NotFound
@@ -29,20 +35,22 @@ from curve_storage.units import parse_size
 
 app = typer.Typer(help="Back up and restore the cluster's metadata.", no_args_is_help=True)
 
-_PATIENCE = 60.0
+_TIMEOUT = 60.0
 """Seconds to wait for each MDS call during a backup or restore."""
-_PLACES = "A file, - for standard input or output, or a directory or s3://BUCKET/PATH that holds backups."
+_LOCATION_HELP = "A file, - for standard input or output, or a directory or s3://BUCKET/PATH that holds backups."
 
 
-def _place(text: str, endpoint: str, region: str, ca_file: Path | None, s3_option: list[str] | None) -> Place:
-    return Place(text, store_options(text, endpoint, region, ca_file, s3_option))
+def _location(
+    text: str, endpoint: str, region: str, ca_file: Path | None, s3_option: list[str] | None
+) -> BackupLocation:
+    return BackupLocation(text, store_options(text, endpoint, region, ca_file, s3_option))
 
 
-def _say(text: str) -> None:
+def _print_progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def _records(file: IO[bytes], prefix: str, where: str, *, checksum: bool = True) -> tuple[dict[str, bytes], str]:
+def _read_records(file: IO[bytes], prefix: str, where: str, *, checksum: bool = True) -> tuple[dict[str, bytes], str]:
     """Read and verify the MDS records in an etcd snapshot, and return them (without `prefix`) and the cluster ID."""
     # These modules are large, and no other command needs them.
     from curve_storage.coordination import snapshot
@@ -58,12 +66,12 @@ def _records(file: IO[bytes], prefix: str, where: str, *, checksum: bool = True)
     with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         found = snapshot.read(data, (prefix + PREFIX).encode(), where=where, checksum=checksum)
     pairs = {key.decode(errors="replace").removeprefix(prefix): value for key, value in found.items()}
-    return pairs, load_backup.check(pairs, where).cluster_id
+    return pairs, load_backup.verify_backup(pairs, where).cluster_id
 
 
 @app.command("backup")
 def backup(
-    file: Annotated[str, typer.Argument(metavar="FILE", help=_PLACES)],
+    file: Annotated[str, typer.Argument(metavar="FILE", help=_LOCATION_HELP)],
     keep: Annotated[int, typer.Option(min=0, help="Backups to retain in a directory. 0 retains all.")] = 0,
     endpoint: EndpointOption = "",
     region: RegionOption = "",
@@ -72,23 +80,23 @@ def backup(
     config: ConfigOption = None,
 ) -> None:
     """Save and verify a snapshot of etcd. It contains disk secrets and object store credentials."""
-    place = _place(file, endpoint, region, ca_file, s3_option)
-    if keep and not place.folder:
+    location = _location(file, endpoint, region, ca_file, s3_option)
+    if keep and not location.is_directory:
         raise InvalidArgument(
             "--keep requires a directory of backups", where=file, todo="Specify an existing directory"
         )
 
     async def work() -> None:
-        with place.scratch() as scratch:
-            async with mds(config, _PATIENCE) as client:
+        with location.scratch() as scratch:
+            async with connect_mds(config, _TIMEOUT) as client:
                 prefix = (await client.metadata.GetState(pb.Empty())).prefix
                 await metadata_backup.fetch(client, scratch)
-            pairs, cluster = _records(scratch, prefix, "the snapshot received from etcd")
-            name = backup_store.name_of(cluster, time.time())
-            target = place.file(name) if place.folder else place
-            async with place.pruned(name, keep):
+            pairs, cluster = _read_records(scratch, prefix, "the snapshot received from etcd")
+            name = backup_store.backup_name(cluster, time.time())
+            target = location.file(name) if location.is_directory else location
+            async with location.pruned(name, keep):
                 await target.write(scratch)
-                _say(f"{target.where}: {len(pairs)} records of cluster {cluster}, {size(scratch.tell())}")
+                _print_progress(f"{target.where}: {len(pairs)} records of cluster {cluster}, {size(scratch.tell())}")
 
     run(work())
 
@@ -103,8 +111,8 @@ def list_backups(
     output: OutputOption = Format.TABLE,
 ) -> None:
     """List the backups in a directory or under an S3 prefix, oldest first."""
-    found = run(_place(folder, endpoint, region, ca_file, s3_option).listing())
-    rows = [{"name": name, "size": found[name]} for name in backup_store.backups(found)]
+    found = run(_location(folder, endpoint, region, ca_file, s3_option).listing())
+    rows = [{"name": name, "size": found[name]} for name in backup_store.list_backups(found)]
     columns = (Column("NAME", lambda r: r["name"]), Column("SIZE", lambda r: size(r["size"]), right=True))
     show_rows(rows, columns, output, empty="no backups")
 
@@ -112,7 +120,7 @@ def list_backups(
 @app.command("restore")
 def restore(
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help=f"{_PLACES} From a directory, the newest backup is used.")
+        str, typer.Argument(metavar="FILE", help=f"{_LOCATION_HELP} From a directory, the newest backup is used.")
     ] = "",
     in_place: Annotated[
         bool, typer.Option("--in-place", help="Use the outdated metadata in etcd, not a FILE.")
@@ -142,27 +150,29 @@ def restore(
         raise InvalidArgument("specify either a FILE or --in-place", todo="See `curve metadata restore --help`")
 
     async def read(prefix: str) -> dict[str, bytes]:
-        place = _place(file, endpoint, region, ca_file, s3_option)
-        if place.folder:
-            place = place.file(backup_store.newest_of(await place.listing(), whose, file))
-        with place.scratch() as scratch:
-            await place.read(scratch)
-            pairs, cluster = _records(scratch, prefix, place.where, checksum=not no_checksum)
-        _say(f"{place.where}: {len(pairs)} records of cluster {cluster}")
+        location = _location(file, endpoint, region, ca_file, s3_option)
+        if location.is_directory:
+            location = location.file(backup_store.newest_of(await location.listing(), whose, file))
+        with location.scratch() as scratch:
+            await location.read(scratch)
+            pairs, cluster = _read_records(scratch, prefix, location.where, checksum=not no_checksum)
+        _print_progress(f"{location.where}: {len(pairs)} records of cluster {cluster}")
         return pairs
 
     async def work() -> pb.State:
-        async with mds(config, _PATIENCE) as client:
+        async with connect_mds(config, _TIMEOUT) as client:
             pairs = await read((await client.metadata.GetState(pb.Empty())).prefix) if file else {}
             await metadata_backup.load(client, pairs, force=force, skip_unreachable=skip_unreachable)
-            _say("The backup is loaded into etcd. The MDS continues the restore even if this command is interrupted")
-            return await metadata_backup.restored(client, _say)
+            _print_progress(
+                "The backup is loaded into etcd. The MDS continues the restore even if this command is interrupted"
+            )
+            return await metadata_backup.wait_until_restored(client, _print_progress)
 
     _show(run(work()), output)
 
 
 def _show(state: pb.State, output: Format) -> None:
-    data = plain(state)
+    data = message_to_dict(state)
 
     def render(out: Console) -> None:
         last = f"restored at {data['restored']}" if data["restored"] else "never restored"
@@ -176,7 +186,7 @@ def _show(state: pb.State, output: Format) -> None:
 @app.command("status")
 def status(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """Show the progress of a restore, and the findings that need review."""
-    _show(on_cluster(config, lambda cluster: cluster.mds.metadata.GetState(pb.Empty())), output)
+    _show(run_on_cluster(config, lambda cluster: cluster.mds.metadata.GetState(pb.Empty())), output)
 
 
 @app.command("accept")
@@ -187,7 +197,7 @@ def accept(
     config: ConfigOption = None,
 ) -> None:
     """Accept the findings of a restore. They are no longer reported, and held volumes can leave the recycle bin."""
-    on_cluster(config, lambda cluster: cluster.mds.metadata.Accept(pb.AcceptRequest(ids=ids or ())))
+    run_on_cluster(config, lambda cluster: cluster.mds.metadata.Accept(pb.AcceptRequest(ids=ids or ())))
 
 
 @app.command("adopt")
@@ -209,14 +219,14 @@ def adopt(
             raise NotFound(
                 "the restore found no volume with this ID", where=str(number), todo="See `curve metadata status`"
             )
-        if folder := path.rpartition("/")[0]:
-            await namespace.CreateDirectory(mds_pb2.CreateDirectoryRequest(path=folder, create_parents=True))
+        if directory := path.rpartition("/")[0]:
+            await namespace.CreateDirectory(mds_pb2.CreateDirectoryRequest(path=directory, create_parents=True))
         await namespace.RenameVolume(mds_pb2.RenameVolumeRequest(volume=volume, target_path=path))
         await namespace.ExtendVolume(mds_pb2.ExtendVolumeRequest(volume=volume, size=wanted))
         await namespace.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=volume, labels=labels))
         await cluster.mds.metadata.Accept(pb.AcceptRequest(ids=[number], kind="volume_found"))
 
-    on_cluster(config, work)
+    run_on_cluster(config, work)
 
 
 @app.command("adopt-fs")
@@ -239,4 +249,4 @@ def adopt_filesystem(
         prefix=prefix or name,
         store_options=store_options(store, endpoint, region, ca_file, s3_option),
     )
-    on_cluster(config, lambda cluster: lifecycle.adopt(cluster, request))
+    run_on_cluster(config, lambda cluster: lifecycle.adopt(cluster, request))

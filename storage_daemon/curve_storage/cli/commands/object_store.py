@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from curve_storage.cli.commands.filesystem import on_cluster
+from curve_storage.cli.commands.filesystem import run_on_cluster
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Format, show_fields, size
 from curve_storage.client.cluster import Cluster
@@ -19,7 +19,7 @@ from curve_storage.units import GiB
 if TYPE_CHECKING:
     from curve_storage.fs.objectserver.volume_backend.repair import Report
 
-_DAMAGED = 8
+_EXIT_DAMAGED = 8
 """The exit status when damage is found, as for `curve fs fsck`."""
 VolumeArgument = Annotated[str, typer.Argument(metavar="VOLUME", help="The path of the object servers' volume.")]
 
@@ -49,17 +49,17 @@ def check_store(
     from curve_storage.fs.objectserver.volume_backend import repair
 
     async def work(cluster: Cluster) -> Report:
-        async with maintenance.exclusive(cluster, volume) as blocks:
+        async with maintenance.open_exclusively(cluster, volume) as blocks:
             return await repair.check(blocks, volume, data=data)
 
-    report = on_cluster(config, work)
+    report = run_on_cluster(config, work)
     _show(report, output)
     if report.index_problems:
         print(f"The index is damaged. Run `curve fs rebuild-store {volume}`.", file=sys.stderr)
     elif report.damaged:
         print("Some objects are damaged. `curve fs fsck NAME --data` names their files.", file=sys.stderr)
     if report.index_problems or report.damaged:
-        raise typer.Exit(_DAMAGED)
+        raise typer.Exit(_EXIT_DAMAGED)
 
 
 def rebuild_store(
@@ -80,12 +80,12 @@ def rebuild_store(
             print(f"scanned {size(scanned)}", file=sys.stderr)
 
     async def work(cluster: Cluster) -> Report:
-        marks = await lifecycle.marks_on_object_servers(cluster)
-        async with maintenance.exclusive(cluster, volume) as blocks:
+        marks = await lifecycle.markers_on_object_servers(cluster)
+        async with maintenance.open_exclusively(cluster, volume) as blocks:
             if not force and not (await repair.check(blocks, volume)).index_problems:
                 raise FailedPrecondition(
                     "the store's index is consistent", where=volume, todo="To rebuild it anyway, add --force"
                 )
             return await repair.rebuild(blocks, volume, epoch=blocks.epoch, marks=marks, progress=progress)
 
-    _show(on_cluster(config, work), output)
+    _show(run_on_cluster(config, work), output)

@@ -37,7 +37,7 @@ PROCESS_COLUMNS = (
 )
 
 
-class Steps:
+class ProgressPrinter:
     """Prints progress to standard error: one updating line on a terminal, and otherwise one line per step."""
 
     def __init__(self) -> None:
@@ -66,8 +66,8 @@ class Steps:
         return time.monotonic() - self._started
 
 
-def _playground(directory: Path | None) -> tuple[Playground, Steps]:
-    steps = Steps()
+def _playground(directory: Path | None) -> tuple[Playground, ProgressPrinter]:
+    steps = ProgressPrinter()
     return Playground(directory or playground_directory(), steps), steps
 
 
@@ -164,15 +164,15 @@ def down(
 def _rows(playground: Playground) -> list[dict[str, Any]]:
     return [
         {
-            "name": one.name,
-            "running": one.running,
-            "pid": one.pid,
-            "cpu_seconds": one.usage.cpu_seconds if one.usage else 0.0,
-            "memory": one.usage.memory if one.usage else 0,
-            "ports": one.ports,
-            "log": str(one.log),
+            "name": process_status.name,
+            "running": process_status.running,
+            "pid": process_status.pid,
+            "cpu_seconds": process_status.usage.cpu_seconds if process_status.usage else 0.0,
+            "memory": process_status.usage.memory if process_status.usage else 0,
+            "ports": process_status.ports,
+            "log": str(process_status.log),
         }
-        for one in playground.status()
+        for process_status in playground.status()
     ]
 
 
@@ -195,7 +195,10 @@ def logs(
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines until interrupted.")] = False,
 ) -> None:
     """Print the last lines of the logs of the playground's processes."""
-    known = {one.name: one.log for one in Playground(directory or playground_directory()).status()}
+    known = {
+        process_status.name: process_status.log
+        for process_status in Playground(directory or playground_directory()).status()
+    }
     if process is not None and process not in known:
         raise NotFound(f"the playground has no process {process}", todo=f"Choose one of {', '.join(known)}")
     chosen = {process: known[process]} if process is not None else known

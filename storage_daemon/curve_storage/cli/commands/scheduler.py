@@ -8,8 +8,8 @@ import typer
 from rich.console import Console
 
 from curve_storage.cli.commands.volume import short_time
-from curve_storage.cli.connect import ConfigOption, OutputOption, mds, run
-from curve_storage.cli.output import Column, Format, plain, show, table
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.output import Column, Format, message_to_dict, show, table
 from curve_storage.proto import mds_pb2
 
 app = typer.Typer(help="Show, enable and disable the schedulers that move replicas and leaders.", no_args_is_help=True)
@@ -18,7 +18,7 @@ SCHEDULER_COLUMNS = (
     Column("SCHEDULER", lambda r: r["name"]),
     Column("STATE", lambda r: "on" if r["enabled"] else "off"),
 )
-OPERATOR_COLUMNS = (
+OPERATION_COLUMNS = (
     Column("COPYSET", lambda r: f"{r['pool_id']}/{r['copyset_id']}"),
     Column("SCHEDULER", lambda r: r["scheduler"]),
     Column("STEP", lambda r: r["step"]),
@@ -31,8 +31,8 @@ def scheduler_status(config: ConfigOption = None, output: OutputOption = Format.
     """Show which schedulers are enabled, and the replica moves and leader transfers in progress."""
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
-            return plain(await client.schedule.GetStatus(mds_pb2.Empty()))
+        async with connect_mds(config) as client:
+            return message_to_dict(await client.schedule.GetStatus(mds_pb2.Empty()))
 
     data = run(work())
 
@@ -40,16 +40,16 @@ def scheduler_status(config: ConfigOption = None, output: OutputOption = Format.
         out.print(table(data["schedulers"], SCHEDULER_COLUMNS))
         out.print()
         if data["operators"]:
-            out.print(table(data["operators"], OPERATOR_COLUMNS))
+            out.print(table(data["operators"], OPERATION_COLUMNS))
         else:
             out.print("No copyset is being changed.")
 
     show(data, output, render)
 
 
-def _switch(config: ConfigOption, name: str, enabled: bool) -> None:
+def _set_enabled(config: ConfigOption, name: str, enabled: bool) -> None:
     async def work() -> None:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             await client.schedule.SetScheduler(mds_pb2.SetSchedulerRequest(name=name, enabled=enabled))
 
     run(work())
@@ -62,13 +62,13 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="A scheduler l
 @app.command()
 def enable(name: NameArgument, config: ConfigOption = None) -> None:
     """Enable a scheduler. The setting is persistent and overrides the MDS configuration."""
-    _switch(config, name, True)
+    _set_enabled(config, name, True)
 
 
 @app.command()
 def disable(name: NameArgument, config: ConfigOption = None) -> None:
     """Disable a scheduler. The setting is persistent and overrides the MDS configuration."""
-    _switch(config, name, False)
+    _set_enabled(config, name, False)
 
 
 @app.command("rapid-leader")
@@ -78,7 +78,7 @@ def rapid_leader(
     """Rebalance the Raft leaders over the chunkservers now, without the usual rate limit."""
 
     async def work() -> None:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             await client.schedule.RapidLeader(mds_pb2.RapidLeaderRequest(pool_id=pool))
 
     run(work())

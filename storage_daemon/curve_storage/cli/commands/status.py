@@ -12,8 +12,8 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from curve_storage.cli.connect import ConfigOption, OutputOption, TimeoutOption, mds, run
-from curve_storage.cli.output import Column, Format, percent, plain, show, size, table, word
+from curve_storage.cli.connect import ConfigOption, OutputOption, TimeoutOption, connect_mds, run
+from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, size, styled_state, table
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.proto import mds_pb2
 
@@ -41,17 +41,17 @@ def status(
         run(_watch(config, timeout))
         return
     data = run(_fetch(config, timeout, wait))
-    show(data, output, lambda out: out.print(screen(data)))
+    show(data, output, lambda out: out.print(render_status(data)))
     if wait and data["health"] != "healthy":
         raise typer.Exit(4)
 
 
 async def _fetch(config: ConfigOption, timeout: float, wait: float = 0.0) -> dict[str, Any]:
     deadline = time.monotonic() + wait
-    async with mds(config, timeout) as client:
+    async with connect_mds(config, timeout) as client:
         while True:
             try:
-                data = plain(await client.admin.GetStatus(mds_pb2.Empty(), timeout=timeout))
+                data = message_to_dict(await client.admin.GetStatus(mds_pb2.Empty(), timeout=timeout))
                 if data["health"] == "healthy" or time.monotonic() >= deadline:
                     return data
             except Unavailable:
@@ -62,19 +62,19 @@ async def _fetch(config: ConfigOption, timeout: float, wait: float = 0.0) -> dic
 
 async def _watch(config: ConfigOption, timeout: float) -> None:
     with Live(Text("connecting to the MDS …"), console=Console(highlight=False), auto_refresh=False) as live:
-        async with mds(config, timeout) as client:
+        async with connect_mds(config, timeout) as client:
             while True:
                 try:
-                    data = plain(await client.admin.GetStatus(mds_pb2.Empty(), timeout=timeout))
-                    live.update(screen(data), refresh=True)
+                    data = message_to_dict(await client.admin.GetStatus(mds_pb2.Empty(), timeout=timeout))
+                    live.update(render_status(data), refresh=True)
                 except CurveError as error:
                     live.update(Text.assemble(("unavailable", "bold red"), f"  {error}"), refresh=True)
                 await asyncio.sleep(2)
 
 
-def screen(data: dict[str, Any]) -> Group:
+def render_status(data: dict[str, Any]) -> Group:
     """Render the status reply for the terminal."""
-    head = Text.assemble(word(data["health"]), "  cluster ", data["cluster_id"] or "without an id")
+    head = Text.assemble(styled_state(data["health"]), "  cluster ", data["cluster_id"] or "without an id")
     parts: list[Any] = [head]
     for reason in data["reasons"]:
         mark = ("  ! ", "bold red") if reason["critical"] else ("  - ", "yellow")

@@ -10,8 +10,8 @@ from typing import Annotated, Any
 import typer
 
 from curve_storage.cli.commands.status import POOL_COLUMNS
-from curve_storage.cli.connect import ConfigOption, OutputOption, mds, run
-from curve_storage.cli.output import Column, Format, percent, plain, show_rows, size, word
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.output import Column, Format, message_to_dict, percent, show_rows, size, styled_state
 from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
 
@@ -33,8 +33,10 @@ CHUNKSERVER_COLUMNS = (
     Column("ADDRESS", lambda r: r["address"]),
     Column("SERVER", lambda r: r["server"]),
     Column("ZONE", lambda r: r["zone"]),
-    Column("STATE", lambda r: word(r["online"])),
-    Column("DISK", lambda r: word(r["disk"] + (f" {r['format_percent']} %" if r["disk"] == "formatting" else ""))),
+    Column("STATE", lambda r: styled_state(r["online"])),
+    Column(
+        "DISK", lambda r: styled_state(r["disk"] + (f" {r['format_percent']} %" if r["disk"] == "formatting" else ""))
+    ),
     Column("ADMIN", lambda r: r["admin"]),
     Column("USED", lambda r: f"{size(r['used'])} of {size(r['capacity'])}", right=True),
     Column("", lambda r: percent(r["used"], r["capacity"]), right=True),
@@ -44,7 +46,7 @@ CHUNKSERVER_COLUMNS = (
 )
 COPYSET_COLUMNS = (
     Column("COPYSET", lambda r: f"{r['pool_id']}/{r['copyset_id']}"),
-    Column("STATE", lambda r: word("healthy" if r["healthy"] else "degraded")),
+    Column("STATE", lambda r: styled_state("healthy" if r["healthy"] else "degraded")),
     Column("LEADER", lambda r: str(r["leader"] or "-"), right=True),
     Column("MEMBERS", lambda r: " ".join(str(m["chunkserver_id"]) for m in r["members"])),
     Column("LEARNERS", lambda r: " ".join(map(str, r["learners"]))),
@@ -59,7 +61,7 @@ def _ago(text: str | None) -> str:
     return f"{seconds:.0f} s ago" if seconds < 120 else f"{seconds / 60:.0f} min ago"
 
 
-class Kind(StrEnum):
+class PoolKind(StrEnum):
     """The kinds of pool: chunkservers for volumes, or metaservers for file systems."""
 
     BLOCK = "block"
@@ -71,8 +73,8 @@ def list_servers(config: ConfigOption = None, output: OutputOption = Format.TABL
     """List servers with their zone and how many of their chunkservers are online."""
 
     async def work() -> list[dict[str, Any]]:
-        async with mds(config) as client:
-            return [plain(one) for one in (await client.topology.ListServers(mds_pb2.Empty())).servers]
+        async with connect_mds(config) as client:
+            return [message_to_dict(one) for one in (await client.topology.ListServers(mds_pb2.Empty())).servers]
 
     show_rows(run(work()), SERVER_COLUMNS, output, empty="No chunkserver has registered yet.")
 
@@ -86,16 +88,16 @@ def list_chunkservers(
     """List chunkservers with their state, space and load."""
 
     async def work() -> list[dict[str, Any]]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.ListChunkServersRequest(physical_pool=physical_pool)
-            return [plain(one) for one in (await client.topology.ListChunkServers(request)).chunkservers]
+            return [message_to_dict(one) for one in (await client.topology.ListChunkServers(request)).chunkservers]
 
     show_rows(run(work()), CHUNKSERVER_COLUMNS, output, empty="No chunkserver has registered yet.")
 
 
 def _set_state(config: ConfigOption, chunkserver: int, admin: mds_pb2.AdminState.ValueType) -> None:
     async def work() -> None:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.SetChunkServerStateRequest(chunkserver_id=chunkserver, admin=admin)
             await client.topology.SetChunkServerState(request)
 
@@ -131,8 +133,8 @@ def list_pools(config: ConfigOption = None, output: OutputOption = Format.TABLE)
     """List pools with their capacity and usage."""
 
     async def work() -> list[dict[str, Any]]:
-        async with mds(config) as client:
-            return [plain(one) for one in (await client.topology.ListPools(mds_pb2.Empty())).pools]
+        async with connect_mds(config) as client:
+            return [message_to_dict(one) for one in (await client.topology.ListPools(mds_pb2.Empty())).pools]
 
     show_rows(run(work()), POOL_COLUMNS, output, empty="There is no pool. To create one: curve pool create NAME")
 
@@ -150,7 +152,9 @@ def create_pool(
         int, typer.Option("--scatter-width", help="Minimum number of other disks with which each disk shares copysets.")
     ] = 0,
     zones: Annotated[int, typer.Option(help="Zones that each copyset must span. 0 means one per replica.")] = 0,
-    kind: Annotated[Kind, typer.Option(help="block for volumes, or meta for file system metadata.")] = Kind.BLOCK,
+    kind: Annotated[
+        PoolKind, typer.Option(help="block for volumes, or meta for file system metadata.")
+    ] = PoolKind.BLOCK,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
@@ -169,12 +173,12 @@ def create_pool(
         copysets=copysets,
         scatter_width=scatter_width,
         zones=zones,
-        kind=mds_pb2.POOL_KIND_META if kind is Kind.META else mds_pb2.POOL_KIND_BLOCK,
+        kind=mds_pb2.POOL_KIND_META if kind is PoolKind.META else mds_pb2.POOL_KIND_BLOCK,
     )
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
-            return plain((await client.topology.CreatePool(request, timeout=POOL_CREATE_TIMEOUT)).pool)
+        async with connect_mds(config) as client:
+            return message_to_dict((await client.topology.CreatePool(request, timeout=POOL_CREATE_TIMEOUT)).pool)
 
     show_rows([run(work())], POOL_COLUMNS, output, empty="")
 
@@ -184,7 +188,7 @@ def delete_pool(name: Annotated[str, typer.Argument(help="Name of the pool.")], 
     """Delete a pool that holds no data and whose capacity no volume needs. Safe to repeat."""
 
     async def work() -> None:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             await client.topology.DeletePool(mds_pb2.DeletePoolRequest(name=name), timeout=POOL_CREATE_TIMEOUT)
 
     run(work())
@@ -202,9 +206,9 @@ def list_copysets(
     """List copysets with their health, leader and members."""
 
     async def work() -> list[dict[str, Any]]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.ListCopysetsRequest(pool_id=pool, chunkserver_id=chunkserver, only_unhealthy=unhealthy)
-            return [plain(one) for one in (await client.topology.ListCopysets(request)).copysets]
+            return [message_to_dict(one) for one in (await client.topology.ListCopysets(request)).copysets]
 
     show_rows(
         run(work()),

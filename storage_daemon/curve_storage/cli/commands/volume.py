@@ -6,8 +6,8 @@ from typing import Annotated, Any
 
 import typer
 
-from curve_storage.cli.connect import ConfigOption, OutputOption, mds, run, volume_ref
-from curve_storage.cli.output import Column, Format, plain, show_fields, show_rows, size
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run, volume_ref
+from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
 from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
 from curve_storage.units import format_size, parse_size
@@ -112,8 +112,8 @@ def create(
     )
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
-            return plain((await client.namespace.CreateVolume(request)).volume)
+        async with connect_mds(config) as client:
+            return message_to_dict((await client.namespace.CreateVolume(request)).volume)
 
     show_volume(run(work()), output)
 
@@ -129,9 +129,9 @@ def mkdir(
     """Create a directory in the volume namespace."""
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.CreateDirectoryRequest(path=path, owner=owner, create_parents=parents)
-            return plain((await client.namespace.CreateDirectory(request)).volume)
+            return message_to_dict((await client.namespace.CreateDirectory(request)).volume)
 
     show_volume(run(work()), output)
 
@@ -147,16 +147,16 @@ def list_(
     """List volumes and directories."""
 
     async def work() -> list[dict[str, Any]]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             if deleted:
                 reply = await client.namespace.ListRecycleBin(mds_pb2.ListRecycleBinRequest())
-                return [plain(entry) for entry in reply.entries]
+                return [message_to_dict(entry) for entry in reply.entries]
             entries: list[dict[str, Any]] = []
             after = ""
             while True:
                 request = mds_pb2.ListDirectoryRequest(path=path, recursive=recursive, limit=1000, start_after=after)
                 reply = await client.namespace.ListDirectory(request)
-                entries += [plain(entry) for entry in reply.entries]
+                entries += [message_to_dict(entry) for entry in reply.entries]
                 if not reply.more or not reply.entries:
                     return entries
                 after = reply.entries[-1].path
@@ -175,9 +175,9 @@ def show_(volume: VolumeArgument, config: ConfigOption = None, output: OutputOpt
     """Show the details of a volume or directory."""
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             reply = await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume_ref(volume)))
-            return plain(reply.volume)
+            return message_to_dict(reply.volume)
 
     show_volume(run(work()), output)
 
@@ -191,7 +191,7 @@ def delete(
     """Move a volume to the recycle bin, where it can be recovered for a limited time, or delete an empty directory."""
 
     async def work() -> None:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.DeleteVolumeRequest(volume=volume_ref(volume), force=force)
             await client.namespace.DeleteVolume(request)
 
@@ -209,9 +209,9 @@ def recover(
     """Recover a deleted volume from the recycle bin."""
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.RecoverVolumeRequest(volume=volume_ref(volume), target_path=to)
-            return plain((await client.namespace.RecoverVolume(request)).volume)
+            return message_to_dict((await client.namespace.RecoverVolume(request)).volume)
 
     show_volume(run(work()), output)
 
@@ -226,9 +226,9 @@ def rename(
     """Rename or move a volume or directory."""
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.RenameVolumeRequest(volume=volume_ref(volume), target_path=target)
-            return plain((await client.namespace.RenameVolume(request)).volume)
+            return message_to_dict((await client.namespace.RenameVolume(request)).volume)
 
     show_volume(run(work()), output)
 
@@ -245,9 +245,9 @@ def throttle(
     limits = _throttle(iops, bandwidth)
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.UpdateVolumeRequest(volume=volume_ref(volume), throttle=limits)
-            return plain((await client.namespace.UpdateVolume(request)).volume)
+            return message_to_dict((await client.namespace.UpdateVolume(request)).volume)
 
     show_volume(run(work()), output)
 
@@ -266,9 +266,9 @@ def release(
     """
 
     async def work() -> dict[str, Any]:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.ReleaseVolumeRequest(volume=volume_ref(volume), node=node)
-            return plain((await client.namespace.ReleaseVolume(request)).volume)
+            return message_to_dict((await client.namespace.ReleaseVolume(request)).volume)
 
     show_volume(run(work()), output)
 
@@ -286,7 +286,7 @@ def purge(
         typer.confirm("Permanently delete the volumes in the recycle bin?", abort=True)
 
     async def work() -> int:
-        async with mds(config) as client:
+        async with connect_mds(config) as client:
             request = mds_pb2.PurgeRecycleBinRequest(older_than_ms=int(older_than * 3_600_000))
             return int((await client.namespace.PurgeRecycleBin(request)).purged)
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 
-from curve_storage.consensus.api import CheckpointPace
-from curve_storage.consensus.host.context import HostParts
-from curve_storage.consensus.host.relocator import Relocation
-from curve_storage.consensus.host.segment_preallocator import SegmentSupply
+from curve_storage.consensus.api import CheckpointPolicy
+from curve_storage.consensus.host.context import RaftHostContext
+from curve_storage.consensus.host.relocator import Relocator
+from curve_storage.consensus.host.segment_preallocator import SegmentPreallocator
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import CurveError, Internal, StoreReadOnly
 from curve_storage.telemetry import logs
@@ -22,16 +22,16 @@ class Checkpointer:
     Checkpoints compete for the same disk, so at most one ordinary and one slow checkpoint run at a time.
     """
 
-    def __init__(self, host: HostParts, segments: SegmentSupply) -> None:
+    def __init__(self, host: RaftHostContext, segments: SegmentPreallocator) -> None:
         self._host = host
         self._segments = segments
-        self._relocation = Relocation(host, segments)
+        self._relocation = Relocator(host, segments)
         self._task: asyncio.Task[None] | None = None
         self._slow: asyncio.Task[None] | None = None
         self._slow_group: Group | None = None
-        self._complained = -1
+        self._logged_blocker = -1
         """The group last logged as blocking a full WAL (0 if there was none), or -1 while the WAL has space."""
-        self._pace = CheckpointPace(host.config.checkpoint_bytes, host.config.checkpoint_interval)
+        self._default_policy = CheckpointPolicy(host.config.checkpoint_bytes, host.config.checkpoint_interval)
 
     def tick(self, now: float) -> None:
         """Start the checkpoints that are due. This is cheap if there are none."""
@@ -39,26 +39,28 @@ class Checkpointer:
             due = self._due(now)
             if due or self._host.engine.log.stalled:
                 self._task = self._host.spawn(self._run(due), "checkpoint")
-        self._watch_stall()
+        self._report_full_wal()
 
     def _due(self, now: float) -> list[Group]:
         host = self._host
         engine = host.engine
         due: list[Group] = []
         if self._relocation.due:
-            due = [group for number in engine.log.holding() if (group := engine.groups.get(number)) is not None]
+            due = [
+                group for group_id in engine.log.blocking_groups() if (group := engine.groups.get(group_id)) is not None
+            ]
         for group in engine.groups.values():
             if group in due or group.raft is None or not group.applied_bytes:
                 continue
-            pace = group.machine.pace() or self._pace
-            if group.applied_bytes >= pace.after_bytes or now - group.checkpointed_at >= pace.after_seconds:
+            policy = group.machine.checkpoint_policy() or self._default_policy
+            if group.applied_bytes >= policy.after_bytes or now - group.checkpointed_at >= policy.after_seconds:
                 due.append(group)
-        return [group for group in due if not group.installing and not self._waits(group)]
+        return [group for group in due if not group.installing and not self._is_blocked_by_slow_checkpoint(group)]
 
     def _is_slow(self, group: Group) -> bool:
-        return (group.machine.pace() or self._pace).slow
+        return (group.machine.checkpoint_policy() or self._default_policy).slow
 
-    def _waits(self, group: Group) -> bool:
+    def _is_blocked_by_slow_checkpoint(self, group: Group) -> bool:
         """Return whether the group's checkpoint is slow and must wait for the slow one in progress."""
         return self._slow is not None and not self._slow.done() and self._is_slow(group)
 
@@ -66,19 +68,19 @@ class Checkpointer:
         for group in due:
             if not self._is_slow(group):
                 await self.checkpoint(group)
-            elif not self._waits(group):
+            elif not self._is_blocked_by_slow_checkpoint(group):
                 self._slow_group = group
                 self._slow = self._host.spawn(self._run_slow(group), "slow-checkpoint")
         freed = self.release()
-        shared = self._host.engine.log
+        wal = self._host.engine.log
         if self._relocation.due:
             await self._relocation.run()
             freed = self.release() or freed
         # A batch in flight also counts: once it is durable its entries may be applied, and a checkpoint can then free
         # space.
-        room_comes = freed or self._segments.recycling or self._host.syncing or shared.pool.free or shared.relocating
-        room_comes = room_comes or self._slow_one_frees()
-        if shared.stalled and not room_comes and shared.pool.files >= shared.pool.limit:
+        space_expected = freed or self._segments.recycling or self._host.syncing or wal.pool.free or wal.relocating
+        space_expected = space_expected or self._slow_checkpoint_will_free_space()
+        if wal.stalled and not space_expected and wal.pool.files >= wal.pool.limit:
             # The WAL is full of uncommitted entries. Exceed the limit, so that they can be relocated, or so that a vote
             # or a truncation that resolves them can be written.
             await self._relocation.run(beyond_limit=True)
@@ -87,7 +89,7 @@ class Checkpointer:
         await self.checkpoint(group)
         self.release()
 
-    def _slow_one_frees(self) -> bool:
+    def _slow_checkpoint_will_free_space(self) -> bool:
         """Return whether a slow checkpoint is running that will allow entries to be discarded."""
         group = self._slow_group
         if group is None or group.raft is None or self._slow is None or self._slow.done():
@@ -104,7 +106,7 @@ class Checkpointer:
         started = time.perf_counter()
         group.applied_bytes = 0
         try:
-            index = await host.disk_wait.for_room(group.machine.checkpoint())
+            index = await host.disk_watchdog.track_maintenance(group.machine.checkpoint())
         except StoreReadOnly as error:
             log.warning("skipping a checkpoint because the store is read-only", group=group.id, error=str(error))
             group.applied_bytes = 1
@@ -126,31 +128,31 @@ class Checkpointer:
 
     def release(self) -> bool:
         """Start recycling the WAL segments that are no longer needed, and return whether there were any."""
-        files = self._host.engine.collect()
+        files = self._host.engine.reclaim_segments()
         if files:
             self._segments.recycle(files)
         return bool(files)
 
-    def _watch_stall(self) -> None:
+    def _report_full_wal(self) -> None:
         engine = self._host.engine
         metrics = self._host.metrics
         stalled = engine.log.stalled
         if not stalled:
-            if self._complained >= 0:
+            if self._logged_blocker >= 0:
                 log.info("the write-ahead log has free space again; writes resume")
                 metrics.stalled.set(0)
                 metrics.blocking_group.set(0)
-                self._complained = -1
+                self._logged_blocker = -1
             return
-        _, blockers = engine.log.needed()
-        culprit = blockers[0] if blockers else 0
+        _, blockers = engine.log.needed_segments()
+        blocker = blockers[0] if blockers else 0
         metrics.stalled.set(1)
-        metrics.blocking_group.set(culprit)
-        if culprit != self._complained:
-            self._complained = culprit
+        metrics.blocking_group.set(blocker)
+        if blocker != self._logged_blocker:
+            self._logged_blocker = blocker
             log.warning(
                 "the write-ahead log is full; writes are blocked until a checkpoint frees space",
-                group=culprit,
+                group=blocker,
                 blockers=len(blockers),
                 segments=len(engine.log.segments),
                 hint="Raise log.max_size if this recurs; the group's checkpoint is being forced",

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 from curve_storage.consensus.api import Buffer
-from curve_storage.consensus.entry import Entry, check_known
+from curve_storage.consensus.entry import LogEntry, check_known
 from curve_storage.consensus.raft.messages import NAMES, Message
 from curve_storage.errors import Corruption, InvalidArgument, NewerVersion
 from curve_storage.telemetry import logs
@@ -35,17 +35,17 @@ _SMALL_ENTRY: Final = 16 * KiB
 
 
 log: Final = logs.get("consensus.codec")
-_told: Final[set[int]] = set()
+_logged_groups: Final[set[int]] = set()
 """The groups for which an entry of a newer version has already been logged."""
 
 
-def _known(group: int, kind: int, header: bytes) -> bool:
+def _is_known_entry(group: int, kind: int, header: bytes) -> bool:
     """Return whether this version understands the entry. If not, log an error once per group."""
     try:
         check_known(kind, header)
     except NewerVersion as error:
-        if group not in _told:
-            _told.add(group)
+        if group not in _logged_groups:
+            _logged_groups.add(group)
             log.error(
                 "received a Raft entry that needs a newer version; the replica accepts no further entries",
                 group=group,
@@ -56,7 +56,7 @@ def _known(group: int, kind: int, header: bytes) -> bool:
     return True
 
 
-class BatchHead(NamedTuple):
+class BatchHeader(NamedTuple):
     """The header of a RAFT_BATCH frame, which identifies the sending process and the receiving member."""
 
     source: int
@@ -65,7 +65,7 @@ class BatchHead(NamedTuple):
     notice: int = 0
 
 
-def encode(head: BatchHead, messages: list[Message], max_payload: int) -> Iterator[tuple[bytes, list[Buffer]]]:
+def encode(head: BatchHeader, messages: list[Message], max_payload: int) -> Iterator[tuple[bytes, list[Buffer]]]:
     """Pack messages into frames and yield the metadata and payload buffers of each.
 
     A frame's payload exceeds `max_payload` bytes only if a single message does. Without messages, one empty frame is
@@ -79,7 +79,7 @@ def encode(head: BatchHead, messages: list[Message], max_payload: int) -> Iterat
         entries = message.entries or ()
         size = sum([entry.size for entry in entries]) if entries else 0
         if count and (payload_size + size > max_payload or meta_size > _MAX_META):
-            yield _head(head, count) + b"".join(parts), payload
+            yield _pack_header(head, count) + b"".join(parts), payload
             parts, payload = [], []
             meta_size = payload_size = count = 0
         parts.append(
@@ -98,14 +98,14 @@ def encode(head: BatchHead, messages: list[Message], max_payload: int) -> Iterat
                 payload_size += len(body)
         meta_size += _MESSAGE.size
         count += 1
-    yield _head(head, count) + b"".join(parts), payload
+    yield _pack_header(head, count) + b"".join(parts), payload
 
 
-def _head(head: BatchHead, count: int) -> bytes:
+def _pack_header(head: BatchHeader, count: int) -> bytes:
     return _BATCH.pack(_VERSION, head.notice, count, head.source, head.destination, head.incarnation)
 
 
-def decode_head(meta: Buffer) -> BatchHead:
+def decode_header(meta: Buffer) -> BatchHeader:
     """Decode only the header of a frame. Raises InvalidArgument if it is malformed or has an unknown version."""
     try:
         version, notice, _, source, destination, incarnation = _BATCH.unpack_from(meta)
@@ -115,7 +115,7 @@ def decode_head(meta: Buffer) -> BatchHead:
         raise InvalidArgument(
             f"received a Raft batch in unsupported format version {version}", todo="Upgrade this daemon"
         )
-    return BatchHead(source, destination, incarnation, notice)
+    return BatchHeader(source, destination, incarnation, notice)
 
 
 def decode(meta: Buffer, payload: memoryview) -> list[Message]:
@@ -130,7 +130,7 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
     """
     messages: list[Message] = []
     length = len(payload)
-    copied = max(_SMALL_ENTRY, length >> 3) if length > _LARGE_FRAME else 0
+    copy_below = max(_SMALL_ENTRY, length >> 3) if length > _LARGE_FRAME else 0
     view = memoryview(meta)
     try:
         _, _, count, source, destination, _ = _BATCH.unpack_from(view)
@@ -144,9 +144,9 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
                 kind, group, source, destination, term, index, log_term, commit, stamp, bool(reject), hint
             )
             if entries:
-                found: list[Entry] = []
+                decoded: list[LogEntry] = []
                 known = True
-                for number in range(index + 1, index + entries + 1):
+                for entry_index in range(index + 1, index + entries + 1):
                     entry_term, size, crc, header_size, entry_kind = _ENTRY.unpack_from(view, offset)
                     offset += _ENTRY.size
                     header = bytes(view[offset : offset + header_size])
@@ -157,16 +157,16 @@ def decode(meta: Buffer, payload: memoryview) -> list[Message]:
                         raise InvalidArgument("malformed Raft batch: an entry is truncated")
                     if crc32c(body, crc32c(header)) != crc:
                         raise Corruption(
-                            f"entry {number} of Raft group {group} from member {source} was damaged in transit "
+                            f"entry {entry_index} of Raft group {group} from member {source} was damaged in transit "
                             "(checksum mismatch)",
                             todo="Check the network and the memory of both machines",
                         )
                     if entry_kind and known:
-                        known = _known(group, entry_kind, header)
+                        known = _is_known_entry(group, entry_kind, header)
                     if known:
-                        data: Buffer = bytes(body) if size < copied else body
-                        found.append(Entry(number, entry_term, entry_kind, header, data, crc))
-                message.entries = found
+                        data: Buffer = bytes(body) if size < copy_below else body
+                        decoded.append(LogEntry(entry_index, entry_term, entry_kind, header, data, crc))
+                message.entries = decoded
             # Unknown message kinds come from a newer version, which must not depend on a reply.
             if kind in NAMES:
                 messages.append(message)

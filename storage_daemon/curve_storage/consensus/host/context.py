@@ -7,33 +7,33 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from curve_storage.clock import Clock
-from curve_storage.consensus.api import Ended
+from curve_storage.consensus.api import CompletionCallback
 from curve_storage.consensus.config import ConsensusConfig
-from curve_storage.consensus.host.disk_watchdog import DiskWait
+from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
 from curve_storage.consensus.host.metrics import HostMetrics
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import CurveError
 from curve_storage.feature_level import FeatureLevel
 from curve_storage.wire.channel import Channel
 
 
-class Waiting:
+class PendingRequest:
     """A pending proposal or read. `size` is the bytes that count against the queue limits, and is 0 for a read."""
 
-    __slots__ = ("_ended", "_group", "size")
+    __slots__ = ("_group", "_on_complete", "size")
 
-    def __init__(self, ended: Ended, size: int, group: Group) -> None:
-        self._ended = ended
+    def __init__(self, on_complete: CompletionCallback, size: int, group: Group) -> None:
+        self._on_complete = on_complete
         self._group = group
         self.size = size
 
-    def end(self, result: Any, error: CurveError | None) -> None:
+    def complete(self, result: Any, error: CurveError | None) -> None:
         self._group.waiting_bytes -= self.size
-        self._ended(result, error)
+        self._on_complete(result, error)
 
 
-def settle_future(future: asyncio.Future[Any]) -> Ended:
+def future_callback(future: asyncio.Future[Any]) -> CompletionCallback:
     """Return a completion callback that resolves `future`, unless it is already done."""
 
     def ended(result: Any, error: CurveError | None) -> None:
@@ -47,15 +47,15 @@ def settle_future(future: asyncio.Future[Any]) -> Ended:
     return ended
 
 
-class HostParts(Protocol):
+class RaftHostContext(Protocol):
     """The part of the Raft host that its components, such as the checkpointer and snapshot sender, may use."""
 
-    node_id: int
-    engine: Engine
+    member_id: int
+    engine: MultiRaftEngine
     clock: Clock
     config: ConsensusConfig
     metrics: HostMetrics
-    disk_wait: DiskWait
+    disk_watchdog: DiskWatchdog
     syncing: bool
     """Whether a write-ahead log batch is being written."""
     level: FeatureLevel
@@ -64,7 +64,7 @@ class HostParts(Protocol):
         """Request a flush of the engine as soon as the event loop is free."""
         ...
 
-    def channel(self, node: int) -> Channel | None: ...
+    def channel(self, member_id: int) -> Channel | None: ...
 
     def fatal(self, error: CurveError) -> None: ...
 

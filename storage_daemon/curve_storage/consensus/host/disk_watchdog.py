@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 
-class DiskWait:
+class DiskWatchdog:
     """Tracks the disk operations in progress and reports the age of the oldest one.
 
     Args:
@@ -24,22 +24,22 @@ class DiskWait:
         self._batch_began = 0.0
         self._writes: list[float] = []
         """Start times of the small writes in progress, oldest first."""
-        self._for_room: list[float] = []
+        self._maintenance: list[float] = []
         """Start times of the maintenance operations in progress, oldest first."""
 
-    def batch_begins(self) -> None:
+    def on_batch_start(self) -> None:
         self._batch, self._batch_began = True, self._monotonic()
 
-    def batch_ends(self) -> None:
+    def on_batch_end(self) -> None:
         self._batch = False
 
-    async def write(self, work: Awaitable[Any]) -> Any:
+    async def track_write(self, work: Awaitable[Any]) -> Any:
         """Await a small write outside the WAL. Such writes reveal a hung disk even while the WAL is idle."""
         return await self._timed(self._writes, work)
 
-    async def for_room(self, work: Awaitable[Any]) -> Any:
+    async def track_maintenance(self, work: Awaitable[Any]) -> Any:
         """Await work that may legitimately be slow. It counts as a wait only while the WAL is full."""
-        return await self._timed(self._for_room, work)
+        return await self._timed(self._maintenance, work)
 
     async def _timed(self, began: list[float], work: Awaitable[Any]) -> Any:
         now = self._monotonic()
@@ -49,11 +49,11 @@ class DiskWait:
         finally:
             began.remove(now)
 
-    def seconds(self, now: float) -> float:
+    def longest_wait_seconds(self, now: float) -> float:
         """Return the age of the oldest unfinished wait. Attempts that fail for lack of space are timed separately."""
         since = self._writes[0] if self._writes else now
         if self._batch:
             since = min(since, self._batch_began)
-        elif self._for_room and self._stalled():
-            since = min(since, max(self._batch_began, self._for_room[0]))
+        elif self._maintenance and self._stalled():
+            since = min(since, max(self._batch_began, self._maintenance[0]))
         return now - since

@@ -42,9 +42,9 @@ def next_incarnation(path: Path, wall: Callable[[], float] = time.time) -> int:
     `wall` returns the Unix time in seconds. Raises DiskFailed if the file cannot be read or written.
     """
     try:
-        present = decode(path.read_bytes()) if path.exists() else 0
+        current = decode(path.read_bytes()) if path.exists() else 0
     except ValueError as error:
-        present = int(wall() * 1_000_000)
+        current = int(wall() * 1_000_000)
         log.warning(
             "the incarnation file is damaged; continuing with a number derived from the current time",
             path=str(path),
@@ -54,7 +54,7 @@ def next_incarnation(path: Path, wall: Callable[[], float] = time.time) -> int:
         raise DiskFailed(
             f"cannot read the incarnation file: {error.strerror}", where=str(path), todo="Check the disk"
         ) from error
-    data = encode(present + 1)
+    data = encode(current + 1)
     try:
         try:
             write_atomic(path, data)
@@ -71,4 +71,4 @@ def next_incarnation(path: Path, wall: Callable[[], float] = time.time) -> int:
         raise DiskFailed(
             f"cannot write the incarnation file: {error.strerror}", where=str(path), todo="Check the disk"
         ) from error
-    return present + 1
+    return current + 1

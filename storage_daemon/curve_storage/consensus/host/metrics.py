@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from curve_storage.consensus.api import Role
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.telemetry import metrics
 from curve_storage.telemetry.latencies import latency
 
@@ -60,7 +60,7 @@ class HostMetrics:
         self.counted_unsent = 0
         self.counted_log_bytes = 0
 
-    def publish(self, engine: Engine) -> None:
+    def publish(self, engine: MultiRaftEngine) -> None:
         """Update the gauges from the engine's state, and move the locally accumulated counts to the registry."""
         self.segments.set(len(engine.log.segments))
         self.ready_segments.set(engine.log.pool.free)

@@ -12,19 +12,19 @@ from dataclasses import dataclass
 from typing import Final
 
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 
-PULSE: Final = 0.45
+KEEPALIVE_FRACTION: Final = 0.45
 """The keepalive interval, as a fraction of the election timeout.
 
 An idle host ticks its groups when it sends keepalives, so this must be shorter than `RaftConfig.pause`.
 """
-SILENCE: Final = 0.85
+PEER_TIMEOUT_FRACTION: Final = 0.85
 """The time without frames after which a peer times out, as a fraction of the election timeout.
 
 If frames resume before an election is due, the only cost is that the groups were woken.
 """
-REMEMBERED: Final = 120.0
+NOTICE_RETENTION_SECONDS: Final = 120.0
 """Seconds for which the last notice of an unresponsive peer stays valid. Most restarts take less time."""
 
 
@@ -40,11 +40,11 @@ class Peer:
         lost_ticks: For how many consecutive ticks that connection has been down.
     """
 
-    node: int
-    heard: float
+    member_id: int
+    last_seen: float
     sent: float = 0.0
     incarnation: int = 0
-    silent: bool = False
+    timed_out: bool = False
     connected: bool = False
     lost_ticks: int = 0
 
@@ -53,7 +53,7 @@ class Peers:
     """Detects peers that have restarted, timed out or disconnected, and reports them to the engine."""
 
     def __init__(
-        self, config: RaftConfig, engine: Engine, notices: dict[int, int], last_notices: dict[int, int]
+        self, config: RaftConfig, engine: MultiRaftEngine, notices: dict[int, int], last_notices: dict[int, int]
     ) -> None:
         """Keep `notices` and `last_notices` up to date in place; see `ConsensusHost` for their meaning."""
         self._config = config
@@ -61,69 +61,71 @@ class Peers:
         self._notices = notices
         self._last_notices = last_notices
         self.known: dict[int, Peer] = {}
-        self._pulse = PULSE * config.election_timeout
-        self._silence = SILENCE * config.election_timeout
+        self._keepalive_interval = KEEPALIVE_FRACTION * config.election_timeout
+        self._peer_timeout = PEER_TIMEOUT_FRACTION * config.election_timeout
 
-    def retain(self, nodes: Iterable[int], now: float) -> list[Peer]:
+    def retain(self, member_ids: Iterable[int], now: float) -> list[Peer]:
         """Track exactly the given members, and return the peers that were dropped."""
-        wanted = set(nodes)
-        gone = [peer for node, peer in self.known.items() if node not in wanted]
+        wanted = set(member_ids)
+        gone = [peer for member_id, peer in self.known.items() if member_id not in wanted]
         for peer in gone:
-            peer.silent = False
-            self._notices.pop(peer.node, None)
-            self._last_notices.pop(peer.node, None)
+            peer.timed_out = False
+            self._notices.pop(peer.member_id, None)
+            self._last_notices.pop(peer.member_id, None)
         self.known = {
-            node: self.known.get(node) or Peer(node, now) for node in sorted(wanted) if node != self._engine.node
+            member_id: self.known.get(member_id) or Peer(member_id, now)
+            for member_id in sorted(wanted)
+            if member_id != self._engine.member_id
         }
         return gone
 
-    def received(self, node: int, incarnation: int, now: float, notice: int = 0) -> bool:
+    def received(self, member_id: int, incarnation: int, now: float, notice: int = 0) -> bool:
         """Record a frame from a peer. Returns False if it comes from an earlier incarnation and must be dropped."""
-        peer = self.known.get(node)
+        peer = self.known.get(member_id)
         if peer is None:
-            peer = self.known[node] = Peer(node, now)
+            peer = self.known[member_id] = Peer(member_id, now)
         if incarnation < peer.incarnation:
             return False
         if incarnation > peer.incarnation:
             if peer.incarnation:
-                self._engine.peer_restarted(node, now)
+                self._engine.peer_restarted(member_id, now)
             peer.incarnation = incarnation
-        peer.heard = now
-        peer.silent = False
+        peer.last_seen = now
+        peer.timed_out = False
         if self._last_notices:
-            self._last_notices.pop(node, None)
+            self._last_notices.pop(member_id, None)
         if notice:
-            self._notices[node] = notice
+            self._notices[member_id] = notice
         elif self._notices:
-            self._notices.pop(node, None)
+            self._notices.pop(member_id, None)
         return True
 
     def tick(self, now: float) -> None:
         for peer in self.known.values():
-            if now - peer.heard > self._silence:
-                peer.silent = True
-                if peer.node in self._notices:
-                    self._last_notices[peer.node] = self._notices.pop(peer.node)
-                elif self._last_notices and now - peer.heard > REMEMBERED:
-                    self._last_notices.pop(peer.node, None)
-                self._engine.peer_silent(peer.node, peer.heard, now)
+            if now - peer.last_seen > self._peer_timeout:
+                peer.timed_out = True
+                if peer.member_id in self._notices:
+                    self._last_notices[peer.member_id] = self._notices.pop(peer.member_id)
+                elif self._last_notices and now - peer.last_seen > NOTICE_RETENTION_SECONDS:
+                    self._last_notices.pop(peer.member_id, None)
+                self._engine.peer_timed_out(peer.member_id, peer.last_seen, now)
 
     def due(self, now: float) -> float:
         """Return when the next keepalive must be sent or the next peer would time out."""
-        soonest = now + self._pulse
+        soonest = now + self._keepalive_interval
         for peer in self.known.values():
             if peer.lost_ticks and peer.connected:
                 return now
-            soonest = min(soonest, peer.sent + self._pulse)
-            if not peer.silent:
-                soonest = min(soonest, peer.heard + self._silence)
+            soonest = min(soonest, peer.sent + self._keepalive_interval)
+            if not peer.timed_out:
+                soonest = min(soonest, peer.last_seen + self._peer_timeout)
         return soonest
 
-    def wants_pulse(self, peer: Peer, now: float) -> bool:
+    def is_keepalive_due(self, peer: Peer, now: float) -> bool:
         """Return whether half of the keepalive interval has passed, so that one wakeup can serve all peers."""
-        return now - peer.sent >= self._pulse / 2
+        return now - peer.sent >= self._keepalive_interval / 2
 
-    def link(self, peer: Peer, connected: bool, now: float) -> None:
+    def update_connection(self, peer: Peer, connected: bool, now: float) -> None:
         """Record the state of the connection to a peer, and suspect the peer if it has been down for two ticks.
 
         A suspicion only makes elections start earlier.
@@ -135,4 +137,4 @@ class Peers:
             peer.lost_ticks += 1
             if peer.lost_ticks >= 2:
                 peer.connected = False
-                self._engine.peer_suspected(peer.node, peer.heard, now)
+                self._engine.peer_suspected(peer.member_id, peer.last_seen, now)

@@ -20,25 +20,33 @@ from typing import Any, Final
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
-from curve_storage.consensus.api import Addresses, Buffer, Ended, GroupStatus, Membership, Role, StateMachine
+from curve_storage.consensus.api import (
+    AddressResolver,
+    Buffer,
+    CompletionCallback,
+    GroupStatus,
+    Membership,
+    Role,
+    StateMachine,
+)
 from curve_storage.consensus.config import ConsensusConfig
 from curve_storage.consensus.host.checkpointer import Checkpointer
-from curve_storage.consensus.host.codec import BatchHead, decode, decode_head, encode
-from curve_storage.consensus.host.context import Waiting, settle_future
-from curve_storage.consensus.host.disk_watchdog import DiskWait
+from curve_storage.consensus.host.codec import BatchHeader, decode, decode_header, encode
+from curve_storage.consensus.host.context import PendingRequest, future_callback
+from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
 from curve_storage.consensus.host.incarnation import next_incarnation
 from curve_storage.consensus.host.metrics import HostMetrics
-from curve_storage.consensus.host.peers import REMEMBERED, Peers
-from curve_storage.consensus.host.segment_preallocator import SegmentSupply
+from curve_storage.consensus.host.peers import NOTICE_RETENTION_SECONDS, Peers
+from curve_storage.consensus.host.segment_preallocator import SegmentPreallocator
 from curve_storage.consensus.host.snapshot_receiver import SnapshotReceiver
 from curve_storage.consensus.host.snapshot_sender import SnapshotSender
 from curve_storage.consensus.host.ticker import Ticker
-from curve_storage.consensus.multiraft.engine import Engine
+from curve_storage.consensus.multiraft.engine import MultiRaftEngine
 from curve_storage.consensus.multiraft.group import Group
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
-from curve_storage.consensus.wal.writer import Finished, LogSync, LogWriter
+from curve_storage.consensus.wal.writer import AdaptiveLogWriter, BatchCallback, LogWriter
 from curve_storage.errors import (
     Corruption,
     CurveError,
@@ -58,19 +66,19 @@ from curve_storage.wire.server import Request, Server
 log: Final = logs.get("consensus.host")
 _RAFT_BATCH: Final = int(MessageType.RAFT_BATCH)
 _EXIT_DISK_FAILED: Final = 70
-_LOOK: Final = 1.0
+_MAINTENANCE_INTERVAL_SECONDS: Final = 1.0
 """Seconds between maintenance runs, which start checkpoints, prepare WAL segments and publish metrics."""
-_LOOK_BUSY: Final = 0.25
+_BUSY_MAINTENANCE_INTERVAL_SECONDS: Final = 0.25
 """Seconds between maintenance runs while the WAL is being written."""
 
 
-def end_process(error: CurveError) -> None:
+def exit_process(error: CurveError) -> None:
     """Exit immediately, without cleanup: a failed disk or state machine must not be used any further."""
     log.error("exiting after a fatal error", error=str(error), code=error.code)
     os._exit(_EXIT_DISK_FAILED)
 
 
-class Host:
+class RaftHost:
     """The implementation of `consensus.api.ConsensusHost`.
 
     It registers its handlers with the data-plane server. Raft snapshots are accepted only after `start`.
@@ -84,20 +92,20 @@ class Host:
 
     def __init__(
         self,
-        node_id: int,
+        member_id: int,
         directory: Path,
         server: Server,
         pool: ChannelPool,
-        addresses: Addresses,
+        addresses: AddressResolver,
         *,
         clock: Clock,
         rng: random.Random,
         config: ConsensusConfig | None = None,
-        on_fatal: Callable[[CurveError], None] = end_process,
-        log_sync: Callable[[Finished], LogWriter] = LogSync,
+        on_fatal: Callable[[CurveError], None] = exit_process,
+        log_sync: Callable[[BatchCallback], LogWriter] = AdaptiveLogWriter,
         level: FeatureLevel | None = None,
     ) -> None:
-        self.node_id = node_id
+        self.member_id = member_id
         self.clock = clock
         self.config = config or ConsensusConfig()
         self.metrics = HostMetrics()
@@ -106,7 +114,7 @@ class Host:
         self.notice: Callable[[], int] = lambda: 0
         self.notices: dict[int, int] = {}
         self.last_notices: dict[int, int] = {}
-        self.engine: Engine
+        self.engine: MultiRaftEngine
         self._directory = directory
         self._pool = pool
         self._addresses = addresses
@@ -119,20 +127,20 @@ class Host:
         self._peers: Peers
         self._peers_changed = True
         self._incarnation = 0
-        self._ticker = Ticker(clock, self.config.tick, self._due, self._pass_time)
+        self._ticker = Ticker(clock, self.config.tick, self._due, self._on_tick)
         self._sync = log_sync(self._batch_done)
         self._maintenance = ThreadPoolExecutor(1, thread_name_prefix="log-maintenance")
         self._tasks = TaskSet(_log_failure)
         self._inflight_requests = 0
         self._inflight_bytes = 0
-        self._looked = 0.0
-        self._segments = SegmentSupply(self)
-        self.disk_wait = DiskWait(self.clock.monotonic, lambda: self.engine.log.stalled)
+        self._last_maintenance_at = 0.0
+        self._segments = SegmentPreallocator(self)
+        self.disk_watchdog = DiskWatchdog(self.clock.monotonic, lambda: self.engine.log.stalled)
         self._checkpointer = Checkpointer(self, self._segments)
         self._sender = SnapshotSender(self)
         self._receiver = SnapshotReceiver(self)
         self._server = server
-        server.after_frames = self._turn
+        server.after_frames = self._flush_if_due
         server.handle(_RAFT_BATCH, self._on_batch, scope="cluster")
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
@@ -153,18 +161,18 @@ class Host:
             return opened
 
         shared = await self.in_background(open_log)
-        for place in shared.damage:
-            log.error("found a damaged record in the write-ahead log", what=place)
-        for number, group in shared.groups.items():
+        for description in shared.damage:
+            log.error("found a damaged record in the write-ahead log", what=description)
+        for group_id, group in shared.groups.items():
             if group.corrupt:
                 log.error(
                     "replica is damaged and will not take part in its Raft group",
-                    group=number,
+                    group=group_id,
                     reason=group.corrupt,
                     hint="Rebuild the replica from its peers: remove it from this server, then add the server to "
                     "the group again",
                 )
-        self.engine = Engine(self.node_id, shared, self.config.raft, self._rng, self)
+        self.engine = MultiRaftEngine(self.member_id, shared, self.config.raft, self._rng, self)
         self._peers = Peers(self.config.raft, self.engine, self.notices, self.last_notices)
         self._sync.start()
         self._running = True
@@ -180,15 +188,15 @@ class Host:
         for group in self.engine.groups.values():
             if group.raft is not None and group.raft.role is Role.LEADER:
                 group.raft.resign(now)
-                self.engine.mark(group)
+                self.engine.mark_dirty(group)
         self._flush()
         self._running = False
         self._ticker.stop()
         self._tasks.cancel()
         if self._tasks:
             await asyncio.wait(list(self._tasks))
-        self.engine.close(self._down())
-        self._sync.settle()
+        self.engine.close(self._unavailable_error())
+        self._sync.write_pending()
         await self.in_background(self._sync.stop)
         with contextlib.suppress(CurveError):
             await self.in_background(self.engine.log.seal_end)
@@ -209,7 +217,9 @@ class Host:
         return self._tasks.spawn(work, name=name)
 
     async def in_background(self, action: Callable[[], Any]) -> Any:
-        return await self.disk_wait.for_room(asyncio.get_running_loop().run_in_executor(self._maintenance, action))
+        return await self.disk_watchdog.track_maintenance(
+            asyncio.get_running_loop().run_in_executor(self._maintenance, action)
+        )
 
     # --- flushing ----------------------------------------------------------------------------------------------------
 
@@ -218,9 +228,9 @@ class Host:
             self._flush_due = True
             # While the server is dispatching frames, it triggers the flush itself after the last one.
             if not self._server.receiving:
-                self._loop.call_soon(self._turn)
+                self._loop.call_soon(self._flush_if_due)
 
-    def _turn(self) -> None:
+    def _flush_if_due(self) -> None:
         if self._flush_due:
             self._flush()
 
@@ -231,27 +241,29 @@ class Host:
         engine = self.engine
         now = self.clock.monotonic()
         try:
-            if not engine.flush(now, self._depart):
+            if not engine.flush(now, self._dispatch):
                 self.schedule()
-            self._depart()
+            self._dispatch()
             ticker = self._ticker
-            if now + self.config.tick < ticker.at and (engine.due < ticker.at or engine.log.stalled):
-                ticker.set(now)
+            if now + self.config.tick < ticker.next_tick_at and (
+                engine.due < ticker.next_tick_at or engine.log.stalled
+            ):
+                ticker.reschedule(now)
         except CurveError as error:
             self.fatal(error)
             return
         except Exception as error:
             log.exception("the consensus engine failed")
-            self.fatal(Internal(f"{type(error).__name__}: {error}", where=f"member {self.node_id}"))
+            self.fatal(Internal(f"{type(error).__name__}: {error}", where=f"member {self.member_id}"))
 
-    def _depart(self) -> None:
+    def _dispatch(self) -> None:
         """Send the outgoing messages, then submit a WAL batch. In this order, all members write in parallel."""
         engine = self.engine
         if engine.outgoing:
             now = self.clock.monotonic()
             outgoing, engine.outgoing = engine.outgoing, {}
-            for node, messages in outgoing.items():
-                self._post(node, messages, now)
+            for member_id, messages in outgoing.items():
+                self._post(member_id, messages, now)
         if not self.syncing:
             self._submit()
 
@@ -262,12 +274,12 @@ class Host:
         batch = engine.take_batch()
         if batch is not None:
             self.syncing = True
-            self.disk_wait.batch_begins()
+            self.disk_watchdog.on_batch_start()
             self._sync.submit(batch)
 
-    def _batch_done(self, batch: Batch, error: CurveError | None, seconds: float) -> None:
+    def _batch_done(self, batch: WalBatch, error: CurveError | None, seconds: float) -> None:
         self.syncing = False
-        self.disk_wait.batch_ends()
+        self.disk_watchdog.on_batch_end()
         if self.fatal_error is not None:
             return
         if error is not None:
@@ -277,24 +289,24 @@ class Host:
         self.metrics.counted_log_bytes += batch.size
         self.engine.batch_done(batch)
         self._flush()
-        if self._running and self.engine.log.pool.wants_more():
+        if self._running and self.engine.log.pool.needs_more_files():
             self._segments.prepare()
 
     # --- network -----------------------------------------------------------------------------------------------------
 
-    def channel(self, node: int) -> Channel | None:
-        address = self._addresses.address(node)
+    def channel(self, member_id: int) -> Channel | None:
+        address = self._addresses.address(member_id)
         return self._pool.channel(address) if address else None
 
-    def _post(self, node: int, messages: list[Any], now: float) -> None:
+    def _post(self, member_id: int, messages: list[Any], now: float) -> None:
         """Send messages to a peer on a best-effort basis. An empty list sends a keepalive frame."""
-        peer = self._peers.known.get(node)
-        channel = self.channel(node)
+        peer = self._peers.known.get(member_id)
+        channel = self.channel(member_id)
         if channel is None:
             return
         # Stop sending the notice if the disk has hung for a long time, so that it cannot block the peers.
-        hung = self.disk_wait.seconds(now) > REMEMBERED
-        head = BatchHead(self.node_id, node, self._incarnation, 0 if hung else self.notice())
+        hung = self.disk_watchdog.longest_wait_seconds(now) > NOTICE_RETENTION_SECONDS
+        head = BatchHeader(self.member_id, member_id, self._incarnation, 0 if hung else self.notice())
         for meta, payload in encode(head, messages, self.config.max_frame_bytes):
             if channel.post(_RAFT_BATCH, meta, payload):
                 self.metrics.counted_sent += 1
@@ -308,8 +320,8 @@ class Host:
     def _on_batch(self, request: Request) -> None:
         if not self._running:
             return
-        head = decode_head(request.meta)
-        if head.destination != self.node_id:
+        head = decode_header(request.meta)
+        if head.destination != self.member_id:
             log.warning(
                 "dropping a Raft frame addressed to another member; the sender has a stale address",
                 sender=head.source,
@@ -325,10 +337,10 @@ class Host:
             log.warning("dropping a corrupt Raft frame", error=str(error))
             return
         peer = self._peers.known[head.source]
-        if not messages and not peer.lost_ticks and self._peers.wants_pulse(peer, now):
+        if not messages and not peer.lost_ticks and self._peers.is_keepalive_due(peer, now):
             # Send our own keepalives now, which saves this process a separate wakeup. Skip this while reconnecting to
             # the peer, because two ticks without a connection would mark it as suspected.
-            self._ticker.look()
+            self._ticker.tick_now()
         step = self.engine.step
         for message in messages:
             step(message, now)
@@ -336,7 +348,7 @@ class Host:
 
     # --- time --------------------------------------------------------------------------------------------------------
 
-    def _pass_time(self, now: float) -> None:
+    def _on_tick(self, now: float) -> None:
         engine, peers = self.engine, self._peers
         if self._peers_changed:
             self._peers_changed = False
@@ -345,9 +357,9 @@ class Host:
                 members |= group.membership.members
             peers.retain(members, now)
         for peer in peers.known.values():
-            channel = self.channel(peer.node)
+            channel = self.channel(peer.member_id)
             if channel is not None:
-                peers.link(peer, channel.connected, now)
+                peers.update_connection(peer, channel.connected, now)
         peers.tick(now)
         engine.tick(now)
         self._flush()
@@ -355,22 +367,24 @@ class Host:
             return
         # Decide on keepalives after the flush, because any frame that it sent also counts as one.
         for peer in list(peers.known.values()):
-            if peers.wants_pulse(peer, now):
-                self._post(peer.node, [], now)
-        if now >= self._look_at():
-            self._looked = now
-            self._slow_tick(now)
+            if peers.is_keepalive_due(peer, now):
+                self._post(peer.member_id, [], now)
+        if now >= self._next_maintenance_at():
+            self._last_maintenance_at = now
+            self._run_maintenance(now)
 
-    def _look_at(self, idle: float = _LOOK) -> float:
+    def _next_maintenance_at(self, idle: float = _MAINTENANCE_INTERVAL_SECONDS) -> float:
         if self.engine.log.stalled:
-            return self._looked + self.config.tick
-        return self._looked + (_LOOK_BUSY if self.metrics.counted_log_bytes else idle)
+            return self._last_maintenance_at + self.config.tick
+        return self._last_maintenance_at + (
+            _BUSY_MAINTENANCE_INTERVAL_SECONDS if self.metrics.counted_log_bytes else idle
+        )
 
     def _due(self, now: float) -> float:
         # When idle, allow a longer interval: a keepalive wakes the process earlier anyway.
-        return min(self.engine.due, self._peers.due(now), self._look_at(2 * _LOOK))
+        return min(self.engine.due, self._peers.due(now), self._next_maintenance_at(2 * _MAINTENANCE_INTERVAL_SECONDS))
 
-    def _slow_tick(self, now: float) -> None:
+    def _run_maintenance(self, now: float) -> None:
         engine = self.engine
         self._checkpointer.release()
         self._checkpointer.tick(now)
@@ -378,24 +392,24 @@ class Host:
             self._submit()
         self._receiver.expire(now)
         self._sender.unpin(now)
-        if engine.log.pool.wants_more() or (engine.log.stalled and not engine.log.pool.free):
+        if engine.log.pool.needs_more_files() or (engine.log.stalled and not engine.log.pool.free):
             self._segments.prepare()
         self.metrics.inflight.set(self._inflight_bytes)
         self.metrics.publish(engine)
 
     # --- EngineListener ----------------------------------------------------------------------------------------------
 
-    def done(self, token: Waiting, result: Any, error: CurveError | None = None) -> None:
+    def done(self, token: PendingRequest, result: Any, error: CurveError | None = None) -> None:
         if token.size:
             self._inflight_requests -= 1
             self._inflight_bytes -= token.size
-        token.end(result, error)
+        token.complete(result, error)
 
-    def failed(self, token: Waiting, error: CurveError) -> None:
+    def failed(self, token: PendingRequest, error: CurveError) -> None:
         self.done(token, None, error)
 
-    def snapshot_needed(self, group: Group, node: int) -> None:
-        self._sender.start(group, node)
+    def snapshot_needed(self, group: Group, member_id: int) -> None:
+        self._sender.start(group, member_id)
 
     def members_changed(self, group: Group) -> None:
         self._peers_changed = True
@@ -406,20 +420,20 @@ class Host:
         return sorted(self.engine.log.groups)
 
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:
-        found = self.engine.add_group(group, machine, membership, self.clock.monotonic())
-        if found.raft is None:
+        replica = self.engine.add_group(group, machine, membership, self.clock.monotonic())
+        if replica.raft is None:
             log.error(
-                "replica is damaged and will not take part in its Raft group", group=group, reason=found.log.corrupt
+                "replica is damaged and will not take part in its Raft group", group=group, reason=replica.log.corrupt
             )
         self._peers_changed = True
-        machine.on_membership(found.membership)
+        machine.on_membership(replica.membership)
         self.schedule()
 
     async def remove_group(self, group: int) -> None:
-        found = self.engine.groups.get(group)
-        if found is not None and found.raft is not None and found.raft.role is Role.LEADER:
-            found.raft.resign(self.clock.monotonic())
-            self.engine.mark(found)
+        replica = self.engine.groups.get(group)
+        if replica is not None and replica.raft is not None and replica.raft.role is Role.LEADER:
+            replica.raft.resign(self.clock.monotonic())
+            self.engine.mark_dirty(replica)
             self._flush()
         self._receiver.drop(group)
         self._sender.drop(group)
@@ -432,17 +446,17 @@ class Host:
     def propose(self, group: int, header: bytes, payload: Buffer = b"") -> asyncio.Future[Any]:
         future: asyncio.Future[Any] = self._loop.create_future()
         try:
-            self.submit(group, header, payload, settle_future(future))
+            self.submit(group, header, payload, future_callback(future))
         except CurveError as error:
             future.set_exception(error)
         return future
 
-    def submit(self, group: int, header: bytes, payload: Buffer, ended: Ended) -> None:
+    def submit(self, group: int, header: bytes, payload: Buffer, on_complete: CompletionCallback) -> None:
         engine = self.engine
         size = len(header) + len(payload) + 1
         if not self._running:
-            raise self._down()
-        found = engine.group(group)
+            raise self._unavailable_error()
+        replica = engine.group(group)
         if not header:
             raise InvalidArgument(
                 "cannot propose a command with an empty header, which is reserved for internal Raft entries"
@@ -451,44 +465,46 @@ class Host:
             self._inflight_requests >= self.config.max_queued_requests
             or self._inflight_bytes + size > self.config.max_queued_bytes
             # While the WAL is full, admit one proposal per group, so that its leader can detect a hung disk.
-            or (engine.log.stalled and found.waiting_bytes > 0)
-            or found.waiting_bytes > engine.log.max_entry
+            or (engine.log.stalled and replica.waiting_bytes > 0)
+            or replica.waiting_bytes > engine.log.max_entry
         ):
-            raise self._overloaded()
+            raise self._overloaded_error()
         if size > engine.log.max_entry:
             raise ResourceExhausted(
                 f"a command of {size} bytes is too large for the write-ahead log", where=f"group {group}"
             )
-        engine.propose(found, header, payload, Waiting(ended, size, found))
+        engine.propose(replica, header, payload, PendingRequest(on_complete, size, replica))
         self._inflight_requests += 1
         self._inflight_bytes += size
-        found.waiting_bytes += size
+        replica.waiting_bytes += size
         self.metrics.counted_proposals += 1
         self.schedule()
 
-    def _down(self) -> CurveError:
+    def _unavailable_error(self) -> CurveError:
         error = self.fatal_error
         what = f"this server has failed: {error.what}" if error else "this server is shutting down"
-        return Unavailable(what, where=f"member {self.node_id}", todo="Send the request to another replica")
+        return Unavailable(what, where=f"member {self.member_id}", todo="Send the request to another replica")
 
-    def _overloaded(self) -> CurveError:
+    def _overloaded_error(self) -> CurveError:
         self.metrics.overloaded.inc()
         what = f"too many pending Raft proposals: {self._inflight_requests} commands with {self._inflight_bytes} bytes"
         if self.engine.log.stalled:
-            _, blockers = self.engine.log.needed()
+            _, blockers = self.engine.log.needed_segments()
             what = "the write-ahead log is full" + (f": group {blockers[0]} is being checkpointed" if blockers else "")
-        return Overloaded(what, where=f"member {self.node_id}", todo="Retry in a moment")
+        return Overloaded(what, where=f"member {self.member_id}", todo="Retry in a moment")
 
     def lease_valid(self, group: int) -> bool:
-        found = self.engine.groups.get(group)
-        return found is not None and found.raft is not None and found.raft.lease_valid(self.clock.monotonic())
+        replica = self.engine.groups.get(group)
+        return replica is not None and replica.raft is not None and replica.raft.lease_valid(self.clock.monotonic())
 
     def read_barrier(self, group: int) -> asyncio.Future[None]:
         future: asyncio.Future[None] = self._loop.create_future()
         try:
             if not self._running:
-                raise self._down()
-            self.engine.read(group, Waiting(settle_future(future), 0, self.engine.group(group)), self.clock.monotonic())
+                raise self._unavailable_error()
+            self.engine.read(
+                group, PendingRequest(future_callback(future), 0, self.engine.group(group)), self.clock.monotonic()
+            )
         except CurveError as error:
             future.set_exception(error)
             return future
@@ -501,14 +517,14 @@ class Host:
     def statuses(self) -> list[GroupStatus]:
         return [self.engine.status(group) for group in self.engine.groups.values()]
 
-    def news(self) -> list[GroupStatus]:
+    def take_changed_statuses(self) -> list[GroupStatus]:
         engine = self.engine
         touched, engine.touched = engine.touched, set()
-        return [engine.status(group) for each in touched if (group := engine.groups.get(each)) is not None]
+        return [engine.status(group) for group_id in touched if (group := engine.groups.get(group_id)) is not None]
 
     def change_members(self, group: int, voters: tuple[int, ...]) -> None:
         self.engine.raft_of(group).change_members(voters, self.clock.monotonic())
-        self.engine.mark(self.engine.group(group))
+        self.engine.mark_dirty(self.engine.group(group))
         self.schedule()
 
     def transfer_leader(self, group: int, to: int) -> None:
@@ -516,7 +532,7 @@ class Host:
         if raft.role is not Role.LEADER:
             raise NotLeader("only the leader can transfer leadership", leader=str(raft.leader or ""))
         raft.transfer(to, self.clock.monotonic())
-        self.engine.mark(self.engine.group(group))
+        self.engine.mark_dirty(self.engine.group(group))
         self.schedule()
 
     def set_apply_paused(self, group: int, paused: bool) -> None:

@@ -14,9 +14,9 @@ import asyncio
 import contextlib
 from typing import Final
 
-from curve_storage.consensus.entry import Entry
-from curve_storage.consensus.host.context import HostParts
-from curve_storage.consensus.host.segment_preallocator import SegmentSupply
+from curve_storage.consensus.entry import LogEntry
+from curve_storage.consensus.host.context import RaftHostContext
+from curve_storage.consensus.host.segment_preallocator import SegmentPreallocator
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import Corruption, CurveError
 from curve_storage.feature_level import Feature
@@ -24,25 +24,25 @@ from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 
 log = logs.get("consensus.relocation")
-_AT_ONCE: Final = MiB
+_MAX_STEP_BYTES: Final = MiB
 """Maximum bytes to read on the event loop, or to copy in one step of a multi-batch relocation."""
-_ATTEMPTS: Final = 5
-_PAUSE: Final = 0.01
+_MAX_ATTEMPTS: Final = 5
+_RETRY_DELAY_SECONDS: Final = 0.01
 
 
-class Relocation:
+class Relocator:
     """Decides which groups' entries to relocate, and drives their relocation."""
 
-    def __init__(self, host: HostParts, segments: SegmentSupply) -> None:
+    def __init__(self, host: RaftHostContext, segments: SegmentPreallocator) -> None:
         self._host = host
         self._segments = segments
-        self._complained = False
+        self._failure_logged = False
 
     @property
     def due(self) -> bool:
         """Whether at least half of the WAL's capacity is still needed by local groups."""
-        shared = self._host.engine.log
-        return shared.needed()[0] * 2 >= shared.pool.limit
+        wal = self._host.engine.log
+        return wal.needed_segments()[0] * 2 >= wal.pool.limit
 
     async def run(self, *, beyond_limit: bool = False) -> None:
         """Relocate the entries that still block old segments after checkpoints, unless there are too many.
@@ -53,20 +53,20 @@ class Relocation:
         """
         try:
             if beyond_limit:
-                await self._room()
+                await self._ensure_free_segment()
             await self._move(beyond_limit)
-            self._complained = False
+            self._failure_logged = False
         # The next run continues where this one stopped, once there is space.
         except CurveError as error:
-            if not self._complained:
+            if not self._failure_logged:
                 log.warning(
                     "failed to relocate write-ahead log entries; old segments cannot be reclaimed", error=str(error)
                 )
-            self._complained = True
+            self._failure_logged = True
             if beyond_limit:
                 self._unpin()
         finally:
-            self._host.engine.log.let_go()
+            self._host.engine.log.allow_appends()
         self._host.schedule()
 
     def _unpin(self) -> None:
@@ -74,64 +74,67 @@ class Relocation:
 
         The lagging members will need another snapshot.
         """
-        shared = self._host.engine.log
-        for number in shared.needed()[1]:
-            if (group := shared.groups.get(number)) is not None:
+        wal = self._host.engine.log
+        for group_id in wal.needed_segments()[1]:
+            if (group := wal.groups.get(group_id)) is not None:
                 group.pinned = None
 
     async def _move(self, beyond_limit: bool) -> None:
         """Relocate the entries of the groups that need the oldest segments. Raises DiskFailed if there is no space."""
         host = self._host
-        shared = host.engine.log
-        slow = [
+        wal = host.engine.log
+        blockers = [
             group
-            for number in shared.holding()
-            if number not in shared.relocating
-            and (group := host.engine.groups.get(number)) is not None
+            for group_id in wal.blocking_groups()
+            if group_id not in wal.relocating
+            and (group := host.engine.groups.get(group_id)) is not None
             and not group.checkpointing
         ]
         size = host.config.log.segment_size
-        total = sum(group.log.needed_bytes() for group in slow)
-        most = size * 2 // 3
-        little = total <= shared.pool.limit * size // 8
+        total = sum(group.log.needed_bytes() for group in blockers)
+        max_batch_bytes = size * 2 // 3
+        total_is_small = total <= wal.pool.limit * size // 8
         # This may be the last segment that the WAL gets. Move as many groups as fit into it, even if others have not
         # been checkpointed yet.
-        room = most if beyond_limit or (shared.pool.refused and shared.stalled) else 0
-        if room and not little:
-            slow.sort(key=lambda group: group.log.needed_bytes())
-        pays = self._pays(slow, total)
-        for group in slow:
+        budget = max_batch_bytes if beyond_limit or (wal.pool.creation_failed and wal.stalled) else 0
+        if budget and not total_is_small:
+            blockers.sort(key=lambda group: group.log.needed_bytes())
+        worthwhile = self._is_copy_worthwhile(blockers, total)
+        for group in blockers:
             try:
                 needed = group.log.needed_bytes()
-                small = needed <= (most if little else room)
-                if small and await self._relocates(group):
-                    room -= needed
+                small = needed <= (max_batch_bytes if total_is_small else budget)
+                if small and await self._relocate_with_retries(group):
+                    budget -= needed
                     continue
-                if pays:
+                if worthwhile:
                     await self._copy(group)
-                elif not small and shared.needed()[0] + 1 >= shared.pool.limit:
+                elif not small and wal.needed_segments()[0] + 1 >= wal.pool.limit:
                     # The WAL is almost full, so stop keeping entries. The lagging member will need another snapshot.
                     group.log.pinned = None
             except Corruption as error:
-                host.engine.condemn(group, error)
+                host.engine.mark_corrupt(group, error)
 
-    def _pays(self, slow: list[Group], total: int) -> bool:
+    def _is_copy_worthwhile(self, blockers: list[Group], total: int) -> bool:
         """Return whether copying these groups' `total` bytes is urgent and frees at least twice as much."""
         host = self._host
-        shared, size = host.engine.log, host.config.log.segment_size
+        wal, size = host.engine.log, host.config.log.segment_size
         if not host.level.allows(Feature.LOG_COPIES):
             return False
         # Allow half as much again for what other groups write during the copy.
         copies = total * 3 // (2 * size) + 1
-        return shared.needed()[0] + copies >= shared.pool.limit and 2 * total <= self._gain(slow) * size
+        return (
+            wal.needed_segments()[0] + copies >= wal.pool.limit
+            and 2 * total <= self._count_reclaimable_segments(blockers) * size
+        )
 
-    def _gain(self, slow: list[Group]) -> int:
+    def _count_reclaimable_segments(self, blockers: list[Group]) -> int:
         """Return how many segments become free if `blockers` are relocated and the others checkpointed."""
         engine = self._host.engine
         for at, segment in enumerate(engine.log.segments):
-            for number, last in segment.last.items():
-                group = engine.groups.get(number)
-                if group is None or group.raft is None or group in slow:
+            for group_id, last in segment.last.items():
+                group = engine.groups.get(group_id)
+                if group is None or group.raft is None or group in blockers:
                     continue
                 if group.log.releasable(group.raft.log.applied) < last:
                     return at
@@ -144,34 +147,34 @@ class Relocation:
             Corruption: An entry is unreadable.
             DiskFailed, NoSpace: No segment can be created for the copies.
         """
-        shared = self._host.engine.log
-        copying = shared.begin_copying(group.log)
+        wal = self._host.engine.log
+        copying = wal.begin_copying(group.log)
         if copying is None:
             return
         last = group.log.last_index
         # Entries can be read back only after they have been written.
-        await self._written()
+        await self._wait_durable()
         while copying.next <= last:
-            if copying.void or group.raft is None or group.installing:
+            if copying.cancelled or group.raft is None or group.installing:
                 # A checkpoint, a truncation by a new leader or a snapshot has made the copy obsolete.
                 return
             try:
-                reader = group.log.reader(copying.next, last, _AT_ONCE)
+                reader = group.log.reader(copying.next, last, _MAX_STEP_BYTES)
                 entries = await self._host.in_background(reader)
             except Corruption:
-                if copying.void:
+                if copying.cancelled:
                     return
                 raise
             while entries:
-                if copying.void:
+                if copying.cancelled:
                     return
-                entries = entries[shared.copy(copying, entries) :]
+                entries = entries[wal.copy(copying, entries) :]
                 if entries:
-                    await self._room()
-            await self._written()
-        while copying.moves and not copying.void:
-            if shared.end_copying(copying):
-                await self._written()
+                    await self._ensure_free_segment()
+            await self._wait_durable()
+        while copying.moves and not copying.cancelled:
+            if wal.end_copying(copying):
+                await self._wait_durable()
                 log.info(
                     "relocated the entries of a stalled Raft group so that old write-ahead log segments can be "
                     "reclaimed",
@@ -179,16 +182,16 @@ class Relocation:
                     copied=len(copying.moves),
                 )
                 return
-            await self._room()
+            await self._ensure_free_segment()
 
-    async def _written(self) -> None:
+    async def _wait_durable(self) -> None:
         """Wait until everything appended to the WAL so far is durable."""
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._host.engine.log.tell(lambda: None if written.done() else written.set_result(None))
+        self._host.engine.log.call_when_durable(lambda: None if written.done() else written.set_result(None))
         self._host.schedule()
         await written
 
-    async def _room(self) -> None:
+    async def _ensure_free_segment(self) -> None:
         """Obtain a free segment for copies, beyond the WAL's size limit if necessary.
 
         In that case other appends are suspended, because they would use up the segment.
@@ -197,17 +200,17 @@ class Relocation:
         if pool.free:
             return
         if self._segments.recycling:
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_RETRY_DELAY_SECONDS)
             return
         full = pool.files >= pool.limit
         if full:
-            self._host.engine.log.hold()
+            self._host.engine.log.suspend_appends()
         await self._host.in_background(lambda: pool.prepare(beyond_limit=full))
 
-    async def _relocates(self, group: Group) -> bool:
+    async def _relocate_with_retries(self, group: Group) -> bool:
         """Relocate the group's entries in one batch, and return whether that succeeded. May raise Corruption."""
-        for _ in range(_ATTEMPTS):
-            if await self._relocated(group):
+        for _ in range(_MAX_ATTEMPTS):
+            if await self._try_relocate(group):
                 log.debug(
                     "relocated the entries of a slow Raft group so that old write-ahead log segments can be reclaimed",
                     group=group.id,
@@ -215,12 +218,12 @@ class Relocation:
                 return True
         return False
 
-    async def _relocated(self, group: Group) -> bool:
+    async def _try_relocate(self, group: Group) -> bool:
         """Make one attempt to relocate the group's entries in one batch. Raises Corruption if one is unreadable."""
         host = self._host
-        entries: list[Entry] = []
+        entries: list[LogEntry] = []
         first = group.log.releasable() + 1
-        if group.log.needed_bytes() > _AT_ONCE:
+        if group.log.needed_bytes() > _MAX_STEP_BYTES:
             # The entries may have been discarded in the meantime. If they are really damaged, the read below raises.
             with contextlib.suppress(Corruption):
                 entries = await host.in_background(group.log.reader(first, group.log.last_index))
@@ -231,7 +234,7 @@ class Relocation:
         # entries that are still waiting for space. So wait only if a write is really outstanding.
         if raft.persisted_index < group.log.last_index and (host.syncing or host.engine.log.unwritten):
             # The newest entries are not on disk yet.
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_RETRY_DELAY_SECONDS)
             return False
         if first <= group.log.base_index:
             # A checkpoint has completed, and the entries have been discarded.

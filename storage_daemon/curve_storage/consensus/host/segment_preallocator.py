@@ -5,20 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from curve_storage.consensus.host.context import HostParts
+from curve_storage.consensus.host.context import RaftHostContext
 from curve_storage.consensus.wal.disk import DiskFile
 from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 
 log = logs.get("consensus.segments")
-_RETRY = 1.0
+_RETRY_DELAY_SECONDS = 1.0
 """Seconds to wait after a failed preallocation. Each attempt briefly uses the free space that checkpoints need."""
 
 
-class SegmentSupply:
+class SegmentPreallocator:
     """Keeps the segment pool supplied with files, without blocking the event loop."""
 
-    def __init__(self, host: HostParts) -> None:
+    def __init__(self, host: RaftHostContext) -> None:
         self._host = host
         self._preparing = False
         self._used: deque[DiskFile] = deque()
@@ -38,7 +38,7 @@ class SegmentSupply:
             await host.in_background(host.engine.log.pool.prepare)
         except CurveError as error:
             log.warning("failed to preallocate a write-ahead log segment; will retry", error=str(error))
-            await asyncio.sleep(_RETRY)
+            await asyncio.sleep(_RETRY_DELAY_SECONDS)
         finally:
             self._preparing = False
         host.schedule()

@@ -12,10 +12,16 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from curve_storage.consensus.api import Membership, Piece, Role, SnapshotSink
+from curve_storage.consensus.api import Membership, Role, SnapshotPiece, SnapshotSink
 from curve_storage.consensus.entry import unpack_membership
-from curve_storage.consensus.host.context import HostParts
-from curve_storage.consensus.host.snapshot_sender import Begin, BeginReply, Commit, Committed, PieceHead
+from curve_storage.consensus.host.context import RaftHostContext
+from curve_storage.consensus.host.snapshot_sender import (
+    BeginReply,
+    CommitReply,
+    PieceHeader,
+    SnapshotBegin,
+    SnapshotCommit,
+)
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.errors import Aborted, CurveError, FailedPrecondition, Internal, NotFound, ResourceExhausted
 from curve_storage.telemetry import logs
@@ -29,7 +35,7 @@ log = logs.get("consensus.snapshots")
 class _Incoming:
     """The state of one snapshot that is being received."""
 
-    begin: Begin
+    begin: SnapshotBegin
     group: Group
     membership: Membership
     sink: SnapshotSink
@@ -44,7 +50,7 @@ class _Incoming:
 class SnapshotReceiver:
     """Handles the SNAPSHOT_BEGIN, SNAPSHOT_PIECE and SNAPSHOT_COMMIT requests of all groups."""
 
-    def __init__(self, host: HostParts) -> None:
+    def __init__(self, host: RaftHostContext) -> None:
         self._host = host
         self._incoming: dict[int, _Incoming] = {}
         self._installed: dict[int, tuple[int, int]] = {}
@@ -56,42 +62,42 @@ class SnapshotReceiver:
         server.handle(MessageType.SNAPSHOT_COMMIT, self._on_commit, scope="cluster")
 
     def _on_begin(self, request: Request) -> None:
-        begin = msgspec.msgpack.decode(request.meta, type=Begin)
-        self._host.spawn(self._answer(request, self._begin(begin)), "snapshot-begin")
+        begin = msgspec.msgpack.decode(request.meta, type=SnapshotBegin)
+        self._host.spawn(self._reply(request, self._begin(begin)), "snapshot-begin")
 
     def _on_piece(self, request: Request) -> None:
-        head = msgspec.msgpack.decode(request.meta, type=PieceHead)
-        self._host.spawn(self._answer(request, self._piece(head, request.payload)), "snapshot-piece")
+        head = msgspec.msgpack.decode(request.meta, type=PieceHeader)
+        self._host.spawn(self._reply(request, self._piece(head, request.payload)), "snapshot-piece")
 
     def _on_commit(self, request: Request) -> None:
-        commit = msgspec.msgpack.decode(request.meta, type=Commit)
-        self._host.spawn(self._answer(request, self._commit(commit)), "snapshot-commit")
+        commit = msgspec.msgpack.decode(request.meta, type=SnapshotCommit)
+        self._host.spawn(self._reply(request, self._commit(commit)), "snapshot-commit")
 
-    async def _answer(self, request: Request, work: object) -> None:
+    async def _reply(self, request: Request, work: object) -> None:
         try:
             reply = await work  # type: ignore[misc]
         except CurveError as error:
             request.fail(error)
         except asyncio.CancelledError:
-            request.fail(Aborted("this server is shutting down", where=f"member {self._host.node_id}"))
+            request.fail(Aborted("this server is shutting down", where=f"member {self._host.member_id}"))
             raise
         except Exception as error:
             log.exception("failed to receive a Raft snapshot")
-            request.fail(Internal(f"{type(error).__name__}: {error}", where=f"member {self._host.node_id}"))
+            request.fail(Internal(f"{type(error).__name__}: {error}", where=f"member {self._host.member_id}"))
         else:
             request.reply(msgspec.msgpack.encode(reply))
 
-    async def _begin(self, begin: Begin) -> BeginReply:
+    async def _begin(self, begin: SnapshotBegin) -> BeginReply:
         host = self._host
-        if begin.destination != host.node_id:
+        if begin.destination != host.member_id:
             raise FailedPrecondition(
-                f"a Raft snapshot for member {begin.destination} was sent to member {host.node_id}",
+                f"a Raft snapshot for member {begin.destination} was sent to member {host.member_id}",
                 todo="Fetch the member's current address from the MDS",
             )
         group = host.engine.group(begin.group)
         raft = host.engine.raft_of(begin.group)
-        if not raft.lacks(begin.index, begin.term):
-            return BeginReply(needed=False, commit=raft.log.has_instead(begin.index))
+        if not raft.needs_snapshot(begin.index, begin.term):
+            return BeginReply(needed=False, commit=raft.log.match_without_snapshot(begin.index))
         if raft.role is Role.LEADER:
             raise Aborted(
                 "cannot receive a Raft snapshot: this replica is still the leader of an earlier term",
@@ -111,7 +117,7 @@ class SnapshotReceiver:
         self._incoming[begin.group] = _Incoming(begin, group, membership, sink, touched=host.clock.monotonic())
         return BeginReply(needed=True, next=1, held=sink.held)
 
-    async def _piece(self, head: PieceHead, data: memoryview) -> None:
+    async def _piece(self, head: PieceHeader, data: memoryview) -> None:
         incoming = self._find(head.group, head.id)
         async with incoming.lock:
             # Check again, because another transfer may have replaced this one while waiting for the lock.
@@ -125,7 +131,7 @@ class SnapshotReceiver:
                     where=f"group {head.group}",
                 )
             try:
-                await incoming.sink.piece(Piece(head.name, head.offset, data))
+                await incoming.sink.piece(SnapshotPiece(head.name, head.offset, data))
             except ResourceExhausted:
                 if len(self._incoming) > 1:
                     # Free this transfer's space. Otherwise each transfer could hold the space that the others need.
@@ -135,24 +141,24 @@ class SnapshotReceiver:
             incoming.touched = self._host.clock.monotonic()
         self._host.metrics.snapshot_bytes.labels("received").inc(len(data))
 
-    def _find(self, group: int, identity: int) -> _Incoming:
+    def _find(self, group: int, transfer_id: int) -> _Incoming:
         incoming = self._incoming.get(group)
-        if incoming is None or incoming.begin.id != identity:
+        if incoming is None or incoming.begin.id != transfer_id:
             raise NotFound(
                 "the receiver does not know this snapshot transfer", where=f"group {group}", todo="Restart the transfer"
             )
         return incoming
 
-    async def _commit(self, commit: Commit) -> Committed:
+    async def _commit(self, commit: SnapshotCommit) -> CommitReply:
         host = self._host
         last = self._installed.get(commit.group)
         if last is not None and last[0] == commit.id:
-            return Committed(last[1])
+            return CommitReply(last[1])
         incoming = self._find(commit.group, commit.id)
         async with incoming.lock:
             last = self._installed.get(commit.group)
             if last is not None and last[0] == commit.id:
-                return Committed(last[1])
+                return CommitReply(last[1])
             self._find(commit.group, commit.id)
             if commit.pieces != incoming.next - 1:
                 raise FailedPrecondition(
@@ -169,7 +175,7 @@ class SnapshotReceiver:
                 self._installed[commit.group] = (commit.id, index)
         host.metrics.snapshots.labels("received", "done").inc()
         log.info("snapshot installed", group=commit.group, index=index)
-        return Committed(index)
+        return CommitReply(index)
 
     async def _install(self, incoming: _Incoming) -> int:
         """Switch the state machine and the log to the snapshot, and return the index that the replica has reached."""
@@ -181,7 +187,7 @@ class SnapshotReceiver:
             await asyncio.sleep(0.01)
         loop = asyncio.get_running_loop()
         begun: asyncio.Future[None] = loop.create_future()
-        if not engine.begin_install(group, begin.index, begin.term, incoming.membership, lambda: _settle(begun)):
+        if not engine.begin_install(group, begin.index, begin.term, incoming.membership, lambda: _resolve(begun)):
             incoming.sink.abort()
             if group.raft is None:
                 raise Aborted("cannot install the snapshot: the replica is damaged", where=f"group {group.id}")
@@ -202,7 +208,7 @@ class SnapshotReceiver:
             raise
         finished: asyncio.Future[None] = loop.create_future()
         engine.finish_install(
-            group, begin.index, begin.term, incoming.membership, host.clock.monotonic(), lambda: _settle(finished)
+            group, begin.index, begin.term, incoming.membership, host.clock.monotonic(), lambda: _resolve(finished)
         )
         host.schedule()
         await finished
@@ -228,6 +234,6 @@ class SnapshotReceiver:
                 self.drop(group)
 
 
-def _settle(future: asyncio.Future[None]) -> None:
+def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)

@@ -18,9 +18,9 @@ from typing import Any
 
 import msgspec
 
-from curve_storage.consensus.api import Buffer, Piece
+from curve_storage.consensus.api import Buffer, SnapshotPiece
 from curve_storage.consensus.entry import pack_membership
-from curve_storage.consensus.host.context import HostParts
+from curve_storage.consensus.host.context import RaftHostContext
 from curve_storage.consensus.multiraft.group import Group
 from curve_storage.consensus.raft.replication import Replication
 from curve_storage.errors import Aborted, CurveError, Unavailable
@@ -28,15 +28,15 @@ from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType
 
 log = logs.get("consensus.snapshots")
-_KEEP_FOR = 60.0
+_PIN_SECONDS = 60.0
 """Seconds for which the log keeps the entries after a snapshot once its transfer has ended."""
 _COMMIT_TIMEOUT = 120.0
-_RETRY_AFTER = 0.1
-_RETRY_AT_MOST = 5.0
-_DOUBLINGS = 10
+_RETRY_DELAY_SECONDS = 0.1
+_MAX_RETRY_DELAY_SECONDS = 5.0
+_MAX_RATE_DOUBLINGS = 10
 
 
-class Begin(msgspec.Struct, frozen=True):
+class SnapshotBegin(msgspec.Struct, frozen=True):
     """The request that starts or resumes the snapshot transfer identified by `id`."""
 
     group: int
@@ -64,7 +64,7 @@ class BeginReply(msgspec.Struct, frozen=True):
     held: bytes = b""
 
 
-class PieceHead(msgspec.Struct, frozen=True):
+class PieceHeader(msgspec.Struct, frozen=True):
     """The metadata of one snapshot piece. Pieces are numbered from 1."""
 
     group: int
@@ -74,7 +74,7 @@ class PieceHead(msgspec.Struct, frozen=True):
     offset: int
 
 
-class Commit(msgspec.Struct, frozen=True):
+class SnapshotCommit(msgspec.Struct, frozen=True):
     """The request to install a snapshot after all of its `pieces` have been sent."""
 
     group: int
@@ -82,7 +82,7 @@ class Commit(msgspec.Struct, frozen=True):
     pieces: int
 
 
-class Committed(msgspec.Struct, frozen=True):
+class CommitReply(msgspec.Struct, frozen=True):
     """The reply to `SnapshotCommit`, with the index that the receiver has reached."""
 
     index: int
@@ -91,54 +91,58 @@ class Committed(msgspec.Struct, frozen=True):
 class SnapshotSender:
     """Runs the outgoing snapshot transfers of all groups, limited in concurrency and rate."""
 
-    def __init__(self, host: HostParts) -> None:
+    def __init__(self, host: RaftHostContext) -> None:
         self._host = host
         self._running: dict[tuple[int, int], asyncio.Task[None]] = {}
         self._slots: asyncio.Semaphore | None = None
         self._failures: dict[tuple[int, int], int] = {}
-        self._in_a_row: dict[tuple[int, int], int] = {}
+        self._consecutive_snapshots: dict[tuple[int, int], int] = {}
         """For each (group, member), how many snapshots the member has installed without catching up."""
         self._free_at = 0.0
         self._pins: dict[tuple[int, int], tuple[int, float]] = {}
 
-    def start(self, group: Group, node: int) -> None:
-        key = (group.id, node)
+    def start(self, group: Group, member_id: int) -> None:
+        key = (group.id, member_id)
         task = self._running.get(key)
         if task is None or task.done():
-            self._running[key] = self._host.spawn(self._run(group, node), f"snapshot-{group.id}-to-{node}")
+            self._running[key] = self._host.spawn(self._run(group, member_id), f"snapshot-{group.id}-to-{member_id}")
 
     def drop(self, group: int) -> None:
         for key, task in list(self._running.items()):
             if key[0] == group:
                 task.cancel()
 
-    async def _run(self, group: Group, node: int) -> None:
+    async def _run(self, group: Group, member_id: int) -> None:
         host = self._host
         reached = 0
         try:
-            if not await self._answers(group, node) or group.raft is None:
+            if not await self._wait_until_responsive(group, member_id) or group.raft is None:
                 return
-            again = (group.id, node) in self._failures
-            async with self._turn(group.raft.leadership.replication, node, again=again):
+            is_retry = (group.id, member_id) in self._failures
+            async with self._transfer_slot(group.raft.leadership.replication, member_id, is_retry=is_retry):
                 if group.raft is not None and group.leading:
-                    reached = await self._transfer(group, node)
+                    reached = await self._transfer(group, member_id)
             host.metrics.snapshots.labels("sent", "done").inc()
-            self._failures.pop((group.id, node), None)
+            self._failures.pop((group.id, member_id), None)
         except CurveError as error:
             host.metrics.snapshots.labels("sent", "failed").inc()
-            log.warning("failed to send a Raft snapshot; will retry", group=group.id, member=node, error=str(error))
-            failures = self._failures[(group.id, node)] = self._failures.get((group.id, node), 0) + 1
-            await asyncio.sleep(min(_RETRY_AFTER * 2 ** min(failures, 10), _RETRY_AT_MOST) * (0.5 + random.random()))
+            log.warning(
+                "failed to send a Raft snapshot; will retry", group=group.id, member=member_id, error=str(error)
+            )
+            failures = self._failures[(group.id, member_id)] = self._failures.get((group.id, member_id), 0) + 1
+            await asyncio.sleep(
+                min(_RETRY_DELAY_SECONDS * 2 ** min(failures, 10), _MAX_RETRY_DELAY_SECONDS) * (0.5 + random.random())
+            )
         finally:
-            self._running.pop((group.id, node), None)
+            self._running.pop((group.id, member_id), None)
             raft = group.raft
             if raft is not None:
-                raft.snapshot_done(node, reached, host.clock.monotonic())
-                host.engine.mark(group)
+                raft.snapshot_done(member_id, reached, host.clock.monotonic())
+                host.engine.mark_dirty(group)
                 host.schedule()
 
     @asynccontextmanager
-    async def _turn(self, replication: Replication, node: int, *, again: bool) -> AsyncIterator[None]:
+    async def _transfer_slot(self, replication: Replication, member_id: int, *, is_retry: bool) -> AsyncIterator[None]:
         """Hold one of the limited transfer slots.
 
         Time spent queueing does not count against a learner's progress timeout, because other transfers may take hours.
@@ -148,37 +152,37 @@ class SnapshotSender:
         if self._slots is None:
             self._slots = asyncio.Semaphore(self._host.config.snapshot_concurrency)
         since = self._host.clock.monotonic()
-        replication.queued.add(node)
+        replication.queued.add(member_id)
         try:
             await self._slots.acquire()
         finally:
-            replication.queued.discard(node)
+            replication.queued.discard(member_id)
         before = 0.0
-        if (progress := replication.progress.get(node)) is not None:
+        if (progress := replication.progress.get(member_id)) is not None:
             progress.advanced += self._host.clock.monotonic() - max(since, progress.advanced)
             before = progress.advanced
         try:
             yield
         except CurveError:
-            if again and progress is not None:
+            if is_retry and progress is not None:
                 progress.advanced = before
             raise
         finally:
             self._slots.release()
 
-    async def _answers(self, group: Group, node: int) -> bool:
+    async def _wait_until_responsive(self, group: Group, member_id: int) -> bool:
         """Wait until the member responds, so that transfers to a dead member do not occupy all slots.
 
         Returns False if it is no longer a member, or if this replica is no longer the leader.
         """
         timeout = self._host.config.raft.election_timeout
-        while group.raft is not None and (progress := group.raft.progress.get(node)) is not None:
+        while group.raft is not None and (progress := group.raft.progress.get(member_id)) is not None:
             if self._host.clock.monotonic() - progress.active < timeout:
                 return True
             await asyncio.sleep(timeout / 2)
         return False
 
-    async def _transfer(self, group: Group, node: int) -> int:
+    async def _transfer(self, group: Group, member_id: int) -> int:
         """Send one snapshot and return the index that the receiver has reached. Raises CurveError."""
         host = self._host
         while group.installing:
@@ -194,106 +198,116 @@ class SnapshotSender:
                     todo="The transfer is retried automatically",
                 )
             membership = raft.membership_at(source.index)
-            self._pin(group, node, source.index)
-            begin = Begin(
-                group.id, host.node_id, node, random.getrandbits(62), source.index, term, pack_membership(membership)
+            self._pin(group, member_id, source.index)
+            begin = SnapshotBegin(
+                group.id,
+                host.member_id,
+                member_id,
+                random.getrandbits(62),
+                source.index,
+                term,
+                pack_membership(membership),
             )
-            log.info("sending a snapshot", group=group.id, member=node, index=source.index)
-            if (haste := self._haste(group.id, node)) > 1:
+            log.info("sending a snapshot", group=group.id, member=member_id, index=source.index)
+            if (multiplier := self._rate_multiplier(group.id, member_id)) > 1:
                 log.warning(
                     "writes are outpacing Raft snapshots; sending this one faster than the configured rate limit",
                     group=group.id,
-                    times=haste,
+                    times=multiplier,
                 )
-            reply = await self._begin(begin, node)
+            reply = await self._begin(begin, member_id)
             if not reply.needed:
                 # The receiver's disk may still be writing the entries, so do not offer the snapshot again immediately.
-                await asyncio.sleep(_RETRY_AFTER)
+                await asyncio.sleep(_RETRY_DELAY_SECONDS)
                 return reply.commit
             if reply.held:
-                source.leave_out(reply.held)
+                source.exclude_existing(reply.held)
             number = 0
             async for piece in source.pieces():
-                for part in _bounded(piece, host.config.snapshot_piece):
+                for part in _split_piece(piece, host.config.snapshot_piece):
                     number += 1
-                    await self._piece(group, begin, reply.held, node, number, part)
-            commit = Commit(group.id, begin.id, number)
+                    await self._piece(group, begin, reply.held, member_id, number, part)
+            commit = SnapshotCommit(group.id, begin.id, number)
             done = await self._call(
-                begin, node, MessageType.SNAPSHOT_COMMIT, msgspec.msgpack.encode(commit), patience=_COMMIT_TIMEOUT
+                begin, member_id, MessageType.SNAPSHOT_COMMIT, msgspec.msgpack.encode(commit), timeout=_COMMIT_TIMEOUT
             )
-            log.info("snapshot sent", group=group.id, member=node, index=source.index, pieces=number)
-            self._in_a_row[group.id, node] = self._in_a_row.get((group.id, node), 0) + 1
-            return msgspec.msgpack.decode(done.meta, type=Committed).index
+            log.info("snapshot sent", group=group.id, member=member_id, index=source.index, pieces=number)
+            self._consecutive_snapshots[group.id, member_id] = (
+                self._consecutive_snapshots.get((group.id, member_id), 0) + 1
+            )
+            return msgspec.msgpack.decode(done.meta, type=CommitReply).index
         finally:
             source.close()
 
-    async def _begin(self, begin: Begin, node: int) -> BeginReply:
-        reply = await self._call(None, node, MessageType.SNAPSHOT_BEGIN, msgspec.msgpack.encode(begin))
+    async def _begin(self, begin: SnapshotBegin, member_id: int) -> BeginReply:
+        reply = await self._call(None, member_id, MessageType.SNAPSHOT_BEGIN, msgspec.msgpack.encode(begin))
         return msgspec.msgpack.decode(reply.meta, type=BeginReply)
 
-    async def _piece(self, group: Group, begin: Begin, held: bytes, node: int, number: int, piece: Piece) -> None:
+    async def _piece(
+        self, group: Group, begin: SnapshotBegin, held: bytes, member_id: int, number: int, piece: SnapshotPiece
+    ) -> None:
         host = self._host
         size = len(piece.data)
-        await self._throttle(size / self._haste(group.id, node))
-        head = msgspec.msgpack.encode(PieceHead(begin.group, begin.id, number, piece.name, piece.offset))
-        await self._call(begin, node, MessageType.SNAPSHOT_PIECE, head, piece.data, held)
+        await self._throttle(size / self._rate_multiplier(group.id, member_id))
+        head = msgspec.msgpack.encode(PieceHeader(begin.group, begin.id, number, piece.name, piece.offset))
+        await self._call(begin, member_id, MessageType.SNAPSHOT_PIECE, head, piece.data, held)
         host.metrics.snapshot_bytes.labels("sent").inc(size)
         raft = group.raft
         if raft is None or not group.leading:
             raise Aborted("leadership was lost", where=f"group {group.id}")
-        raft.snapshot_progress(node, host.clock.monotonic())
+        raft.snapshot_progress(member_id, host.clock.monotonic())
 
     async def _call(
         self,
-        begin: Begin | None,
-        node: int,
+        begin: SnapshotBegin | None,
+        member_id: int,
         kind: MessageType,
         meta: bytes,
         payload: Buffer = b"",
         held: bytes = b"",
-        patience: float = 0.0,
+        timeout: float = 0.0,
     ) -> Any:
         """Send a request, retrying across reconnects. Pieces and commits are idempotent.
 
         For a piece, `held` is the receiver's `SnapshotSink.held` from which the piece was computed.
         """
         host = self._host
-        deadline = host.clock.monotonic() + (patience or host.config.snapshot_timeout)
+        deadline = host.clock.monotonic() + (timeout or host.config.snapshot_timeout)
         while True:
             remaining = deadline - host.clock.monotonic()
-            channel = host.channel(node)
+            channel = host.channel(member_id)
             try:
                 if channel is None:
-                    raise Unavailable(f"the address of member {node} is not known")
+                    raise Unavailable(f"the address of member {member_id} is not known")
                 return await channel.call(kind, meta, payload, timeout=max(remaining, 0.1))
             except CurveError as error:
-                if not error.retryable or remaining < 2 * _RETRY_AFTER:
+                if not error.retryable or remaining < 2 * _RETRY_DELAY_SECONDS:
                     raise
-            await asyncio.sleep(_RETRY_AFTER)
+            await asyncio.sleep(_RETRY_DELAY_SECONDS)
             if begin is not None:
                 # The receiver may have restarted, in which case it no longer knows this transfer.
-                reply = await self._begin_again(begin, node)
+                reply = await self._try_resume(begin, member_id)
                 if kind == MessageType.SNAPSHOT_COMMIT:
                     continue
                 while reply is None:
                     if host.clock.monotonic() > deadline:
-                        raise Unavailable("the receiver of the snapshot is not responding", where=f"member {node}")
-                    await asyncio.sleep(_RETRY_AFTER)
-                    reply = await self._begin_again(begin, node)
+                        raise Unavailable("the receiver of the snapshot is not responding", where=f"member {member_id}")
+                    await asyncio.sleep(_RETRY_DELAY_SECONDS)
+                    reply = await self._try_resume(begin, member_id)
                 if not reply.needed:
-                    raise Aborted("the receiver no longer needs this snapshot", where=f"member {node}")
+                    raise Aborted("the receiver no longer needs this snapshot", where=f"member {member_id}")
                 # The receiver's data has changed. It would accept the first piece, but keep chunks that are now stale
                 # or deleted.
                 if reply.held != held:
                     raise Aborted(
                         "the receiver has restarted",
-                        where=f"member {node}",
+                        where=f"member {member_id}",
                         todo="The transfer is retried automatically",
                     )
 
-    async def _begin_again(self, begin: Begin, node: int) -> BeginReply | None:
+    async def _try_resume(self, begin: SnapshotBegin, member_id: int) -> BeginReply | None:
         """Send the begin request again and return the reply, or None after a retryable error."""
-        channel = self._host.channel(node)
+        channel = self._host.channel(member_id)
         if channel is None:
             return None
         try:
@@ -304,9 +318,9 @@ class SnapshotSender:
             return None
         return msgspec.msgpack.decode(reply.meta, type=BeginReply)
 
-    def _haste(self, group: int, node: int) -> int:
+    def _rate_multiplier(self, group: int, member_id: int) -> int:
         """Return the factor by which the current snapshot for this member may exceed the rate limit."""
-        return 1 << min(max(self._in_a_row.get((group, node), 0) - 1, 0), _DOUBLINGS)
+        return 1 << min(max(self._consecutive_snapshots.get((group, member_id), 0) - 1, 0), _MAX_RATE_DOUBLINGS)
 
     async def _throttle(self, size: float) -> None:
         """Wait until `size` bytes may be sent under the rate limit that all transfers share."""
@@ -319,43 +333,44 @@ class SnapshotSender:
 
     # --- pinning entries ------------------------------------------------------------------------------------------
 
-    def _pin(self, group: Group, node: int, index: int) -> None:
-        self._pins[(group.id, node)] = (index, self._host.clock.monotonic() + _KEEP_FOR)
+    def _pin(self, group: Group, member_id: int, index: int) -> None:
+        self._pins[(group.id, member_id)] = (index, self._host.clock.monotonic() + _PIN_SECONDS)
         self._apply_pins(group.id)
 
     def unpin(self, now: float) -> None:
         """Stop keeping entries for receivers that have caught up, have left the group, or are taking too long."""
         if not self._pins:
             return
-        for (number, node), (index, until) in list(self._pins.items()):
-            if (number, node) in self._running:
-                self._pins[(number, node)] = (index, now + _KEEP_FOR)
+        for (group_id, member_id), (index, until) in list(self._pins.items()):
+            if (group_id, member_id) in self._running:
+                self._pins[(group_id, member_id)] = (index, now + _PIN_SECONDS)
                 continue
-            group = self._host.engine.groups.get(number)
+            group = self._host.engine.groups.get(group_id)
             raft = group.raft if group is not None else None
-            progress = raft.progress.get(node) if raft is not None else None
+            progress = raft.progress.get(member_id) if raft is not None else None
             caught_up = progress is not None and raft is not None and progress.match + 1 >= raft.log.last
             if progress is None or caught_up or now > until:
-                del self._pins[(number, node)]
-                self._in_a_row.pop((number, node), None)
-                self._apply_pins(number)
+                del self._pins[(group_id, member_id)]
+                self._consecutive_snapshots.pop((group_id, member_id), None)
+                self._apply_pins(group_id)
 
-    def _apply_pins(self, number: int) -> None:
+    def _apply_pins(self, group_id: int) -> None:
         """Pin the group's log at the oldest snapshot index that is still in the log.
 
         A pin that was dropped for lack of space is not restored: its first entries are gone, so the rest is useless.
         """
-        group = self._host.engine.groups.get(number)
+        group = self._host.engine.groups.get(group_id)
         if group is not None:
             base = group.log.base_index
-            pins = [index for (pinned, _), (index, _) in self._pins.items() if pinned == number and index >= base]
+            pins = [index for (pinned, _), (index, _) in self._pins.items() if pinned == group_id and index >= base]
             group.log.pinned = min(pins) if pins else None
 
 
-def _bounded(piece: Piece, limit: int) -> list[Piece]:
+def _split_piece(piece: SnapshotPiece, limit: int) -> list[SnapshotPiece]:
     if len(piece.data) <= limit:
         return [piece]
     view = memoryview(piece.data)
     return [
-        Piece(piece.name, piece.offset + start, view[start : start + limit]) for start in range(0, len(view), limit)
+        SnapshotPiece(piece.name, piece.offset + start, view[start : start + limit])
+        for start in range(0, len(view), limit)
     ]

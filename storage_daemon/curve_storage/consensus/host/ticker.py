@@ -23,13 +23,13 @@ class Ticker:
     """
 
     def __init__(
-        self, clock: Clock, shortest: float, due: Callable[[float], float], look: Callable[[float], None]
+        self, clock: Clock, min_interval: float, due: Callable[[float], float], on_tick: Callable[[float], None]
     ) -> None:
-        self.at = _NEVER
+        self.next_tick_at = _NEVER
         self._clock = clock
-        self._shortest = shortest
+        self._min_interval = min_interval
         self._due = due
-        self._look = look
+        self._on_tick = on_tick
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = False
 
@@ -43,16 +43,16 @@ class Ticker:
         if self._timer is not None:
             self._timer.cancel()
 
-    def set(self, now: float) -> None:
+    def reschedule(self, now: float) -> None:
         """Set the timer earlier if the next deadline requires it. The timer is never postponed."""
-        at = max(now + self._shortest, self._due(now) + _TIMER_ERROR)
-        if at < self.at and not self._stopped:
-            self.at = at
+        at = max(now + self._min_interval, self._due(now) + _TIMER_ERROR)
+        if at < self.next_tick_at and not self._stopped:
+            self.next_tick_at = at
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = self._loop.call_later(at - now, self._fire)
 
-    def look(self) -> None:
+    def tick_now(self) -> None:
         """Run a tick immediately instead of waiting for the timer."""
         if self._timer is not None:
             self._timer.cancel()
@@ -63,9 +63,9 @@ class Ticker:
             return
         now = self._clock.monotonic()
         # This prevents `reschedule` from arming the timer until the tick has determined what is due next.
-        self.at = now
+        self.next_tick_at = now
         try:
-            self._look(now)
+            self._on_tick(now)
         finally:
-            self.at = _NEVER
-            self.set(now)
+            self.next_tick_at = _NEVER
+            self.reschedule(now)

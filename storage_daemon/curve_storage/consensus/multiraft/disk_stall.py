@@ -12,28 +12,28 @@ from typing import Final
 
 from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.multiraft.group import Group
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.telemetry import logs
 
-_SLOW: Final = 0.5
+_SLOW_WRITE_TIMEOUTS: Final = 0.5
 """A WAL write that takes longer than this many election timeouts restarts the probation period."""
-_PROBATION: Final = 5.0
+_PROBATION_TIMEOUTS: Final = 5.0
 """Election timeouts without a slow write after which the disk counts as healthy again."""
 
 log: Final = logs.get("consensus.disk")
 
 
-class Stall:
+class DiskStall:
     """Tracks whether the shared disk is stalled, and propagates that to all Raft cores."""
 
     def __init__(self, config: RaftConfig) -> None:
         self.hangs = False
-        self.writing: Batch | None = None
+        self.writing: WalBatch | None = None
         """The WAL batch that is being written, if any."""
-        self._slow = _SLOW * config.election_timeout
-        self._probation = _PROBATION * config.election_timeout
+        self._slow = _SLOW_WRITE_TIMEOUTS * config.election_timeout
+        self._probation = _PROBATION_TIMEOUTS * config.election_timeout
         self._slow_at = 0.0
-        self._seen: Batch | None = None
+        self._seen: WalBatch | None = None
         self._since = 0.0
 
     def begin(self, groups: Collection[Group], now: float) -> float:
@@ -44,7 +44,7 @@ class Stall:
             "the local disk is much slower than those of the other Raft members; giving up leaderships",
             hint="Check for a hung or failing disk: see dmesg and the metric curve_raft_log_sync_seconds",
         )
-        self._tell(groups, now)
+        self._notify_groups(groups, now)
         return now
 
     def watch(self, groups: Collection[Group], now: float) -> None:
@@ -56,9 +56,9 @@ class Stall:
         if now - self._slow_at > self._probation:
             self.hangs = False
             log.info("the local disk has recovered; replicas on it may become Raft leaders again")
-            self._tell(groups, now)
+            self._notify_groups(groups, now)
 
-    def _tell(self, groups: Collection[Group], now: float) -> None:
+    def _notify_groups(self, groups: Collection[Group], now: float) -> None:
         for group in groups:
             if group.raft is not None:
-                group.raft.disk_state(self.hangs, now)
+                group.raft.set_disk_stalled(self.hangs, now)

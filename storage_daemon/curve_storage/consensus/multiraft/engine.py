@@ -16,40 +16,42 @@ from typing import Any, Final
 
 from curve_storage.consensus.api import Buffer, GroupStatus, Membership, Role, StateMachine
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import COMMAND, Entry, check_known
-from curve_storage.consensus.multiraft.disk_stall import Stall
-from curve_storage.consensus.multiraft.group import Group, Waiter
-from curve_storage.consensus.multiraft.version_halt import Halt, Sealed
+from curve_storage.consensus.entry import COMMAND, LogEntry, check_known
+from curve_storage.consensus.multiraft.disk_stall import DiskStall
+from curve_storage.consensus.multiraft.group import EngineListener, Group
+from curve_storage.consensus.multiraft.version_halt import UnreadableStateMachine, VersionHalt
 from curve_storage.consensus.raft.core import Raft
-from curve_storage.consensus.raft.messages import APPEND, HIBERNATE, Message, Restored, RoleChange
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.raft.messages import APPEND, HIBERNATE, Message, RestoredState, RoleChange
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import DiskFile
 from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import Aborted, AlreadyExists, Corruption, CurveError, NewerVersion, NotFound, NotLeader
 
-_NOTHING: Final = memoryview(b"")
+_EMPTY_PAYLOAD: Final = memoryview(b"")
 _NEVER_TICKED: Final = float("-inf")
-_LOOK_AGAIN: Final = 3600.0
+_MAX_TICK_INTERVAL_SECONDS: Final = 3600.0
 """Seconds until the next scan of all groups if none of them has an earlier deadline."""
-_ENTRIES: Final = (APPEND, HIBERNATE)
+_LOG_CHANGING_KINDS: Final = (APPEND, HIBERNATE)
 
 
-class Engine:
+class MultiRaftEngine:
     """Connects the Raft cores of one process to the shared WAL and to their state machines."""
 
-    def __init__(self, node: int, log: SharedLog, config: RaftConfig, rng: random.Random, waiter: Waiter) -> None:
-        self.node = node
+    def __init__(
+        self, member_id: int, log: SharedLog, config: RaftConfig, rng: random.Random, listener: EngineListener
+    ) -> None:
+        self.member_id = member_id
         self.log = log
         self.groups: dict[int, Group] = {}
         self.outgoing: dict[int, list[Message]] = {}
         """Messages to be sent, by destination member. The caller takes them after `flush`."""
         self._config = config
         self._rng = rng
-        self._waiter = waiter
+        self._listener = listener
         self._dirty: list[Group] = []
         self._ticked = _NEVER_TICKED
-        self._stall = Stall(config)
+        self._stall = DiskStall(config)
         self.due = 0.0
         """The earliest timer deadline of any group. `tick` has nothing to do before this time."""
         self.touched: set[int] = set()
@@ -69,15 +71,15 @@ class Engine:
             NotFound: The WAL does not have the group and no membership was given.
         """
         if group in self.groups:
-            raise AlreadyExists(f"Raft group {group} is already running", where=f"member {self.node}")
+            raise AlreadyExists(f"Raft group {group} is already running", where=f"member {self.member_id}")
         log = self.log.groups.get(group)
-        halt = machine.halt(log, now) if log is not None and isinstance(machine, Sealed) else None
+        halt = machine.halt(log, now) if log is not None and isinstance(machine, UnreadableStateMachine) else None
         durable = machine.durable_index()
         if log is None:
             if membership is None:
                 raise NotFound(
                     f"cannot start Raft group {group}: the write-ahead log has no record of it",
-                    where=f"member {self.node}",
+                    where=f"member {self.member_id}",
                     todo="Pass a membership to create the group",
                 )
             log = self.log.create_group(group, membership)
@@ -88,7 +90,7 @@ class Engine:
                     f"the state machine is at index {durable}, but the write-ahead log has no record of the group"
                 )
         else:
-            restored = self._settle_restore(log, durable) or log.restored(durable)
+            restored = self._finish_interrupted_install(log, durable) or log.restored(durable)
             if not log.corrupt:
                 if durable < restored.base_index:
                     log.corrupt = f"entries {durable + 1}…{restored.base_index} are no longer in the log"
@@ -97,18 +99,18 @@ class Engine:
             log.released = durable
         raft = None
         if not log.corrupt:
-            raft = Raft(self.node, group, self._config, self._rng, log, restored, now)
-        found = self.groups[group] = Group(
+            raft = Raft(self.member_id, group, self._config, self._rng, log, restored, now)
+        replica = self.groups[group] = Group(
             group, machine, log, raft, restored.configs[-1][1] if restored.configs else Membership(voters=())
         )
-        found.checkpointed_at = now
-        found.halt = halt
+        replica.checkpointed_at = now
+        replica.halt = halt
         if raft is not None:
             raft.output.hold_apply = halt is not None
-        self.mark(found)
-        return found
+        self.mark_dirty(replica)
+        return replica
 
-    def _settle_restore(self, log: GroupLog, durable: int) -> Restored | None:
+    def _finish_interrupted_install(self, log: GroupLog, durable: int) -> RestoredState | None:
         """Finish a snapshot installation that a crash interrupted, unless it has been abandoned since."""
         if log.pending is not None and durable >= log.pending[0] and not log.corrupt:
             index, term, membership = log.pending
@@ -119,33 +121,33 @@ class Engine:
 
     def remove_group(self, group: int, done: Callable[[], None]) -> None:
         """Stop the group, fail its pending requests, and call `done` when its removal is durable."""
-        found = self.groups.pop(group, None)
-        if found is not None:
-            self._abort(found, "the replica was removed from this server")
+        replica = self.groups.pop(group, None)
+        if replica is not None:
+            self._abort(replica, "the replica was removed from this server")
         self.log.remove_group(group, done)
 
     def group(self, group: int) -> Group:
-        found = self.groups.get(group)
-        if found is None:
+        replica = self.groups.get(group)
+        if replica is None:
             raise NotFound(
                 f"this server has no replica of Raft group {group}",
-                where=f"member {self.node}",
+                where=f"member {self.member_id}",
                 todo="Fetch the current members from the MDS",
             )
-        return found
+        return replica
 
     def raft_of(self, group: int) -> Raft:
         """Return the group's Raft core. Raises NotFound if the group is absent, or Corruption if it is damaged."""
-        found = self.group(group)
-        if found.raft is None:
+        replica = self.group(group)
+        if replica.raft is None:
             raise Corruption(
-                f"the replica of Raft group {group} is damaged: {found.log.corrupt}",
-                where=f"member {self.node}",
+                f"the replica of Raft group {group} is damaged: {replica.log.corrupt}",
+                where=f"member {self.member_id}",
                 todo="The replica must be rebuilt from its peers",
             )
-        return found.raft
+        return replica.raft
 
-    def condemn(self, group: Group, error: CurveError) -> None:
+    def mark_corrupt(self, group: Group, error: CurveError) -> None:
         """Take a replica whose log or state is damaged out of its group, and fail its pending requests."""
         group.log.corrupt = group.log.corrupt or error.what
         group.raft = None
@@ -157,7 +159,7 @@ class Engine:
 
     def _halt(self, group: Group, index: int, error: NewerVersion, now: float) -> None:
         """Stop applying at entry `index`, which needs a newer version (see `VersionHalt`)."""
-        group.halt = Halt(index, f"log entry {index}: {error.what}", now)
+        group.halt = VersionHalt(index, f"log entry {index}: {error.what}", now)
         if group.raft is not None:
             group.raft.output.hold_apply = True
         self.touched.add(group.id)
@@ -165,7 +167,7 @@ class Engine:
 
     # --- inputs ----------------------------------------------------------------------------------------------------
 
-    def mark(self, group: Group) -> None:
+    def mark_dirty(self, group: Group) -> None:
         """Queue the group for the next `flush`, because its Raft core may have output."""
         if not group.dirty:
             group.dirty = True
@@ -179,7 +181,7 @@ class Engine:
             self._stall.watch(self.groups.values(), now)
         if now < self.due and not paused:
             return
-        due, hangs = now + _LOOK_AGAIN, False
+        due, hangs = now + _MAX_TICK_INTERVAL_SECONDS, False
         for group in self.groups.values():
             raft = group.raft
             if raft is None:
@@ -188,9 +190,9 @@ class Engine:
             if now >= (raft.deadline if halt is None else halt.deadline(raft)) or paused:
                 raft.last_tick = max(raft.last_tick, before)
                 if raft.tick(now):
-                    self.mark(group)
+                    self.mark_dirty(group)
                 if halt is not None:
-                    halt.pass_on(raft, now)
+                    halt.transfer_leadership(raft, now)
             due = min(due, raft.deadline if halt is None else halt.deadline(raft))
             hangs = hangs or raft.disk_hangs
         self.due = self._stall.begin(self.groups.values(), now) if hangs and not self._stall.hangs else due
@@ -201,7 +203,9 @@ class Engine:
         if group is None or group.raft is None:
             return
         halt = group.halt
-        if (group.installing or (halt is not None and halt.takes_no_more(self.log))) and message.kind in _ENTRIES:
+        if (
+            group.installing or (halt is not None and halt.should_refuse_entries(self.log))
+        ) and message.kind in _LOG_CHANGING_KINDS:
             return
         group.raft.step(message, now)
         if not group.dirty:
@@ -231,53 +235,53 @@ class Engine:
 
         Raises NotFound, Corruption or NotLeader.
         """
-        raft, found = self.raft_of(group), self.groups[group]
-        if found.halt is not None:
-            raise NotLeader(found.halt.why, where=f"group {group}", todo="Send the request to another replica")
-        number = raft.read(now)
-        found.reads[number] = token
-        self.mark(found)
+        raft, replica = self.raft_of(group), self.groups[group]
+        if replica.halt is not None:
+            raise NotLeader(replica.halt.reason, where=f"group {group}", todo="Send the request to another replica")
+        read_id = raft.read(now)
+        replica.reads[read_id] = token
+        self.mark_dirty(replica)
 
     def set_apply_paused(self, group: int, paused: bool) -> None:
         """Pause or resume applying the group's committed entries. A removed or damaged replica is ignored."""
-        found = self.groups.get(group)
-        if found is not None and found.raft is not None:
-            found.raft.output.paused = paused
-            self.mark(found)
+        replica = self.groups.get(group)
+        if replica is not None and replica.raft is not None:
+            replica.raft.output.paused = paused
+            self.mark_dirty(replica)
 
     # --- peers -----------------------------------------------------------------------------------------------------
 
-    def peer_restarted(self, node: int, now: float) -> None:
+    def peer_restarted(self, member_id: int, now: float) -> None:
         """Handle a peer's restart: its old process is certainly gone, along with its leases and volatile state."""
         for group in self.groups.values():
             raft = group.raft
-            if raft is None or node not in raft.log.membership.members:
+            if raft is None or member_id not in raft.log.membership.members:
                 continue
             raft.wake(now)
-            if raft.leader == node:
+            if raft.leader == member_id:
                 raft.leader_lost(now, dead=True)
-            self.mark(group)
+            self.mark_dirty(group)
 
-    def peer_silent(self, node: int, heard: float, now: float) -> None:
+    def peer_timed_out(self, member_id: int, last_seen: float, now: float) -> None:
         """Wake the hibernating groups whose leader's process has sent nothing since `last_seen`."""
         for group in self.groups.values():
             raft = group.raft
-            if raft is not None and raft.hibernating and raft.leader == node:
-                raft.wake(now, heard)
-                self.mark(group)
+            if raft is not None and raft.hibernating and raft.leader == member_id:
+                raft.wake(now, last_seen)
+                self.mark_dirty(group)
 
-    def peer_suspected(self, node: int, heard: float, now: float) -> None:
+    def peer_suspected(self, member_id: int, last_seen: float, now: float) -> None:
         """Make the groups led by a disconnected peer hold elections sooner, though never within a lease."""
         for group in self.groups.values():
             raft = group.raft
-            if raft is not None and raft.leader == node:
-                raft.wake(now, heard)
+            if raft is not None and raft.leader == member_id:
+                raft.wake(now, last_seen)
                 raft.leader_lost(now, dead=False)
-                self.mark(group)
+                self.mark_dirty(group)
 
     # --- output ----------------------------------------------------------------------------------------------------
 
-    def flush(self, now: float, departure: Callable[[], None] | None = None) -> bool:
+    def flush(self, now: float, dispatch: Callable[[], None] | None = None) -> bool:
         """Process dirty groups until further progress depends on the disk or the network.
 
         Args:
@@ -293,7 +297,7 @@ class Engine:
         while self._dirty:
             rounds += 1
             dirty, self._dirty = self._dirty, []
-            committed: list[tuple[Group, Raft, list[Entry]]] = []
+            committed: list[tuple[Group, Raft, list[LogEntry]]] = []
             for group in dirty:
                 group.dirty = False
                 self.touched.add(group.id)
@@ -304,42 +308,42 @@ class Engine:
                     if entries := self._collect(group, raft, now):
                         committed.append((group, raft, entries))
                 except Corruption as error:
-                    self.condemn(group, error)
+                    self.mark_corrupt(group, error)
                 if raft.deadline < self.due:
                     self.due = raft.deadline
-            if committed and departure is not None:
-                departure()
+            if committed and dispatch is not None:
+                dispatch()
             for group, raft, entries in committed:
                 if group.raft is raft and self.groups.get(group.id) is group:
                     try:
                         self._apply(group, entries, now)
                     except Corruption as error:
-                        self.condemn(group, error)
+                        self.mark_corrupt(group, error)
             # Deferred work runs only now, after all results have been sent, because no client is waiting for it.
             for group, raft, entries in committed:
                 if self.groups.get(group.id) is not group:
                     continue
                 try:
-                    group.machine.settle()
+                    group.machine.flush_applied()
                     if group.raft is not raft:
                         continue
                     raft.applied_to(entries[-1].index if group.halt is None else group.halt.index - 1)
                 except Corruption as error:
-                    self.condemn(group, error)
+                    self.mark_corrupt(group, error)
                     continue
                 if rounds >= 2 and raft.log.applicable:
                     # Defer the rest, so that other groups and other work on the event loop are not starved.
                     later.append(group)
                 else:
-                    self.mark(group)
+                    self.mark_dirty(group)
         for group in later:
-            self.mark(group)
+            self.mark_dirty(group)
         return not later
 
-    def _collect(self, group: Group, raft: Raft, now: float) -> list[Entry]:
+    def _collect(self, group: Group, raft: Raft, now: float) -> list[LogEntry]:
         """Dispatch the core's output, and return the committed entries to apply before polling it again."""
         if group.queue:
-            self._feed(group, raft, now)
+            self._propose_queued(group, raft, now)
         while (ready := raft.ready()) is not None:
             for message in ready.messages:
                 peer = self.outgoing.get(message.dst)
@@ -350,25 +354,25 @@ class Engine:
             if ready.entries or ready.hard_state is not None:
                 self.log.save(group.log, ready.hard_state, ready.entries, (group, ready.number))
             if ready.role is not None:
-                self._role(group, ready.role)
+                self._on_role_change(group, ready.role)
             if ready.membership is not None:
                 group.membership = ready.membership
                 group.machine.on_membership(ready.membership)
-                self._waiter.members_changed(group)
+                self._listener.members_changed(group)
             for number in ready.reads:
-                self._waiter.done(group.reads.pop(number), None)
+                self._listener.done(group.reads.pop(number), None)
             for number in ready.failed_reads:
-                self._waiter.failed(
+                self._listener.failed(
                     group.reads.pop(number),
                     Aborted("the read was aborted because the Raft leader changed", where=f"group {group.id}"),
                 )
             for need in ready.snapshots:
-                self._waiter.snapshot_needed(group, need.node)
+                self._listener.snapshot_needed(group, need.member_id)
             if ready.committed:
                 return ready.committed
         return []
 
-    def _feed(self, group: Group, raft: Raft, now: float) -> None:
+    def _propose_queued(self, group: Group, raft: Raft, now: float) -> None:
         """Pass the group's queued proposals to its Raft core, or fail them if it no longer accepts proposals."""
         queue, group.queue = group.queue, []
         try:
@@ -376,7 +380,7 @@ class Engine:
         except NotLeader as error:
             for header, payload, token in queue:
                 self._uncount(header, payload)
-                self._waiter.failed(
+                self._listener.failed(
                     token,
                     NotLeader(
                         error.what, leader=error.leader, where=error.where, todo="Send the request to the leader"
@@ -393,7 +397,7 @@ class Engine:
         self.queued_requests -= 1
         self.queued_bytes -= len(header) + len(payload)
 
-    def _apply(self, group: Group, entries: list[Entry], now: float) -> None:
+    def _apply(self, group: Group, entries: list[LogEntry], now: float) -> None:
         apply = group.machine.apply
         pending = group.pending
         for entry in entries:
@@ -406,7 +410,7 @@ class Engine:
                     check_known(entry.kind, entry.header)
                     # The entry has no effect, but the state machine's durable index must advance past it. Otherwise its
                     # WAL segment could never be reclaimed.
-                    apply(entry.index, entry.term, b"", _NOTHING)
+                    apply(entry.index, entry.term, b"", _EMPTY_PAYLOAD)
             except NewerVersion as error:
                 self._halt(group, entry.index, error, now)
                 return
@@ -414,11 +418,11 @@ class Engine:
                 index, term, token = pending.popleft()
                 if index == entry.index and term == entry.term:
                     if isinstance(result, CurveError):
-                        self._waiter.failed(token, result)
+                        self._listener.failed(token, result)
                     else:
-                        self._waiter.done(token, result)
+                        self._listener.done(token, result)
                 else:
-                    self._waiter.failed(
+                    self._listener.failed(
                         token,
                         Aborted(
                             "the command was overwritten by an entry of a newer Raft leader", where=f"group {group.id}"
@@ -426,7 +430,7 @@ class Engine:
                     )
         self.applied_entries += len(entries)
 
-    def _role(self, group: Group, change: RoleChange) -> None:
+    def _on_role_change(self, group: Group, change: RoleChange) -> None:
         leads = change.term if change.role is Role.LEADER else 0
         if group.leading and leads != group.leading:
             self._abort(group, "leadership was lost, so it is unknown whether the request took effect")
@@ -445,31 +449,31 @@ class Engine:
             group.queue.clear()
             group.reads.clear()
             for token in tokens:
-                self._waiter.failed(token, type(error)(error.what, where=error.where, todo=error.todo))
+                self._listener.failed(token, type(error)(error.what, where=error.where, todo=error.todo))
 
-    def _abort(self, group: Group, why: str) -> None:
+    def _abort(self, group: Group, reason: str) -> None:
         """Fail the group's pending requests: with Aborted if they may have taken effect, otherwise with NotLeader."""
         where = f"group {group.id}"
         pending, group.pending = group.pending, deque()
         for _, _, token in pending:
-            self._waiter.failed(token, Aborted(why, where=where, todo="Retry the request"))
+            self._listener.failed(token, Aborted(reason, where=where, todo="Retry the request"))
         queue, group.queue = group.queue, []
         for header, payload, token in queue:
             self._uncount(header, payload)
-            self._waiter.failed(token, NotLeader(why, where=where, todo="Send the request to the leader"))
+            self._listener.failed(token, NotLeader(reason, where=where, todo="Send the request to the leader"))
         reads, group.reads = group.reads, {}
         if group.raft is not None and self.groups.get(group.id) is group:
             # The Raft core is still running and will report these reads as failed.
             group.reads = reads
             return
         for token in reads.values():
-            self._waiter.failed(token, Aborted(why, where=where, todo="Retry the request"))
+            self._listener.failed(token, Aborted(reason, where=where, todo="Retry the request"))
 
-    def take_batch(self) -> Batch | None:
+    def take_batch(self) -> WalBatch | None:
         self._stall.writing = batch = self.log.take_batch()
         return batch
 
-    def batch_done(self, batch: Batch) -> None:
+    def batch_done(self, batch: WalBatch) -> None:
         """Report that a WAL batch is durable. Each of its tokens is either (group, Ready number) or a callback."""
         self._stall.writing = None
         self.log.finish(batch)
@@ -499,7 +503,7 @@ class Engine:
         """
         raft = group.raft
         # If this member is a leader, it leads an earlier term and will soon learn of the new one.
-        if raft is None or group.installing or raft.role is Role.LEADER or not raft.lacks(index, term):
+        if raft is None or group.installing or raft.role is Role.LEADER or not raft.needs_snapshot(index, term):
             return False
         group.installing = raft.output.hold_apply = True
         self.log.begin_restore(group.log, index, term, membership, done)
@@ -517,7 +521,7 @@ class Engine:
                 group.halt = None
                 group.raft.output.hold_apply = False
                 group.raft.restore(index, term, membership, now)
-                self.mark(group)
+                self.mark_dirty(group)
             done()
 
         self.log.restore(group.log, index, term, membership, durable)
@@ -526,17 +530,17 @@ class Engine:
         group.installing = False
         if group.raft is not None:
             group.raft.output.hold_apply = group.halt is not None
-            self.mark(group)
+            self.mark_dirty(group)
 
     def checkpointed(self, group: Group, index: int) -> None:
         """Record that a checkpoint covers the entries up to `index`, so that the WAL may discard them."""
         group.log.released = max(group.log.released, index)
 
-    def collect(self) -> list[DiskFile]:
+    def reclaim_segments(self) -> list[DiskFile]:
         """Drop old WAL segments that no local group needs, and return their files for recycling."""
-        files, bases = self.log.collect(self.log.kept)
-        for number, base in bases.items():
-            group = self.groups.get(number)
+        files, bases = self.log.reclaim_segments(self.log.retained_segments)
+        for group_id, base in bases.items():
+            group = self.groups.get(group_id)
             if group is not None and group.raft is not None:
                 group.raft.compact(base)
         return files
@@ -552,11 +556,11 @@ class Engine:
             )  # fmt: skip
         match = {}
         if raft.role is Role.LEADER:
-            match = {node: progress.match for node, progress in raft.leadership.replication.progress.items()}
-            match[self.node] = raft.log.persisted
+            match = {member_id: progress.match for member_id, progress in raft.leadership.replication.progress.items()}
+            match[self.member_id] = raft.log.persisted
         log, change = raft.log, raft.leadership.change
         return GroupStatus(
             group.id, raft.role, raft.term, raft.leader, log.commit, log.applied, log.base + 1, log.last,
             log.membership, match, change.state, change.error, False, raft.hibernating,
-            group.halt.why if group.halt is not None else "", group.halt.since if group.halt is not None else 0.0,
+            group.halt.reason if group.halt is not None else "", group.halt.since if group.halt is not None else 0.0,
         )  # fmt: skip

@@ -6,7 +6,7 @@ from collections import deque
 from typing import Any, Protocol
 
 from curve_storage.consensus.api import Buffer, Membership, StateMachine
-from curve_storage.consensus.multiraft.version_halt import Halt
+from curve_storage.consensus.multiraft.version_halt import VersionHalt
 from curve_storage.consensus.raft.core import Raft
 from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.errors import CurveError
@@ -53,7 +53,7 @@ class Group:
         self.leading = 0
         """The term in which this member is the leader, or 0 if it is not the leader."""
         self.dirty = False
-        self.halt: Halt | None = None
+        self.halt: VersionHalt | None = None
         """Set if the replica has stopped at an entry that needs a newer version."""
         self.installing = False
         self.applied_bytes = 0
@@ -63,13 +63,13 @@ class Group:
         """Bytes of unfinished proposals. They keep WAL segments in use unless they are small enough to be relocated."""
 
 
-class Waiter(Protocol):
+class EngineListener(Protocol):
     """Receives the engine's events: finished proposals and reads, needed snapshots, and membership changes."""
 
     def done(self, token: Any, result: Any) -> None: ...
 
     def failed(self, token: Any, error: CurveError) -> None: ...
 
-    def snapshot_needed(self, group: Group, node: int) -> None: ...
+    def snapshot_needed(self, group: Group, member_id: int) -> None: ...
 
     def members_changed(self, group: Group) -> None: ...

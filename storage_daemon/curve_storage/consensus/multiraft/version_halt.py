@@ -18,13 +18,13 @@ from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import FailedPrecondition, NewerVersion
 
-_PATIENCE: Final = 2.0
+_ELECTION_DELAY_TIMEOUTS: Final = 2.0
 """Extra election timeouts that a halted replica waits, so that the other voters campaign first."""
-_LONGEST_PAUSE: Final = 30.0
+_MAX_TRANSFER_BACKOFF_SECONDS: Final = 30.0
 """Maximum seconds between leadership transfers, which repeat indefinitely if all voters are halted."""
 
 
-class Halt:
+class VersionHalt:
     """The state of a replica that has stopped applying entries because it needs a newer version.
 
     Attributes:
@@ -33,44 +33,47 @@ class Halt:
         since: When the replica halted, in seconds on the monotonic clock.
     """
 
-    __slots__ = ("_attempts", "_next", "index", "since", "why")
+    __slots__ = ("_attempts", "_next_transfer_at", "index", "reason", "since")
 
-    def __init__(self, index: int, why: str, since: float) -> None:
+    def __init__(self, index: int, reason: str, since: float) -> None:
         self.index = index
-        self.why = why
+        self.reason = reason
         self.since = since
         self._attempts = 0
-        self._next = 0.0
+        self._next_transfer_at = 0.0
 
     def deadline(self, raft: Raft) -> float:
         """Return when the Raft core should next be ticked. A halted follower's elections are delayed."""
         if raft.role is Role.LEADER:
             return raft.deadline
-        return raft.deadline + _PATIENCE * raft.config.election_timeout
+        return raft.deadline + _ELECTION_DELAY_TIMEOUTS * raft.config.election_timeout
 
-    def takes_no_more(self, log: SharedLog) -> bool:
+    def should_refuse_entries(self, log: SharedLog) -> bool:
         """Return whether to refuse further entries because half of the shared WAL is in use.
 
         Entries that cannot be applied stay in the WAL, which other groups need too. The replica catches up after its
         upgrade.
         """
-        return log.needed()[0] * 2 >= log.pool.limit
+        return log.needed_segments()[0] * 2 >= log.pool.limit
 
-    def pass_on(self, raft: Raft, now: float) -> None:
+    def transfer_leadership(self, raft: Raft, now: float) -> None:
         """If this member leads, transfer leadership to the next voter by member ID, with backoff between attempts."""
-        if raft.role is not Role.LEADER or now < self._next:
+        if raft.role is not Role.LEADER or now < self._next_transfer_at:
             return
-        voters = sorted(set(raft.membership.voters) - {raft.node}, key=lambda node: (node < raft.node, node))
+        voters = sorted(
+            set(raft.membership.voters) - {raft.member_id},
+            key=lambda member_id: (member_id < raft.member_id, member_id),
+        )
         if not voters:
             return
         with suppress(FailedPrecondition):
             raft.transfer(voters[self._attempts % len(voters)], now)
         self._attempts += 1
-        pause = _PATIENCE * raft.config.election_timeout * (1 + self._attempts // len(voters))
-        self._next = now + min(pause, _LONGEST_PAUSE)
+        pause = _ELECTION_DELAY_TIMEOUTS * raft.config.election_timeout * (1 + self._attempts // len(voters))
+        self._next_transfer_at = now + min(pause, _MAX_TRANSFER_BACKOFF_SECONDS)
 
 
-class Sealed:
+class UnreadableStateMachine:
     """A placeholder for a state machine whose on-disk state needs a newer version.
 
     It implements `api.StateMachine`, applies nothing, and keeps all entries that are still in the log.
@@ -80,10 +83,10 @@ class Sealed:
         self._error = error
         self._index = 0
 
-    def halt(self, log: GroupLog, now: float) -> Halt:
+    def halt(self, log: GroupLog, now: float) -> VersionHalt:
         """Return the halt for this replica, at the first entry that is still in its log."""
         self._index = log.base_index
-        return Halt(self._index + 1, self._error.what, now)
+        return VersionHalt(self._index + 1, self._error.what, now)
 
     def durable_index(self) -> int:
         return self._index
@@ -91,7 +94,7 @@ class Sealed:
     def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> Any:
         raise self._error
 
-    def settle(self) -> None:
+    def flush_applied(self) -> None:
         pass
 
     def on_role(self, leader: bool, term: int) -> None:
@@ -100,7 +103,7 @@ class Sealed:
     def on_membership(self, membership: Membership) -> None:
         pass
 
-    def pace(self) -> None:
+    def checkpoint_policy(self) -> None:
         return None
 
     async def checkpoint(self) -> int:

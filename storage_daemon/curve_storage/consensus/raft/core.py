@@ -44,11 +44,11 @@ from curve_storage.consensus.raft.messages import (
     VOTE_REPLY,
     Message,
     Ready,
-    Restored,
+    RestoredState,
     Storage,
 )
 from curve_storage.consensus.raft.outbox import Outbox
-from curve_storage.consensus.raft.output import Output
+from curve_storage.consensus.raft.output import ReadyBuilder
 from curve_storage.consensus.raft.progress import Progress
 from curve_storage.errors import NotLeader
 
@@ -58,36 +58,36 @@ class Raft:
 
     __slots__ = (
         "clock", "config", "deadline", "disk_hangs", "election", "follower", "group", "hibernating", "hibernation",
-        "last_tick", "leader", "leadership", "log", "node", "out", "output", "role", "voter",
+        "last_tick", "leader", "leadership", "log", "member_id", "out", "output", "role", "voter",
     )  # fmt: skip
 
     def __init__(
         self,
-        node: int,
+        member_id: int,
         group: int,
         config: RaftConfig,
         rng: random.Random,
         storage: Storage,
-        restored: Restored,
+        restored: RestoredState,
         now: float,
     ) -> None:
-        self.node = node
+        self.member_id = member_id
         self.group = group
         self.config = config
         clock = self.clock = RaftClock(now)
         log = self.log = RaftLog(restored, storage, f"group {group}")
-        out = self.out = Outbox(node, group, restored.term, restored.vote)
+        out = self.out = Outbox(member_id, group, restored.term, restored.vote)
         self.follower = Follower(config, clock, log, out)
         self.election = Election(config, rng, clock, log, out)
         self.leadership = Leadership(config, clock, log, out)
         self.hibernation = Hibernation(clock, log, out, self.leadership.replication)
-        self.output = Output(config, log, out, self.leadership)
+        self.output = ReadyBuilder(config, log, out, self.leadership)
 
-        self.voter = self.election.may_stand()
+        self.voter = self.election.may_campaign()
         self.role = Role.FOLLOWER if self.voter else Role.LEARNER
         self.leader = 0
         """The leader's member ID, or 0 if it is unknown."""
-        self.deadline = self.election.wait_first() if self.voter else NEVER
+        self.deadline = self.election.start_timer() if self.voter else NEVER
         """The time at which `tick` next has work to do."""
         self.last_tick = now
         self.hibernating = False
@@ -129,7 +129,7 @@ class Raft:
     def membership_at(self, index: int) -> Membership:
         return self.log.membership_at(index)
 
-    def lacks(self, index: int, term: int) -> bool:
+    def needs_snapshot(self, index: int, term: int) -> bool:
         """Return whether a snapshot with this last index and term would advance this member."""
         return index > self.log.commit and self.log.term(index) != term
 
@@ -138,45 +138,45 @@ class Raft:
     def tick(self, now: float) -> bool:
         """Run the heartbeat or election timer if it is due, and return whether there may be output."""
         if now - self.last_tick > self.config.pause:
-            self._stood_still(now)
+            self._on_process_pause(now)
         self.last_tick = now
         if now < self.deadline:
             return False
         self.clock.advance(now)
         if self.role is Role.LEADER:
-            self._beat()
+            self._on_heartbeat_timer()
         elif not self.voter or self.disk_hangs or self.out.saving or self.follower.in_former_lease:
             # Do not campaign yet: a vote, even this member's own, would have to wait for the disk or for a lease from
             # before the restart.
-            self._await_election()
+            self._reset_election_timer()
         else:
             self.campaign()
         return True
 
-    def _stood_still(self, now: float) -> None:
+    def _on_process_pause(self, now: float) -> None:
         """Handle a pause of the process, during which a new leader may have been elected and messages went unread."""
         self.clock.advance(now)
         self.leadership.reads.no_lease_before(self.clock.stamp())
         if self.role is not Role.LEADER and not self.hibernating:
             self.deadline = self.election.postpone()
 
-    def _beat(self) -> None:
+    def _on_heartbeat_timer(self) -> None:
         """Run the leader's periodic work: check the quorum and the disk, then send heartbeats or hibernate."""
         leadership = self.leadership
         if not leadership.has_quorum:
-            self._follow(self.out.term, 0)
+            self._become_follower(self.out.term, 0)
             return
-        self.disk_hangs = self.disk_hangs or leadership.own_disk.loses()
-        if self.disk_hangs and leadership.dispensable:
+        self.disk_hangs = self.disk_hangs or leadership.slow_disk.check_slow()
+        if self.disk_hangs and leadership.has_quorum_without_self:
             self.resign(self.clock.now)
             return
-        leadership.watch()
+        leadership.check_timeouts()
         if not leadership.idle:
             leadership.replication.send_heartbeats()
         elif leadership.replication.progress:
-            self.hibernation.ask()
+            self.hibernation.request()
         else:
-            self._sleep()
+            self._hibernate()
             return
         # Align the deadline to a common grid, so that the heartbeats of all groups are sent in the same frame.
         interval = self.config.heartbeat
@@ -192,14 +192,14 @@ class Raft:
         kind = message.kind
         if self.hibernating and kind != HIBERNATE and kind != HIBERNATE_REPLY:
             self.wake(clock.now)
-        if message.term != self.out.term and not self._settle_term(message):
+        if message.term != self.out.term and not self._handle_term_mismatch(message):
             return
         if kind == APPEND_REPLY:
             if self.role is Role.LEADER:
                 self.leadership.on_append_reply(message)
         elif kind in FROM_LEADER:
             if self.role is not Role.LEADER:
-                self._on_leader(message)
+                self._on_leader_message(message)
         elif kind == HEARTBEAT_REPLY:
             if self.role is Role.LEADER:
                 self.leadership.on_heartbeat_reply(message)
@@ -207,13 +207,13 @@ class Raft:
             if self.role is Role.LEADER and not self.hibernating:
                 self._on_hibernate_reply(message)
         elif kind == PREVOTE:
-            self.election.answer_prevote(message, self.in_lease())
+            self.election.handle_prevote_request(message, self.in_lease())
         elif kind == VOTE:
             self._on_vote(message)
         elif kind in (PREVOTE_REPLY, VOTE_REPLY):
             self._on_vote_reply(message)
         elif kind == TIMEOUT_NOW:
-            if self.leader == message.src and self.follower.may_succeed(message):
+            if self.leader == message.src and self.follower.is_transfer_current(message):
                 if self.disk_hangs:
                     # Decline explicitly, so that the leader need not wait for the transfer to time out.
                     self.out.send(VOTE_REPLY, message.src, reject=True)
@@ -222,7 +222,7 @@ class Raft:
         elif kind == RESIGN and message.src == self.leader:
             self.leader_lost(clock.now, dead=True)
 
-    def _settle_term(self, message: Message) -> bool:
+    def _handle_term_mismatch(self, message: Message) -> bool:
         """Handle a message whose term differs from ours, and return whether to process it further (dissertation §3.3).
 
         A pre-vote does not raise the term (§9.6), and neither does a vote request during a lease (§4.2.3).
@@ -231,23 +231,23 @@ class Raft:
         if message.term > self.out.term:
             if kind == PREVOTE or (kind == PREVOTE_REPLY and not message.reject):
                 return True
-            if kind == VOTE and self.in_lease() and not self.follower.transferred(message):
+            if kind == VOTE and self.in_lease() and not self.follower.is_transfer_vote(message):
                 return False
-            self._follow(message.term, message.src if kind in FROM_LEADER else 0)
+            self._become_follower(message.term, message.src if kind in FROM_LEADER else 0)
             return True
         if kind in FROM_LEADER:
             # The sender is a stale leader. The reply carries our newer term, which makes it step down.
             self.out.reply(message, APPEND_REPLY, 0, self.log.last, True)
         elif kind == PREVOTE:
-            self.election.answer_prevote(message, self.in_lease())
+            self.election.handle_prevote_request(message, self.in_lease())
         return False
 
-    def _on_leader(self, message: Message) -> None:
+    def _on_leader_message(self, message: Message) -> None:
         """Handle an APPEND, HEARTBEAT or HIBERNATE message from the leader of the current term."""
         if self.leader != message.src or self.role is Role.PRE_CANDIDATE or self.role is Role.CANDIDATE:
-            self._follow(message.term, message.src)
-        self.follower.heard(message)
-        self.deadline = self.election.wait(self.voter)
+            self._become_follower(message.term, message.src)
+        self.follower.record_leader_contact(message)
+        self.deadline = self.election.reset_timer(self.voter)
         if message.kind == APPEND:
             membership = self.log.membership
             self.follower.on_append(message)
@@ -255,41 +255,45 @@ class Raft:
                 self._on_membership()
         elif message.kind == HEARTBEAT:
             self.follower.on_heartbeat(message)
-        elif self.hibernation.answer(message):
-            self._sleep()
+        elif self.hibernation.handle_request(message):
+            self._hibernate()
         else:
             self.hibernating = False
 
     def _on_hibernate_reply(self, message: Message) -> None:
-        progress = self.leadership.heard(message)
-        if progress is not None and self.hibernation.agreed(message, progress) and self.leadership.idle:
-            self._sleep()
+        progress = self.leadership.record_reply(message)
+        if progress is not None and self.hibernation.record_reply(message, progress) and self.leadership.idle:
+            self._hibernate()
 
     def _on_vote(self, message: Message) -> None:
         vote = self.out.vote
-        free = (
+        eligible = (
             (vote == message.src or (vote == 0 and self.leader == 0))
             and self.role is not Role.LEADER
-            and (not self.in_lease() or self.follower.transferred(message))
+            and (not self.in_lease() or self.follower.is_transfer_vote(message))
         )
-        if self.election.answer_vote(message, free):
+        if self.election.handle_vote_request(message, eligible):
             if self.role is Role.PRE_CANDIDATE:
                 self.role = Role.FOLLOWER
-            self._await_election()
+            self._reset_election_timer()
 
     def _on_vote_reply(self, message: Message) -> None:
         election, src = self.election, message.src
         pre = message.kind == PREVOTE_REPLY
         if message.reject:
             if self.role is Role.LEADER:
-                self.leadership.declined(src)
-            elif self.role is (Role.PRE_CANDIDATE if pre else Role.CANDIDATE) and election.declined(src):
+                self.leadership.on_vote_rejected(src)
+            elif self.role is (Role.PRE_CANDIDATE if pre else Role.CANDIDATE) and election.record_rejection(src):
                 self.role = Role.FOLLOWER
         elif pre:
-            if self.role is Role.PRE_CANDIDATE and message.term == self.out.term + 1 and election.agreed(src):
-                self._ask_votes()
-        elif self.out.vote == self.node and self.role in (Role.CANDIDATE, Role.PRE_CANDIDATE) and election.count(src):
-            self._lead()
+            if self.role is Role.PRE_CANDIDATE and message.term == self.out.term + 1 and election.record_prevote(src):
+                self._become_candidate()
+        elif (
+            self.out.vote == self.member_id
+            and self.role in (Role.CANDIDATE, Role.PRE_CANDIDATE)
+            and election.record_vote(src)
+        ):
+            self._become_leader()
 
     # --- roles -----------------------------------------------------------------------------------------------------
 
@@ -298,7 +302,7 @@ class Raft:
 
         For a leadership transfer, `forced` is the transfer's stamp, and the pre-vote is skipped.
         """
-        if not self.election.may_stand():
+        if not self.election.may_campaign():
             # This member's removal may have been committed in the meantime.
             self._on_membership()
             return
@@ -306,53 +310,53 @@ class Raft:
         self.leader = 0
         self.election.forced = forced
         if forced:
-            self._ask_votes()
+            self._become_candidate()
             return
         self.role = Role.PRE_CANDIDATE
-        self.deadline = self.election.ask(PREVOTE)
-        if self.election.agreed(self.node):
-            self._ask_votes()
+        self.deadline = self.election.request_votes(PREVOTE)
+        if self.election.record_prevote(self.member_id):
+            self._become_candidate()
 
-    def _ask_votes(self) -> None:
+    def _become_candidate(self) -> None:
         """Become a candidate in the next term. Requests are sent only once its own vote is durable."""
         self.role = Role.CANDIDATE
-        self.out.set_term(self.out.term + 1, self.node)
-        self.follower.forget_leader()
-        self.deadline = self.election.ask(VOTE)
+        self.out.set_term(self.out.term + 1, self.member_id)
+        self.follower.reset_replication()
+        self.deadline = self.election.request_votes(VOTE)
 
-    def _lead(self) -> None:
+    def _become_leader(self) -> None:
         self.role = Role.LEADER
-        self.leader = self.node
+        self.leader = self.member_id
         self.leadership.begin()
         self.deadline = self.clock.now
 
-    def _follow(self, term: int, leader: int) -> None:
+    def _become_follower(self, term: int, leader: int) -> None:
         """Become or remain a follower of `leader` (0 if unknown) in `term`."""
         if term > self.out.term or leader != self.leader:
             if term > self.out.term:
                 self.out.set_term(term, 0)
             self.leader = leader
-            self.follower.forget_leader()
+            self.follower.reset_replication()
         if self.role is Role.LEADER:
             self.leadership.end()
             # The leader may have removed itself from the group.
-            self.voter = self.election.may_stand()
+            self.voter = self.election.may_campaign()
         self.role = Role.FOLLOWER if self.voter else Role.LEARNER
         self.hibernating = False
-        self._await_election()
+        self._reset_election_timer()
 
-    def _await_election(self) -> None:
+    def _reset_election_timer(self) -> None:
         """Restart the election timer with a new random timeout."""
-        self.deadline = self.election.wait(self.voter)
+        self.deadline = self.election.reset_timer(self.voter)
 
     def _on_membership(self) -> None:
         """Update this member's role after a received entry, a truncation or a snapshot changed the membership."""
-        self.voter = self.election.may_stand()
+        self.voter = self.election.may_campaign()
         if self.role is Role.LEADER:
             self.leadership.replication.sync_members()
         elif self.role is Role.LEARNER or not self.voter:
             self.role = Role.FOLLOWER if self.voter else Role.LEARNER
-            self._await_election()
+            self._reset_election_timer()
 
     def in_lease(self) -> bool:
         """Return whether a leader's lease may be running, during which this member must not help elect another."""
@@ -362,7 +366,7 @@ class Raft:
             return self.leadership.replication.quorum_stamp() / 1e9 + self.config.lease > self.clock.now
         return self.follower.in_lease
 
-    def disk_state(self, hangs: bool, now: float) -> None:
+    def set_disk_stalled(self, hangs: bool, now: float) -> None:
         """Record whether the disk that this member shares with the other groups of its process is stalled."""
         self.disk_hangs = hangs
         if hangs and self.role is Role.LEADER:
@@ -388,25 +392,25 @@ class Raft:
         self.clock.advance(now)
         if self.role is not Role.LEADER:
             return
-        for node in self.leadership.replication.progress:
-            self.out.send(RESIGN, node)
-        self._follow(self.out.term, 0)
+        for member_id in self.leadership.replication.progress:
+            self.out.send(RESIGN, member_id)
+        self._become_follower(self.out.term, 0)
         # Delay this member's own candidacy, so that another member wins.
         if self.voter:
-            self.deadline = self.election.stand_back()
+            self.deadline = self.election.defer_to_others()
 
     # --- clients -----------------------------------------------------------------------------------------------------
 
-    def _must_lead(self, now: float, what: str) -> Leadership:
+    def _require_leader(self, now: float, action: str) -> Leadership:
         """Return the leader state, or raise NotLeader with a message that ends in `action`."""
         self.clock.advance(now)
         if self.role is not Role.LEADER:
-            raise NotLeader(f"only the leader {what}", leader=str(self.leader or ""), where=self.log.where)
+            raise NotLeader(f"only the leader {action}", leader=str(self.leader or ""), where=self.log.where)
         return self.leadership
 
     def propose(self, commands: Iterable[tuple[bytes, Buffer]], now: float) -> int:
         """Append the commands to the log and return the index of the first one. Raises NotLeader."""
-        leadership = self._must_lead(now, "takes proposals")
+        leadership = self._require_leader(now, "takes proposals")
         if self.hibernating and not leadership.transfer.to:
             self.wake(now)
         return leadership.propose(commands)
@@ -416,7 +420,7 @@ class Raft:
 
         Raises NotLeader.
         """
-        leadership = self._must_lead(now, "serves reads")
+        leadership = self._require_leader(now, "serves reads")
         self.wake(now)
         return leadership.read()
 
@@ -429,7 +433,7 @@ class Raft:
 
     def change_members(self, voters: tuple[int, ...], now: float) -> None:
         """Start changing the group to exactly these voters. Raises NotLeader, FailedPrecondition or InvalidArgument."""
-        leadership = self._must_lead(now, "changes members")
+        leadership = self._require_leader(now, "changes members")
         if leadership.change.start(voters):
             self.wake(now)
             leadership.drive_change()
@@ -440,12 +444,12 @@ class Raft:
         Proposals and lease reads are refused in the final phase. The transfer is aborted if a phase takes longer than
         an election timeout. Raises NotLeader or FailedPrecondition.
         """
-        if self._must_lead(now, "can transfer leadership").hand_over(to):
+        if self._require_leader(now, "can transfer leadership").start_transfer(to):
             self.wake(now)
 
     # --- hibernation -------------------------------------------------------------------------------------------------
 
-    def _sleep(self) -> None:
+    def _hibernate(self) -> None:
         self.hibernating = True
         self.deadline = NEVER
 
@@ -461,7 +465,7 @@ class Raft:
             self.deadline = now
         else:
             self.follower.contact = now if contact is None else contact
-            self._await_election()
+            self._reset_election_timer()
             if contact is not None:
                 self.deadline = self.election.advance(now - contact)
 
@@ -472,7 +476,7 @@ class Raft:
         if self.role is Role.LEADER:
             leadership = self.leadership
             if leadership.commit_due and not leadership.commit():
-                leadership.say_goodbye()
+                leadership.broadcast_final_commit()
                 self.resign(self.clock.now)
             elif leadership.send_due:
                 leadership.replicate()
@@ -483,8 +487,8 @@ class Raft:
         if self.log.persist(number):
             self.leadership.commit_due = True
         saved = self.out.saving and self.out.persisted(number)
-        if saved and self.role is Role.CANDIDATE and self.election.count(self.node):
-            self._lead()
+        if saved and self.role is Role.CANDIDATE and self.election.record_vote(self.member_id):
+            self._become_leader()
         if self.follower.ack_due and self.leader:
             self.follower.acknowledge(self.leader)
 
@@ -511,16 +515,16 @@ class Raft:
         """Reset the log to a snapshot at `index` that is durable in both the write-ahead log and the state machine."""
         self.clock.advance(now)
         self.log.reset(index, term, membership)
-        self.follower.forget_leader()
+        self.follower.reset_replication()
         self._on_membership()
 
-    def snapshot_done(self, node: int, index: int, now: float) -> None:
+    def snapshot_done(self, member_id: int, index: int, now: float) -> None:
         """Record that a member has installed a snapshot up to `index`, or that the transfer failed if `index` is 0."""
         self.clock.advance(now)
         if self.role is Role.LEADER:
-            self.leadership.snapshot_done(node, index)
+            self.leadership.snapshot_done(member_id, index)
 
-    def snapshot_progress(self, node: int, now: float) -> None:
+    def snapshot_progress(self, member_id: int, now: float) -> None:
         """Record that a member has received another piece of its snapshot, so that it does not count as stuck."""
-        if progress := self.leadership.replication.progress.get(node):
+        if progress := self.leadership.replication.progress.get(member_id):
             progress.active = progress.advanced = now

@@ -18,7 +18,7 @@ class Election:
     The methods that set the election timer return its new deadline.
     """
 
-    __slots__ = ("clock", "config", "due", "forced", "granted", "log", "out", "refused", "rng", "willing")
+    __slots__ = ("clock", "config", "due", "forced", "granted", "log", "out", "prevotes", "refused", "rng")
 
     def __init__(self, config: RaftConfig, rng: random.Random, clock: RaftClock, log: RaftLog, out: Outbox) -> None:
         self.config = config
@@ -28,7 +28,7 @@ class Election:
         self.out = out
         self.due = NEVER
         """When this member starts an election unless it receives a message from a leader first."""
-        self.willing: set[int] = set()
+        self.prevotes: set[int] = set()
         """The members that granted the latest pre-vote."""
         self.granted: set[int] = set()
         """The members that voted for this one in the current term.
@@ -41,22 +41,22 @@ class Election:
 
     # --- election timer ----------------------------------------------------------------------------------------------
 
-    def wait_first(self) -> float:
+    def start_timer(self) -> float:
         """Set the election timer for a member that has just started."""
-        self.wait(True)
+        self.reset_timer(True)
         config, now = self.config, self.clock.now
         # Campaign as soon as any lease from before the restart has expired. If there is a leader, its heartbeat arrives
         # sooner.
         lease = max(config.lease, config.former_lease)
         self.due = now + lease + config.election_timeout * config.election_spread * self.rng.random()
         log = self.log
-        if (log.membership.voters == (self.out.node,) and log.config_index <= log.commit) or not self.out.term:
+        if (log.membership.voters == (self.out.member_id,) and log.config_index <= log.commit) or not self.out.term:
             # No other member can hold a lease: either this one is the only voter of a committed membership, or the
             # group has never had a leader.
             self.due = now + config.heartbeat * self.rng.random()
         return self.due
 
-    def wait(self, voter: bool) -> float:
+    def reset_timer(self, voter: bool) -> float:
         """Restart the timer with a full randomized election timeout, or disable it if this member is not a voter."""
         if voter:
             config = self.config
@@ -77,7 +77,7 @@ class Election:
         self.due = max(self.clock.now, self.due - seconds)
         return self.due
 
-    def stand_back(self) -> float:
+    def defer_to_others(self) -> float:
         """Wait two election timeouts, so that other members campaign first."""
         self.due = self.clock.now + 2 * self.config.election_timeout
         return self.due
@@ -89,50 +89,59 @@ class Election:
 
     # --- requesting votes --------------------------------------------------------------------------------------------
 
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         """Return whether this member is a voter, or was one and its removal is not committed yet.
 
         The others may need its vote while lacking its last entries, so only it could win (dissertation §4.2.2).
         """
-        log, node = self.log, self.out.node
-        if is_voter(log.membership, node):
+        log, member_id = self.log, self.out.member_id
+        if is_voter(log.membership, member_id):
             return True
-        return log.config_index > log.commit and is_voter(log.membership_at(log.config_index - 1), node)
+        return log.config_index > log.commit and is_voter(log.membership_at(log.config_index - 1), member_id)
 
-    def ask(self, kind: int) -> float:
+    def request_votes(self, kind: int) -> float:
         """Request pre-votes for the next term or votes for the current one, and set a short retry timer."""
         self.due = self.clock.now + self.config.election_timeout * (0.15 + 0.3 * self.rng.random())
         log, out = self.log, self.out
         term = out.term + 1 if kind == PREVOTE else out.term
         forced = self.forced
         if kind == PREVOTE:
-            self.willing = {out.node}
+            self.prevotes = {out.member_id}
         else:
             # This member's own vote is counted only once it is durable.
             self.granted = set()
         self.refused = set()
-        for node in dict.fromkeys((*log.membership.voters, *log.membership.outgoing)):
-            if node != out.node:
+        for member_id in dict.fromkeys((*log.membership.voters, *log.membership.outgoing)):
+            if member_id != out.member_id:
                 out.post(
                     Message(
-                        kind, out.group, out.node, node, term, log.last, log.last_term, log.commit, forced, bool(forced)
+                        kind,
+                        out.group,
+                        out.member_id,
+                        member_id,
+                        term,
+                        log.last,
+                        log.last_term,
+                        log.commit,
+                        forced,
+                        bool(forced),
                     )
                 )
         return self.due
 
-    def count(self, node: int) -> bool:
+    def record_vote(self, member_id: int) -> bool:
         """Count a vote for this member, and return whether it has won the election."""
-        self.granted.add(node)
+        self.granted.add(member_id)
         return has_quorum(self.log.membership, self.granted)
 
-    def agreed(self, node: int) -> bool:
+    def record_prevote(self, member_id: int) -> bool:
         """Count a granted pre-vote, and return whether a quorum has granted it."""
-        self.willing.add(node)
-        return has_quorum(self.log.membership, self.willing)
+        self.prevotes.add(member_id)
+        return has_quorum(self.log.membership, self.prevotes)
 
-    def declined(self, node: int) -> bool:
+    def record_rejection(self, member_id: int) -> bool:
         """Count a rejection, and return whether a quorum has become impossible."""
-        self.refused.add(node)
+        self.refused.add(member_id)
         return lost_quorum(self.log.membership, self.refused)
 
     # --- granting votes ----------------------------------------------------------------------------------------------
@@ -145,9 +154,9 @@ class Election:
         """
         log = self.log
         up_to_date = (message.log_term, message.index) >= (log.last_term, log.last)
-        return up_to_date and self.out.node in log.membership.members
+        return up_to_date and self.out.member_id in log.membership.members
 
-    def answer_prevote(self, message: Message, in_lease: bool) -> None:
+    def handle_prevote_request(self, message: Message, in_lease: bool) -> None:
         """Reply to a pre-vote request, which does not bind this member.
 
         No reply is sent while the term or vote is being persisted, because a late grant would make a candidate start
@@ -158,9 +167,9 @@ class Election:
             return
         grant = message.term > out.term and not in_lease and self.may_vote(message)
         term = message.term if grant else out.term
-        out.post(Message(PREVOTE_REPLY, out.group, out.node, message.src, term, reject=not grant))
+        out.post(Message(PREVOTE_REPLY, out.group, out.member_id, message.src, term, reject=not grant))
 
-    def answer_vote(self, message: Message, free: bool) -> bool:
+    def handle_vote_request(self, message: Message, eligible: bool) -> bool:
         """Reply to a vote request, and return whether the vote was granted.
 
         The reply is sent once the vote is durable.
@@ -168,7 +177,7 @@ class Election:
         `eligible` is true if every condition other than the log comparison is met.
         """
         out = self.out
-        grant = free and self.may_vote(message)
+        grant = eligible and self.may_vote(message)
         if grant and out.vote != message.src:
             out.set_term(out.term, message.src)
         out.send(VOTE_REPLY, message.src, reject=not grant)

@@ -29,10 +29,10 @@ class Follower:
         "contact",
         "force_from",
         "former_until",
-        "given",
-        "heard_term",
         "leader_stamp",
+        "leader_term",
         "lease",
+        "lease_ns",
         "log",
         "out",
         "verified",
@@ -43,7 +43,7 @@ class Follower:
         self.log = log
         self.out = out
         self.lease = config.lease
-        self.given = int(config.lease * 1e9)
+        self.lease_ns = int(config.lease * 1e9)
         """The lease duration in nanoseconds. It is sent to the leader, which may be configured differently."""
         self.contact = clock.now + max(0.0, config.former_lease - config.lease) if out.term else -NEVER
         """When the last message from a leader arrived.
@@ -54,7 +54,7 @@ class Follower:
         self.force_from = self.contact + config.lease
         """When transfers may start to override the lease. Until then, stamps from before a restart could be missing."""
         self.former_until = self.force_from if config.former_lease > config.lease else -NEVER
-        self.heard_term = 0
+        self.leader_term = 0
         """The term of the leader that last sent a message."""
         self.leader_stamp = 0
         """The newest stamp received from that leader."""
@@ -66,11 +66,11 @@ class Follower:
 
     # --- the lease -------------------------------------------------------------------------------------------------
 
-    def heard(self, message: Message) -> None:
+    def record_leader_contact(self, message: Message) -> None:
         if self.clock.now > self.contact:
             self.contact = self.clock.now
-        if message.term != self.heard_term:
-            self.heard_term = message.term
+        if message.term != self.leader_term:
+            self.leader_term = message.term
             self.leader_stamp = message.stamp
         elif message.stamp > self.leader_stamp:
             self.leader_stamp = message.stamp
@@ -84,20 +84,20 @@ class Follower:
         """Whether a longer lease from before the restart may still be running, regardless of later messages."""
         return self.clock.now < self.former_until
 
-    def transferred(self, message: Message) -> bool:
+    def is_transfer_vote(self, message: Message) -> bool:
         """Return whether a vote request comes from a leadership transfer not known to be aborted."""
         if not message.reject or self.clock.now < self.force_from:
             return False
         term = message.term - 1
-        return self.heard_term < term or (self.heard_term == term and self.leader_stamp <= message.stamp)
+        return self.leader_term < term or (self.leader_term == term and self.leader_stamp <= message.stamp)
 
-    def may_succeed(self, message: Message) -> bool:
+    def is_transfer_current(self, message: Message) -> bool:
         """Return whether the leader that sent this TIMEOUT_NOW is not known to have aborted the transfer."""
-        return self.heard_term != message.term or self.leader_stamp <= message.stamp
+        return self.leader_term != message.term or self.leader_stamp <= message.stamp
 
     # --- entries ---------------------------------------------------------------------------------------------------
 
-    def forget_leader(self) -> None:
+    def reset_replication(self) -> None:
         """Reset the replication state for a new leader. Only committed entries are certain to match its log."""
         self.verified = self.log.commit
         self._acknowledged = 0
@@ -113,11 +113,11 @@ class Follower:
             entries = [entry for entry in entries if entry.index > log.base]
             known = bool(entries) or previous + len(message.entries or ()) >= log.base
             if not known:
-                self.out.reply(message, APPEND_REPLY, min(self.verified, log.persisted), log.last, False, self.given)
+                self.out.reply(message, APPEND_REPLY, min(self.verified, log.persisted), log.last, False, self.lease_ns)
                 return
             previous = log.base
         elif log.term(previous) != message.log_term:
-            self._refuse(message)
+            self._reject_append(message)
             return
         start = 0
         if previous < log.last:
@@ -133,8 +133,8 @@ class Follower:
         if fresh:
             for entry in fresh:
                 if entry.kind == CONFIG:
-                    for each in fresh:
-                        log.append(each)
+                    for new_entry in fresh:
+                        log.append(new_entry)
                     break
             else:
                 log.extend(fresh)
@@ -147,9 +147,9 @@ class Follower:
             self.ack_due = True
         if start == len(entries):
             self._acknowledged = min(self.verified, log.persisted)
-            self.out.reply(message, APPEND_REPLY, self._acknowledged, log.last, False, self.given)
+            self.out.reply(message, APPEND_REPLY, self._acknowledged, log.last, False, self.lease_ns)
 
-    def _refuse(self, message: Message) -> None:
+    def _reject_append(self, message: Message) -> None:
         """Reject an append, with a hint at the last local entry that could match the leader's log."""
         log = self.log
         hint = min(message.index - 1, log.last)
@@ -167,7 +167,7 @@ class Follower:
         if commit > log.commit:
             log.commit = commit
         lost = self.verified < message.index
-        self.out.reply(message, HEARTBEAT_REPLY, min(self.verified, log.persisted), log.last, lost, self.given)
+        self.out.reply(message, HEARTBEAT_REPLY, min(self.verified, log.persisted), log.last, lost, self.lease_ns)
 
     def acknowledge(self, leader: int) -> None:
         """Acknowledge the entries that have become durable since the last acknowledgement, if any."""
@@ -176,4 +176,4 @@ class Follower:
         if index > self._acknowledged:
             self._acknowledged = index
             self.ack_due = index < self.verified
-            self.out.send(APPEND_REPLY, leader, index, 0, log.last, self.leader_stamp, hint=self.given)
+            self.out.send(APPEND_REPLY, leader, index, 0, log.last, self.leader_stamp, hint=self.lease_ns)

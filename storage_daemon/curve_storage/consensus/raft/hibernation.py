@@ -26,20 +26,20 @@ class Hibernation:
         self._round = 0
         """The stamp of the latest request. Only replies to that request count."""
 
-    def ask(self) -> None:
+    def request(self) -> None:
         log = self.log
         self._round = self.clock.stamp()
-        for node in self.replication.progress:
-            self.out.send(HIBERNATE, node, log.last, log.last_term, log.last, self._round)
+        for member_id in self.replication.progress:
+            self.out.send(HIBERNATE, member_id, log.last, log.last_term, log.last, self._round)
 
-    def agreed(self, message: Message, progress: Progress) -> bool:
+    def record_reply(self, message: Message, progress: Progress) -> bool:
         """Record a member's reply, and return whether all members have agreed to the latest request."""
         if message.reject or message.index != self.log.last:
             return False
         progress.hibernated = message.stamp
-        return all(each.hibernated == self._round for each in self.replication.progress.values())
+        return all(peer.hibernated == self._round for peer in self.replication.progress.values())
 
-    def answer(self, message: Message) -> bool:
+    def handle_request(self, message: Message) -> bool:
         """As a follower, agree to hibernate if the durable log equals the leader's, all of which is committed."""
         log = self.log
         same = log.last == message.index and log.last_term == message.log_term and log.persisted == message.index

@@ -9,18 +9,18 @@ from collections.abc import Iterable
 
 from curve_storage.consensus.api import Buffer
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import COMMAND, CONFIG, NOOP, Entry, pack_membership
+from curve_storage.consensus.entry import COMMAND, CONFIG, NOOP, LogEntry, pack_membership
 from curve_storage.consensus.raft.clock import RaftClock
-from curve_storage.consensus.raft.leader_transfer import Transfer
+from curve_storage.consensus.raft.leader_transfer import LeaderTransfer
 from curve_storage.consensus.raft.log import RaftLog
 from curve_storage.consensus.raft.membership import DONE, RUNNING, MembershipChange
 from curve_storage.consensus.raft.messages import APPEND, Message
 from curve_storage.consensus.raft.outbox import Outbox
 from curve_storage.consensus.raft.progress import SNAPSHOT, Progress
 from curve_storage.consensus.raft.quorum import has_quorum, is_voter
-from curve_storage.consensus.raft.reads import Reads
+from curve_storage.consensus.raft.reads import LinearizableReads
 from curve_storage.consensus.raft.replication import Replication
-from curve_storage.consensus.raft.slow_disk import OwnDisk
+from curve_storage.consensus.raft.slow_disk import SlowDiskDetector
 from curve_storage.errors import FailedPrecondition, NotLeader
 
 
@@ -36,11 +36,11 @@ class Leadership:
         "config",
         "log",
         "out",
-        "own_disk",
         "reads",
         "replication",
         "send_due",
         "since",
+        "slow_disk",
         "transfer",
     )  # fmt: skip
 
@@ -50,10 +50,10 @@ class Leadership:
         self.log = log
         self.out = out
         self.replication = Replication(config, clock, log, out)
-        self.reads = Reads(config, clock, log, self.replication)
-        self.transfer = Transfer(config, clock, log, out, self.replication)
+        self.reads = LinearizableReads(config, clock, log, self.replication)
+        self.transfer = LeaderTransfer(config, clock, log, out, self.replication)
         self.change = MembershipChange(config, clock, log, self.replication)
-        self.own_disk = OwnDisk(config, clock, log)
+        self.slow_disk = SlowDiskDetector(config, clock, log)
         self.since = clock.now
         """When this member became leader or woke from hibernation. The check-quorum timeout starts no earlier."""
         self.active_at = clock.now
@@ -73,15 +73,15 @@ class Leadership:
         self.replication.begin()
         self._append(NOOP, b"")
         self._config_committed = self.log.commit
-        self.change.lead()
-        self.own_disk.begin()
+        self.change.on_elected()
+        self.slow_disk.begin()
 
     def end(self) -> None:
         """Stop leading: abort any transfer or membership change, and fail pending reads."""
         self.send_due = self.commit_due = False
         self.transfer.end()
         self.reads.fail()
-        self.change.lost()
+        self.change.on_leadership_lost()
         self.replication.progress.clear()
 
     def wake(self) -> None:
@@ -94,21 +94,21 @@ class Leadership:
     @property
     def has_quorum(self) -> bool:
         """Whether a quorum has replied within the election timeout (check-quorum, dissertation §6.2)."""
-        heard = max(self.replication.quorum_stamp() / 1e9, self.since)
-        return self.clock.now - heard < self.config.election_timeout
+        last_contact = max(self.replication.quorum_stamp() / 1e9, self.since)
+        return self.clock.now - last_contact < self.config.election_timeout
 
     @property
-    def dispensable(self) -> bool:
+    def has_quorum_without_self(self) -> bool:
         """Whether the other responsive members form a quorum without this one."""
         since = self.clock.now - self.config.election_timeout
-        present = [node for node, progress in self.replication.progress.items() if progress.active > since]
-        return has_quorum(self.log.membership, present)
+        responsive = [member_id for member_id, progress in self.replication.progress.items() if progress.active > since]
+        return has_quorum(self.log.membership, responsive)
 
-    def watch(self) -> None:
+    def check_timeouts(self) -> None:
         """Abort a transfer or membership change that has timed out. Called before each round of heartbeats."""
         if self.clock.now >= self.transfer.deadline:
             self.transfer.end()
-        if self.change.watch():
+        if self.change.check_learners():
             self.drive_change()
 
     @property
@@ -142,7 +142,7 @@ class Leadership:
         term = self.out.term
         entries = []
         for header, payload in commands:
-            entries.append(Entry(index, term, COMMAND, header, payload))
+            entries.append(LogEntry(index, term, COMMAND, header, payload))
             index += 1
         if entries:
             self.log.extend(entries)
@@ -152,32 +152,32 @@ class Leadership:
 
     def _append(self, kind: int, header: bytes) -> None:
         """Append an internal Raft entry: a no-op or a membership."""
-        self.log.append(Entry(self.log.last + 1, self.out.term, kind, header))
+        self.log.append(LogEntry(self.log.last + 1, self.out.term, kind, header))
         self.send_due = True
 
     def read(self) -> int:
         self.active_at = self.clock.now
-        number = self.reads.register()
+        read_id = self.reads.register()
         self.send_due = self.send_due or self.reads.round_due
-        return number
+        return read_id
 
-    def may_read(self, now: float, alone: float) -> bool:
+    def may_read(self, now: float, single_voter_expiry: float) -> bool:
         """Return whether a lease read is allowed at `now` (see `LinearizableReads.lease_until`)."""
         if self.log.applied < self.replication.term_start or self.transfer.closed:
             return False
         self.active_at = now
-        return now < self.reads.lease_until(alone)
+        return now < self.reads.lease_until(single_voter_expiry)
 
     # --- members -----------------------------------------------------------------------------------------------------
 
-    def heard(self, message: Message) -> Progress | None:
+    def record_reply(self, message: Message) -> Progress | None:
         """Record a reply's stamp and return the sender's progress.
 
         Returns None if the sender is not a member, or if the reply may come from a replica that has since been
         replaced.
         """
         progress = self.replication.progress.get(message.src)
-        if progress is None or message.stamp < progress.born:
+        if progress is None or message.stamp < progress.created_stamp:
             return None
         progress.active = self.clock.now
         if message.stamp > progress.stamp:
@@ -187,57 +187,57 @@ class Leadership:
         return progress
 
     def on_append_reply(self, message: Message) -> None:
-        progress = self.heard(message)
+        progress = self.record_reply(message)
         if progress is None:
             return
         if message.reject:
-            self.replication.after_refusal(message, progress)
+            self.replication.after_rejection(message, progress)
             return
         progress.lease = message.hint
-        if progress.acknowledged(message.index):
+        if progress.record_ack(message.index):
             self._on_match(message.src)
         self.replication.after_append(message, progress)
 
     def on_heartbeat_reply(self, message: Message) -> None:
-        progress = self.heard(message)
+        progress = self.record_reply(message)
         if progress is None:
             return
         progress.lease = message.hint
-        if progress.acknowledged(message.index):
+        if progress.record_ack(message.index):
             self._on_match(message.src)
         self.replication.after_heartbeat(message, progress)
 
-    def _on_match(self, node: int) -> None:
+    def _on_match(self, member_id: int) -> None:
         """Handle a higher match index, which may advance the commit index, a transfer or a membership change."""
         self.commit_due = True
-        if self.transfer.to == node:
-            self._pass_on()
-        if self.change.state == RUNNING and node in self.log.membership.learners:
+        if self.transfer.to == member_id:
+            self._advance_transfer()
+        if self.change.state == RUNNING and member_id in self.log.membership.learners:
             self.drive_change()
 
-    def snapshot_done(self, node: int, index: int) -> None:
+    def snapshot_done(self, member_id: int, index: int) -> None:
         """Resume replication to a member after a snapshot up to `index`, or after a failed transfer if `index` is 0."""
-        progress = self.replication.progress.get(node)
+        progress = self.replication.progress.get(member_id)
         if progress is None or progress.state != SNAPSHOT:
             return
         self.replication.after_snapshot(progress, index)
         # Re-evaluate the commit index and any membership change now, because there may be no further reply to trigger
         # that.
-        self._on_match(node)
-        self.replication.replicate(node, progress)
+        self._on_match(member_id)
+        self.replication.replicate(member_id, progress)
 
-    def _pass_on(self) -> None:
+    def _advance_transfer(self) -> None:
         transfer = self.transfer
-        if transfer.closes():
+        if transfer.try_close():
             self.reads.no_lease_before(int(transfer.deadline * 1e9) + 1)
-        transfer.push()
+        transfer.send_timeout_now()
 
-    def declined(self, node: int) -> None:
+    def on_vote_rejected(self, member_id: int) -> None:
         """Abort the leadership transfer if its target has sent a vote rejection."""
-        if self.transfer.to == node:
+        if self.transfer.to == member_id:
             self.transfer.end()
 
-    def hand_over(self, to: int) -> bool:
+    def start_transfer(self, to: int) -> bool:
         """Start transferring leadership to `to`. Returns False if it already leads or is already the target.
 
         Proposals and lease reads are refused once the target has almost caught up.
@@ -246,7 +246,7 @@ class Leadership:
             FailedPrecondition: The target is not a voter, or another transfer is in progress.
         """
         log, transfer = self.log, self.transfer
-        if transfer.to == to or to == self.out.node:
+        if transfer.to == to or to == self.out.member_id:
             return False
         if not is_voter(log.membership, to) or to not in self.replication.progress:
             raise FailedPrecondition(
@@ -260,7 +260,7 @@ class Leadership:
             )
         self.active_at = self.clock.now
         transfer.begin(to)
-        self._pass_on()
+        self._advance_transfer()
         return True
 
     def drive_change(self) -> None:
@@ -282,7 +282,7 @@ class Leadership:
         if self.reads.early and self.log.commit >= self.replication.term_start:
             self.reads.start_early()
             self.send_due = self.send_due or self.reads.round_due
-        if self.out.node not in self.log.membership.voters and self.change.committed_since(previous):
+        if self.out.member_id not in self.log.membership.voters and self.change.committed_since(previous):
             self.change.state = DONE
             return False
         if self.change.state == RUNNING or self.log.membership.outgoing:
@@ -294,13 +294,13 @@ class Leadership:
         beat = self.reads.round_due
         self.send_due = self.reads.round_due = False
         replication = self.replication
-        for node, progress in replication.progress.items():
-            replication.replicate(node, progress)
+        for member_id, progress in replication.progress.items():
+            replication.replicate(member_id, progress)
             if beat:
-                replication.send_heartbeat(node, progress)
+                replication.send_heartbeat(member_id, progress)
 
-    def say_goodbye(self) -> None:
+    def broadcast_final_commit(self) -> None:
         """Send the commit index to all members before this leader, which has been removed, steps down."""
         log = self.log
-        for node in self.replication.progress:
-            self.out.send(APPEND, node, log.last, log.last_term, log.commit, self.clock.stamp(), False, [])
+        for member_id in self.replication.progress:
+            self.out.send(APPEND, member_id, log.last, log.last_term, log.commit, self.clock.stamp(), False, [])

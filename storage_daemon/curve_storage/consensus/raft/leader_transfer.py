@@ -15,7 +15,7 @@ from curve_storage.consensus.raft.outbox import Outbox
 from curve_storage.consensus.raft.replication import Replication
 
 
-class Transfer:
+class LeaderTransfer:
     """The state of a leadership transfer.
 
     Attributes:
@@ -45,7 +45,7 @@ class Transfer:
         self._goal = self.log.last
         self.replication.replicate(to, self.replication.progress[to])
 
-    def closes(self) -> bool:
+    def try_close(self) -> bool:
         """Enter the final phase if the target has caught up far enough. Returns True only on that transition."""
         progress = self.replication.progress.get(self.to)
         if self.closed or progress is None or progress.match < self._goal:
@@ -54,7 +54,7 @@ class Transfer:
         self.deadline = self.clock.now + self.config.election_timeout
         return True
 
-    def push(self) -> None:
+    def send_timeout_now(self) -> None:
         """Send TIMEOUT_NOW to the target if the final phase has begun and it has the whole log."""
         progress = self.replication.progress.get(self.to)
         if self.closed and progress is not None and progress.match == self.log.last:

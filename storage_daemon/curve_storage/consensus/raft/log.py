@@ -17,11 +17,11 @@ from collections import deque
 from typing import Final
 
 from curve_storage.consensus.api import Membership
-from curve_storage.consensus.entry import CONFIG, Entry, unpack_membership
-from curve_storage.consensus.raft.messages import Restored, Storage
+from curve_storage.consensus.entry import CONFIG, LogEntry, unpack_membership
+from curve_storage.consensus.raft.messages import RestoredState, Storage
 from curve_storage.errors import Internal
 
-_TRIM: Final = 64
+_TRIM_ENTRIES: Final = 64
 """Applied entries are dropped from memory once there are this many of them, or more than _TRIM_BYTES in total."""
 _TRIM_BYTES: Final = 256 << 10
 
@@ -34,7 +34,7 @@ class RaftLog:
         "configs", "entries", "last", "membership", "offset", "persisted", "storage", "unstable", "where",
     )  # fmt: skip
 
-    def __init__(self, restored: Restored, storage: Storage, where: str) -> None:
+    def __init__(self, restored: RestoredState, storage: Storage, where: str) -> None:
         """Initialize from durable state. `where` names the group in errors. Raises Internal if the state is invalid."""
         self.storage = storage
         self.where = where
@@ -46,7 +46,7 @@ class RaftLog:
         self._last_term = self._terms[-1] if self._terms else self._base_term
         self.offset = self.last + 1
         """The index of `entries[0]`, the oldest entry in memory."""
-        self.entries: list[Entry] = []
+        self.entries: list[LogEntry] = []
         self.bytes = 0
 
         self.commit = max(restored.applied, restored.base_index)
@@ -83,7 +83,7 @@ class RaftLog:
         at = bisect_right(starts, index) - 1
         return self._terms[at] if at >= 0 else self._base_term
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: LogEntry) -> None:
         self.entries.append(entry)
         self.bytes += entry.size
         self.last = entry.index
@@ -96,7 +96,7 @@ class RaftLog:
             self.membership = unpack_membership(entry.header)
             self.configs.append((entry.index, self.membership))
 
-    def extend(self, entries: list[Entry]) -> None:
+    def extend(self, entries: list[LogEntry]) -> None:
         """Append consecutive entries, none of which may be a membership."""
         last = entries[-1]
         if entries[0].term != self._last_term or last.term != self._last_term or not self._starts:
@@ -132,32 +132,32 @@ class RaftLog:
             self.configs.pop()
         self.membership = self.configs[-1][1]
 
-    def slice(self, low: int, high: int, max_bytes: int, max_count: int) -> list[Entry]:
+    def slice(self, low: int, high: int, max_bytes: int, max_count: int) -> list[LogEntry]:
         """Return the entries from `low` to `high` inclusive, up to the limits but at least the first."""
         offset = self.offset
         if low < offset:
             return self.storage.read(low, min(high, offset - 1, low + max_count - 1), max_bytes)
         start = low - offset
-        found = self.entries[start : min(high - offset + 1, start + max_count)]
+        selected = self.entries[start : min(high - offset + 1, start + max_count)]
         if self.bytes <= max_bytes:
-            return found
+            return selected
         total = 0
-        for count, entry in enumerate(found):
+        for count, entry in enumerate(selected):
             total += entry.size
             if total > max_bytes and count:
-                del found[count:]
+                del selected[count:]
                 break
-        return found
+        return selected
 
     @property
     def trim_due(self) -> bool:
         """Whether enough applied entries are in memory to justify the cost of trimming the list."""
-        return self.applied - self.offset + 1 >= _TRIM or self.bytes > _TRIM_BYTES
+        return self.applied - self.offset + 1 >= _TRIM_ENTRIES or self.bytes > _TRIM_BYTES
 
     def trim(self, index: int) -> None:
         """Drop the entries up to `index` from memory, if there are enough of them to be worth it."""
         count = index - self.offset + 1
-        if count >= _TRIM or (count > 0 and self.bytes > _TRIM_BYTES):
+        if count >= _TRIM_ENTRIES or (count > 0 and self.bytes > _TRIM_BYTES):
             gone = self.entries[:count]
             del self.entries[:count]
             self.offset += len(gone)
@@ -210,7 +210,7 @@ class RaftLog:
         """The index of the entry that holds the membership in effect."""
         return self.configs[-1][0]
 
-    def has_instead(self, index: int) -> int:
+    def match_without_snapshot(self, index: int) -> int:
         """Return the durable match index to report when declining an unneeded snapshot at `index`.
 
         This may exceed the local commit index. Reporting only the commit index would make a leader whose log starts
@@ -220,21 +220,21 @@ class RaftLog:
 
     def membership_at(self, index: int) -> Membership:
         """Return the membership that was in effect when `index` was the last entry."""
-        found = self.configs[0][1]
+        effective = self.configs[0][1]
         for at, membership in self.configs:
             if at > index:
                 break
-            found = membership
-        return found
+            effective = membership
+        return effective
 
     # --- persisting and applying -------------------------------------------------------------------------------------
 
-    def take_unstable(self, number: int) -> list[Entry]:
+    def take_unstable(self, number: int) -> list[LogEntry]:
         """Return the entries that the `Ready` with this number must persist.
 
         There are none if only the hard state changed.
         """
-        entries: list[Entry] = []
+        entries: list[LogEntry] = []
         last = self.last
         if self.unstable <= last:
             entries = self.entries[self.unstable - self.offset :]
@@ -260,7 +260,7 @@ class RaftLog:
         """Whether committed, durable entries are waiting to be handed out to the state machine."""
         return self.commit > self.applying < self.persisted
 
-    def take_committed(self, max_bytes: int, max_count: int) -> list[Entry]:
+    def take_committed(self, max_bytes: int, max_count: int) -> list[LogEntry]:
         """Return the next entries to apply. Call this only if `applicable` is true."""
         high = self.commit if self.commit < self.persisted else self.persisted
         entries = self.slice(self.applying + 1, high, max_bytes, max_count)

@@ -21,7 +21,7 @@ NONE: Final = "none"
 RUNNING: Final = "running"
 DONE: Final = "done"
 FAILED: Final = "failed"
-_STUCK: Final = 10
+_NO_PROGRESS_TIMEOUT_FACTOR: Final = 10
 """How many times `change_timeout` a responsive learner may go without storing anything, not counting queue time."""
 
 
@@ -40,19 +40,19 @@ class MembershipChange:
         self._target: tuple[int, ...] = ()
         self._abandoning = False
 
-    def lead(self) -> None:
+    def on_elected(self) -> None:
         """As a new leader, resume a joint membership or this member's own removal.
 
         Other unfinished changes are dropped.
         """
-        present = self.log.membership
-        unfinished = bool(present.outgoing) or self.replication.out.node not in present.voters
+        current = self.log.membership
+        unfinished = bool(current.outgoing) or self.replication.out.member_id not in current.voters
         self.state = RUNNING if unfinished else NONE
         self.error = ""
-        self._target = present.voters if unfinished else ()
+        self._target = current.voters if unfinished else ()
         self._abandoning = False
 
-    def lost(self) -> None:
+    def on_leadership_lost(self) -> None:
         if self.state == RUNNING:
             self.state = FAILED
             self.error = "the leader changed during the membership change; the new leader will complete or repeat it"
@@ -91,39 +91,39 @@ class MembershipChange:
         log = self.log
         if log.config_index > log.commit or log.commit < self.replication.term_start:
             return None
-        present = log.membership
-        if present.outgoing:
-            return Membership(voters=present.voters, learners=present.learners, epoch=present.epoch + 1)
+        current = log.membership
+        if current.outgoing:
+            return Membership(voters=current.voters, learners=current.learners, epoch=current.epoch + 1)
         if self.state != RUNNING:
             return None
         if self._abandoning:
-            if present.learners:
-                return Membership(voters=present.voters, epoch=present.epoch)
+            if current.learners:
+                return Membership(voters=current.voters, epoch=current.epoch)
             self.state = FAILED
             return None
         target = self._target
-        if set(present.voters) == set(target):
-            if present.learners:
-                return Membership(voters=present.voters, epoch=present.epoch + 1)
+        if set(current.voters) == set(target):
+            if current.learners:
+                return Membership(voters=current.voters, epoch=current.epoch + 1)
             self.state = DONE
             return None
-        new = tuple(node for node in target if node not in present.voters)
-        if set(new) != set(present.learners):
-            return Membership(voters=present.voters, learners=new, epoch=present.epoch)
-        if all(self.caught_up(node) for node in new):
-            return Membership(voters=target, outgoing=present.voters, learners=(), epoch=present.epoch)
+        new = tuple(member_id for member_id in target if member_id not in current.voters)
+        if set(new) != set(current.learners):
+            return Membership(voters=current.voters, learners=new, epoch=current.epoch)
+        if all(self.is_caught_up(member_id) for member_id in new):
+            return Membership(voters=target, outgoing=current.voters, learners=(), epoch=current.epoch)
         return None
 
-    def caught_up(self, node: int) -> bool:
-        progress = self.replication.progress.get(node)
+    def is_caught_up(self, member_id: int) -> bool:
+        progress = self.replication.progress.get(member_id)
         if progress is None:
-            return node == self.replication.out.node
+            return member_id == self.replication.out.member_id
         # The learner must have stored the entry that makes it a member, because it refuses to vote until then.
         if progress.match < self.log.config_index:
             return False
         return progress.state == REPLICATE and self.log.last - progress.match <= self.config.learner_lag
 
-    def watch(self) -> bool:
+    def check_learners(self) -> bool:
         """Abandon the change if a learner is unresponsive or stuck. A joint membership is always completed.
 
         Returns whether the next step may be due, since a learner can catch up without sending a further
@@ -131,23 +131,23 @@ class MembershipChange:
         """
         if self.state != RUNNING or self._abandoning or self.log.membership.outgoing:
             return False
-        for node in self.log.membership.learners:
-            progress = self.replication.progress.get(node)
-            if progress is not None and (trouble := self._trouble(node, progress)):
+        for member_id in self.log.membership.learners:
+            progress = self.replication.progress.get(member_id)
+            if progress is not None and (failure := self._learner_failure(member_id, progress)):
                 self._abandoning = True
-                self.error = f"member {node} {trouble} and was not added"
+                self.error = f"member {member_id} {failure} and was not added"
                 break
         return True
 
-    def _trouble(self, node: int, progress: Progress) -> str:
+    def _learner_failure(self, member_id: int, progress: Progress) -> str:
         """Return why the leader should stop waiting for this learner, or an empty string to keep waiting."""
         now, timeout = self.clock.now, self.config.change_timeout
-        if progress.match > progress.watched or progress.match == self.log.last:
-            progress.watched, progress.advanced = progress.match, now
+        if progress.match > progress.observed_match or progress.match == self.log.last:
+            progress.observed_match, progress.advanced = progress.match, now
         if now - progress.active > timeout:
             return f"has not answered for {timeout:.0f} s"
-        if now - progress.advanced > _STUCK * timeout and node not in self.replication.queued:
-            return f"has stored nothing for {_STUCK * timeout:.0f} s"
+        if now - progress.advanced > _NO_PROGRESS_TIMEOUT_FACTOR * timeout and member_id not in self.replication.queued:
+            return f"has stored nothing for {_NO_PROGRESS_TIMEOUT_FACTOR * timeout:.0f} s"
         return ""
 
     def committed_since(self, commit: int) -> bool:

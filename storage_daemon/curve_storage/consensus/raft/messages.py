@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
 from curve_storage.consensus.api import Membership, Role
-from curve_storage.consensus.entry import Entry, HardState
+from curve_storage.consensus.entry import HardState, LogEntry
 
 APPEND: Final = 1
 APPEND_REPLY: Final = 2
@@ -62,7 +62,7 @@ class Message:
         stamp: int = 0,
         reject: bool = False,
         hint: int = 0,
-        entries: list[Entry] | None = None,
+        entries: list[LogEntry] | None = None,
     ) -> None:
         self.kind = kind
         self.group = group
@@ -93,13 +93,13 @@ class RoleChange(NamedTuple):
     leader: int
 
 
-class SnapshotNeed(NamedTuple):
+class SnapshotRequest(NamedTuple):
     """A request to send a snapshot to a member that lacks entries which the leader has already discarded."""
 
-    node: int
+    member_id: int
 
 
-_NOTHING: Final[list[Any]] = []
+_EMPTY: Final[list[Any]] = []
 
 
 class Ready:
@@ -121,15 +121,15 @@ class Ready:
 
     def __init__(self) -> None:
         self.number = 0
-        self.messages: list[Message] = _NOTHING
+        self.messages: list[Message] = _EMPTY
         self.hard_state: HardState | None = None
-        self.entries: list[Entry] = _NOTHING
-        self.committed: list[Entry] = _NOTHING
-        self.reads: list[int] = _NOTHING
-        self.failed_reads: list[int] = _NOTHING
+        self.entries: list[LogEntry] = _EMPTY
+        self.committed: list[LogEntry] = _EMPTY
+        self.reads: list[int] = _EMPTY
+        self.failed_reads: list[int] = _EMPTY
         self.role: RoleChange | None = None
         self.membership: Membership | None = None
-        self.snapshots: list[SnapshotNeed] = _NOTHING
+        self.snapshots: list[SnapshotRequest] = _EMPTY
 
     @property
     def must_persist(self) -> bool:
@@ -139,13 +139,13 @@ class Ready:
 class Storage(Protocol):
     """The durable log of one group, from which the core reads entries that are no longer in memory."""
 
-    def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+    def read(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
         """Read the entries from `low` to `high` inclusive, up to `max_bytes` but at least one. May raise Corruption."""
         ...
 
 
 @dataclass(slots=True)
-class Restored:
+class RestoredState:
     """The durable state from which a member starts.
 
     Attributes:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from curve_storage.consensus.entry import Entry, HardState
+from curve_storage.consensus.entry import HardState, LogEntry
 from curve_storage.consensus.raft.messages import Message
 
 _MAX_HELD: Final = 256
@@ -20,10 +20,10 @@ Dropping later ones is safe: everything except a vote is sent again, and votes a
 class Outbox:
     """Holds the hard state and queues every outgoing message."""
 
-    __slots__ = ("_held", "changed", "group", "messages", "node", "saving", "term", "vote")
+    __slots__ = ("_held", "changed", "group", "member_id", "messages", "saving", "term", "vote")
 
-    def __init__(self, node: int, group: int, term: int, vote: int) -> None:
-        self.node = node
+    def __init__(self, member_id: int, group: int, term: int, vote: int) -> None:
+        self.member_id = member_id
         self.group = group
         self.term = term
         self.vote = vote
@@ -56,11 +56,11 @@ class Outbox:
         commit: int = 0,
         stamp: int = 0,
         reject: bool = False,
-        entries: list[Entry] | None = None,
+        entries: list[LogEntry] | None = None,
         hint: int = 0,
     ) -> None:
         message = Message(
-            kind, self.group, self.node, to, self.term, index, log_term, commit, stamp, reject, hint, entries
+            kind, self.group, self.member_id, to, self.term, index, log_term, commit, stamp, reject, hint, entries
         )
         if self.changed or self.saving:
             self.post(message)
@@ -78,13 +78,13 @@ class Outbox:
         log_term: int = 0,
     ) -> None:
         """Queue a reply that echoes the stamp of `message`. `last` is the last index of this member's log."""
-        answer = Message(
-            kind, self.group, self.node, message.src, self.term, index, log_term, last, message.stamp, reject, hint
+        response = Message(
+            kind, self.group, self.member_id, message.src, self.term, index, log_term, last, message.stamp, reject, hint
         )
         if self.changed or self.saving:
-            self.post(answer)
+            self.post(response)
         else:
-            self.messages.append(answer)
+            self.messages.append(response)
 
     def take_hard_state(self, number: int) -> HardState:
         """Return the term and vote, which the `Ready` with this number will persist."""

@@ -10,7 +10,7 @@ from curve_storage.consensus.raft.messages import Ready, RoleChange
 from curve_storage.consensus.raft.outbox import Outbox
 
 
-class Output:
+class ReadyBuilder:
     """Collects pending work for the host from all components of a Raft core."""
 
     __slots__ = (

@@ -17,12 +17,23 @@ class Progress:
     """How far one follower's log matches the leader's (`match`), what to send next (`next`), and what is in flight."""
 
     __slots__ = (
-        "active", "advanced", "born", "hibernated", "inflight", "inflight_bytes", "lease", "match", "next", "probing",
-        "stamp", "state", "watched",
+        "active",
+        "advanced",
+        "created_stamp",
+        "hibernated",
+        "inflight",
+        "inflight_bytes",
+        "lease",
+        "match",
+        "next",
+        "observed_match",
+        "probing",
+        "stamp",
+        "state",
     )  # fmt: skip
 
-    def __init__(self, next_index: int, born: int = 0) -> None:
-        self.born = born
+    def __init__(self, next_index: int, created_stamp: int = 0) -> None:
+        self.created_stamp = created_stamp
         """The stamp at which tracking began. Replies to older messages may come from a replica that has been replaced.
         """
         self.match = 0
@@ -39,14 +50,14 @@ class Progress:
         """When the follower last replied or received a piece of a snapshot."""
         self.advanced = 0.0
         """For a learner, when it last stored entries or a piece of a snapshot."""
-        self.watched = 0
+        self.observed_match = 0
         """For a learner, the value of `match` at the last progress check."""
         self.inflight: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
         self.hibernated = 0
         """The stamp of the last hibernation request to which the follower agreed."""
 
-    def sent(self, last: int, size: int) -> None:
+    def record_sent(self, last: int, size: int) -> None:
         if self.state == PROBE:
             # While probing, `next` changes only when the reply arrives.
             self.probing = True
@@ -55,7 +66,7 @@ class Progress:
             self.inflight.append((last, size))
             self.inflight_bytes += size
 
-    def acknowledged(self, index: int) -> bool:
+    def record_ack(self, index: int) -> bool:
         """Record that the follower's log durably matches up to `index`, and return whether `match` advanced."""
         if index <= self.match:
             return False

@@ -29,13 +29,13 @@ def quorum_value(membership: Membership, value: Callable[[int], int]) -> int:
 
 
 def has_quorum(membership: Membership, granted: Container[int]) -> bool:
-    return quorum_value(membership, lambda node: 1 if node in granted else 0) >= 1
+    return quorum_value(membership, lambda member_id: 1 if member_id in granted else 0) >= 1
 
 
 def lost_quorum(membership: Membership, refused: Container[int]) -> bool:
     """Return whether the members outside `refused` can no longer form a quorum."""
-    return quorum_value(membership, lambda node: 0 if node in refused else 1) < 1
+    return quorum_value(membership, lambda member_id: 0 if member_id in refused else 1) < 1
 
 
-def is_voter(membership: Membership, node: int) -> bool:
-    return node in membership.voters or node in membership.outgoing
+def is_voter(membership: Membership, member_id: int) -> bool:
+    return member_id in membership.voters or member_id in membership.outgoing

@@ -15,25 +15,37 @@ from curve_storage.consensus.raft.quorum import quorum_value
 from curve_storage.consensus.raft.replication import ALWAYS, Replication
 
 
-class Reads:
+class LinearizableReads:
     """Computes the leader's lease and tracks pending read-index requests by their IDs."""
 
     __slots__ = (
-        "clock", "confirmed", "done", "early", "failed", "full", "lease", "lease_floor", "log", "number", "part",
-        "replication", "round_due", "unconfirmed",
+        "clock",
+        "configured_lease_ns",
+        "confirmed",
+        "done",
+        "drift_factor",
+        "early",
+        "failed",
+        "last_read_id",
+        "lease",
+        "lease_floor",
+        "log",
+        "replication",
+        "round_due",
+        "unconfirmed",
     )  # fmt: skip
 
     def __init__(self, config: RaftConfig, clock: RaftClock, log: RaftLog, replication: Replication) -> None:
         self.clock = clock
         self.log = log
         self.replication = replication
-        self.part = 1 - config.drift
-        self.full = int(config.lease * 1e9)
-        self.lease = int(self.full * self.part)
+        self.drift_factor = 1 - config.drift
+        self.configured_lease_ns = int(config.lease * 1e9)
+        self.lease = int(self.configured_lease_ns * self.drift_factor)
         """The usable lease duration in nanoseconds, after allowing for clock drift."""
         self.lease_floor = 0
         """Only replies to messages sent after this stamp count towards the lease."""
-        self.number = 0
+        self.last_read_id = 0
         self.early: list[int] = []
         """The reads that wait for this leader's first entry to be committed."""
         self.unconfirmed: deque[tuple[int, int, int]] = deque()
@@ -52,64 +64,66 @@ class Reads:
         if stamp > self.lease_floor:
             self.lease_floor = stamp
 
-    def lease_until(self, alone: float) -> float:
+    def lease_until(self, single_voter_expiry: float) -> float:
         """Return when the lease expires, in monotonic seconds. The time is in the past if there is no lease.
 
         If the leader is the only voter, the result is `single_voter_expiry`.
         """
-        end = quorum_value(self.log.membership, self._given)
-        return alone if end >= ALWAYS else end / 1e9
+        end = quorum_value(self.log.membership, self._granted_until)
+        return single_voter_expiry if end >= ALWAYS else end / 1e9
 
-    def _given(self, node: int) -> int:
+    def _granted_until(self, member_id: int) -> int:
         """Return when the lease granted by a member expires, in nanoseconds.
 
         During a rolling configuration change, the member's lease duration may differ from the leader's. The shorter one
         applies.
         """
-        if node == self.replication.out.node:
+        if member_id == self.replication.out.member_id:
             return ALWAYS
-        progress = self.replication.progress.get(node)
+        progress = self.replication.progress.get(member_id)
         if progress is None or progress.stamp <= self.lease_floor:
             return 0
-        given = progress.lease
-        return progress.stamp + (int(given * self.part) if 0 < given < self.full else self.lease)
+        granted = progress.lease
+        return progress.stamp + (
+            int(granted * self.drift_factor) if 0 < granted < self.configured_lease_ns else self.lease
+        )
 
     # --- read-index --------------------------------------------------------------------------------------------------
 
     def register(self) -> int:
         """Register a read and return its ID, which later appears in `done` or `failed`."""
-        self.number += 1
+        self.last_read_id += 1
         if self.log.commit < self.replication.term_start:
-            self.early.append(self.number)
+            self.early.append(self.last_read_id)
         else:
-            self._await_quorum(self.number)
-        return self.number
+            self._await_quorum(self.last_read_id)
+        return self.last_read_id
 
-    def _await_quorum(self, number: int) -> None:
+    def _await_quorum(self, read_id: int) -> None:
         if not self.round_due:
             # Use a new stamp, so that replies to earlier messages cannot confirm these reads.
             self.clock.later_stamp()
             self.round_due = True
-        self.unconfirmed.append((self.clock.last_stamp, self.log.commit, number))
+        self.unconfirmed.append((self.clock.last_stamp, self.log.commit, read_id))
         if self.replication.quorum_stamp() >= ALWAYS:
             self.confirm()
 
     def start_early(self) -> None:
         """Start the reads that waited for this leader's first entry, which has brought the commit index up to date."""
         early, self.early = self.early, []
-        for number in early:
-            self._await_quorum(number)
+        for read_id in early:
+            self._await_quorum(read_id)
 
     def confirm(self) -> None:
         """Confirm the reads that were registered before the newest message that a quorum has acknowledged."""
         waiting = self.unconfirmed
         stamp = self.replication.quorum_stamp()
         while waiting and waiting[0][0] <= stamp:
-            _, index, number = waiting.popleft()
+            _, index, read_id = waiting.popleft()
             if self.log.applied >= index:
-                self.done.append(number)
+                self.done.append(read_id)
             else:
-                self.confirmed.append((index, number))
+                self.confirmed.append((index, read_id))
 
     def serve_applied(self) -> None:
         waiting = self.confirmed
@@ -118,8 +132,8 @@ class Reads:
 
     def fail(self) -> None:
         """Fail all pending reads because leadership has been lost."""
-        self.failed.extend(number for _, _, number in self.unconfirmed)
-        self.failed.extend(number for _, number in self.confirmed)
+        self.failed.extend(read_id for _, _, read_id in self.unconfirmed)
+        self.failed.extend(read_id for _, read_id in self.confirmed)
         self.failed.extend(self.early)
         self.unconfirmed.clear()
         self.confirmed.clear()

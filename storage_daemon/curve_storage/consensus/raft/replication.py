@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Final
 
 from curve_storage.consensus.config import RaftConfig
-from curve_storage.consensus.entry import Entry
+from curve_storage.consensus.entry import LogEntry
 from curve_storage.consensus.raft.clock import RaftClock
 from curve_storage.consensus.raft.log import RaftLog
-from curve_storage.consensus.raft.messages import APPEND, HEARTBEAT, Message, SnapshotNeed
+from curve_storage.consensus.raft.messages import APPEND, HEARTBEAT, Message, SnapshotRequest
 from curve_storage.consensus.raft.outbox import Outbox
 from curve_storage.consensus.raft.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from curve_storage.consensus.raft.quorum import quorum_value
@@ -35,7 +35,7 @@ class Replication:
         """The progress of each other member, by member ID. Empty unless this member is the leader."""
         self.term_start = 0
         """The index of the first entry of this leader's term."""
-        self.snapshots: list[SnapshotNeed] = []
+        self.snapshots: list[SnapshotRequest] = []
         self.queued: set[int] = set()
         """The members whose snapshot is queued behind other transfers of this process. The host maintains this set."""
 
@@ -48,16 +48,16 @@ class Replication:
     def sync_members(self) -> None:
         """Make `progress` match the membership. New members are probed from the end of the log."""
         members = self.log.membership.members
-        for node in members:
-            if node not in self.progress and node != self.out.node:
-                progress = self.progress[node] = Progress(self.log.last + 1, self.clock.later_stamp())
+        for member_id in members:
+            if member_id not in self.progress and member_id != self.out.member_id:
+                progress = self.progress[member_id] = Progress(self.log.last + 1, self.clock.later_stamp())
                 progress.active = progress.advanced = self.clock.now
-        for node in [node for node in self.progress if node not in members]:
-            del self.progress[node]
+        for member_id in [member_id for member_id in self.progress if member_id not in members]:
+            del self.progress[member_id]
 
     # --- sending -----------------------------------------------------------------------------------------------------
 
-    def replicate(self, node: int, progress: Progress) -> None:
+    def replicate(self, member_id: int, progress: Progress) -> None:
         """Send as many entries as flow control allows. A member being probed gets a single, possibly empty, append."""
         log = self.log
         config = self.config
@@ -74,28 +74,28 @@ class Replication:
             term = log.term(previous)
             if term is None:
                 progress.snapshot()
-                self.snapshots.append(SnapshotNeed(node))
+                self.snapshots.append(SnapshotRequest(member_id))
                 return
-            entries: list[Entry] = []
+            entries: list[LogEntry] = []
             if progress.next <= log.last:
                 entries = log.slice(progress.next, log.last, config.max_append_bytes, config.max_append_entries)
             last = previous + len(entries)
             commit = log.commit if log.commit < last else last
-            self.out.send(APPEND, node, previous, term, commit, self.clock.stamp(), False, entries)
-            progress.sent(last, entries[0].size if len(entries) == 1 else sum([entry.size for entry in entries]))
+            self.out.send(APPEND, member_id, previous, term, commit, self.clock.stamp(), False, entries)
+            progress.record_sent(last, entries[0].size if len(entries) == 1 else sum([entry.size for entry in entries]))
 
-    def send_heartbeat(self, node: int, progress: Progress) -> None:
+    def send_heartbeat(self, member_id: int, progress: Progress) -> None:
         """Send a heartbeat that carries the last index sent, so that a member can report entries that it is missing."""
         index = progress.next - 1 if progress.state == REPLICATE else 0
-        self.out.send(HEARTBEAT, node, index, 0, min(self.log.commit, progress.match), self.clock.stamp())
+        self.out.send(HEARTBEAT, member_id, index, 0, min(self.log.commit, progress.match), self.clock.stamp())
 
     def send_heartbeats(self) -> None:
         """Send a heartbeat to every member, and probe those again whose match index is unknown."""
-        for node, progress in self.progress.items():
-            self.send_heartbeat(node, progress)
+        for member_id, progress in self.progress.items():
+            self.send_heartbeat(member_id, progress)
             if progress.state != REPLICATE:
                 progress.probing = False
-                self.replicate(node, progress)
+                self.replicate(member_id, progress)
 
     # --- replies -----------------------------------------------------------------------------------------------------
 
@@ -108,7 +108,7 @@ class Replication:
         if progress.match < self.log.last:
             self.replicate(message.src, progress)
 
-    def after_refusal(self, message: Message, progress: Progress) -> None:
+    def after_rejection(self, message: Message, progress: Progress) -> None:
         """Probe further back after a rejected append, using the follower's entry given by `hint` and `log_term`."""
         if progress.state == SNAPSHOT or message.index < progress.match:
             return
@@ -148,7 +148,7 @@ class Replication:
         """
         if index:
             progress.active = self.clock.now
-            progress.acknowledged(index)
+            progress.record_ack(index)
         if progress.match >= self.log.base:
             progress.replicate()
         else:
@@ -156,14 +156,14 @@ class Replication:
 
     # --- quorum state ------------------------------------------------------------------------------------------------
 
-    def match_of(self, node: int) -> int:
+    def match_of(self, member_id: int) -> int:
         """Return the member's durable match index.
 
         The leader counts only what is on its own disk (dissertation §10.2.1).
         """
-        if node == self.out.node:
+        if member_id == self.out.member_id:
             return self.log.persisted
-        progress = self.progress.get(node)
+        progress = self.progress.get(member_id)
         return progress.match if progress is not None else 0
 
     def advance_commit(self) -> bool:
@@ -178,10 +178,10 @@ class Replication:
         log.commit = min(index, log.last)
         return True
 
-    def _stamp_of(self, node: int) -> int:
-        if node == self.out.node:
+    def _stamp_of(self, member_id: int) -> int:
+        if member_id == self.out.member_id:
             return ALWAYS
-        progress = self.progress.get(node)
+        progress = self.progress.get(member_id)
         return progress.stamp if progress is not None else 0
 
     def quorum_stamp(self) -> int:

@@ -13,21 +13,21 @@ from curve_storage.consensus.config import RaftConfig
 from curve_storage.consensus.raft.clock import RaftClock
 from curve_storage.consensus.raft.log import RaftLog
 
-_PATIENCE: Final = 2.0
+_GRACE_TIMEOUTS: Final = 2.0
 """The disk never counts as slow before an entry has waited for this many election timeouts."""
-_BY_FAR: Final = 4.0
+_SLOWDOWN_FACTOR: Final = 4.0
 """The disk counts as slow if it takes this many times as long as the quorum."""
 
 
-class OwnDisk:
+class SlowDiskDetector:
     """Compares the latency of the leader's disk with that of a quorum of followers."""
 
-    __slots__ = ("_index", "_quorum_took", "_since", "clock", "log", "patience")
+    __slots__ = ("_index", "_quorum_took", "_since", "clock", "grace_seconds", "log")
 
     def __init__(self, config: RaftConfig, clock: RaftClock, log: RaftLog) -> None:
         self.clock = clock
         self.log = log
-        self.patience = _PATIENCE * config.election_timeout
+        self.grace_seconds = _GRACE_TIMEOUTS * config.election_timeout
         self._index = 0
         """The index of the entry being timed."""
         self._since = 0.0
@@ -37,7 +37,7 @@ class OwnDisk:
     def begin(self) -> None:
         self._index = 0
 
-    def loses(self) -> bool:
+    def check_slow(self) -> bool:
         """Update the measurement and return whether the local disk is too slow. Called at each heartbeat."""
         log, now = self.log, self.clock.now
         if log.persisted >= self._index:
@@ -46,4 +46,4 @@ class OwnDisk:
         took = now - self._since
         if not self._quorum_took and log.commit >= self._index:
             self._quorum_took = took
-        return bool(self._quorum_took) and took > max(self.patience, _BY_FAR * self._quorum_took)
+        return bool(self._quorum_took) and took > max(self.grace_seconds, _SLOWDOWN_FACTOR * self._quorum_took)

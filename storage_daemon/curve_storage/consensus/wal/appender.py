@@ -9,7 +9,7 @@ from crc32c import crc32c
 
 from curve_storage.consensus.api import Buffer
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import Entry
+from curve_storage.consensus.entry import LogEntry
 from curve_storage.consensus.wal.disk import Disk, DiskFile
 from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.consensus.wal.group_state import pack_state
@@ -23,7 +23,7 @@ from curve_storage.consensus.wal.record import (
     pack_header,
     record_length,
 )
-from curve_storage.consensus.wal.segment import PAGE, ZERO_PAGE, Segment, SegmentPool
+from curve_storage.consensus.wal.segment import PAGE, ZERO_PAGE, SegmentPool, WalSegment
 from curve_storage.errors import Internal, InvalidArgument
 
 _JOIN_BELOW: Final = 1024
@@ -33,7 +33,7 @@ _JOIN_BELOW: Final = 1024
 _PAD: Final = [bytes(n) for n in range(8)]
 
 
-class Copying:
+class CopyProgress:
     """The progress of copying a group's entries over several batches (see `relocation`).
 
     Attributes:
@@ -43,14 +43,14 @@ class Copying:
         cancelled: The copy is obsolete and must not continue.
     """
 
-    __slots__ = ("first", "log", "moves", "segment", "void")
+    __slots__ = ("cancelled", "first", "log", "moves", "segment")
 
     def __init__(self, log: GroupLog, first: int) -> None:
         self.log = log
         self.first = first
         self.moves: list[tuple[int, int, int]] = []
         self.segment = 0
-        self.void = False
+        self.cancelled = False
 
     @property
     def next(self) -> int:
@@ -58,7 +58,7 @@ class Copying:
         return self.first + len(self.moves)
 
 
-class Batch:
+class WalBatch:
     """The writes of one group commit, and the index changes that take effect once they are durable.
 
     Attributes:
@@ -79,10 +79,10 @@ class Batch:
         self.tokens: list[Any] = []
         self.size = 0
         self.sequence = 0
-        self.lowered: list[tuple[Segment, int, int]] = []
+        self.lowered: list[tuple[WalSegment, int, int]] = []
         self.dropped: list[int] = []
         self.moved: list[tuple[GroupLog, list[tuple[int, int, int]]]] = []
-        self.copied: list[Copying] = []
+        self.copied: list[CopyProgress] = []
 
     def write(self) -> None:
         """Write and sync the batch. After DiskFailed, none of it can be trusted and the process must exit."""
@@ -90,7 +90,7 @@ class Batch:
             file.write_synced(offset, buffers)
 
 
-class LogEnd:
+class LogAppender:
     """The lowest layer of the write-ahead log: encodes records into the current batch and starts new segments."""
 
     def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int]) -> None:
@@ -98,18 +98,18 @@ class LogEnd:
         self._salt = salt
         self.pool = SegmentPool(disk, config)
         self.groups: dict[int, GroupLog] = {}
-        self.segments: list[Segment] = []
+        self.segments: list[WalSegment] = []
         self._files: dict[int, DiskFile] = {}
-        self._batch = Batch()
+        self._batch = WalBatch()
         self._buffers: list[Buffer] = []
-        self._current: Segment
+        self._current: WalSegment
         self.appended_bytes = 0
 
     def _put(self, log: GroupLog, kind: int, *, term: int = 0, index: int = 0, header: bytes = b"") -> bool:
         """Append a record without a payload for a group. Returns False if there is no space."""
         if len(header) > MAX_HEADER:
             raise InvalidArgument(f"a log record of {len(header)} bytes is too large", where=f"group {log.group}")
-        if not self._room(record_length(len(header), 0)):
+        if not self._reserve_space(record_length(len(header), 0)):
             return False
         log.chain += 1
         self._write(kind, chain=log.chain, group=log.group, term=term, index=index, header=header)
@@ -128,7 +128,7 @@ class LogEnd:
         segment.tail += length
         self.appended_bytes += length
 
-    def _room(self, length: int) -> bool:
+    def _reserve_space(self, length: int) -> bool:
         """Ensure that a record of `length` bytes fits, starting a new segment if needed.
 
         Returns False if none is ready.
@@ -152,7 +152,7 @@ class LogEnd:
         if self.segments:
             sequence, end = self._current.sequence + 1, self._current.tail
             self._close_part()
-        segment = self._current = Segment(sequence, self._salt(), file)
+        segment = self._current = WalSegment(sequence, self._salt(), file)
         self.segments.append(segment)
         self._files[sequence] = file
         self._batch.parts.append((file, 0, self._buffers))
@@ -172,7 +172,7 @@ class LogEnd:
                 self._buffers.append(memoryview(ZERO_PAGE)[:pad])
             self._buffers = []
 
-    def _write_entry(self, log: GroupLog, entry: Entry, length: int, kind: int = ENTRY) -> None:
+    def _write_entry(self, log: GroupLog, entry: LogEntry, length: int, kind: int = ENTRY) -> None:
         header, payload = entry.header, entry.payload
         segment = self._current
         log.chain += 1

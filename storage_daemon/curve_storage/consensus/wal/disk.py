@@ -43,7 +43,7 @@ class DiskFile(Protocol):
         """Make all earlier writes durable. After an error, none of those writes can be trusted."""
         ...
 
-    def refresh(self) -> None:
+    def sync_and_drop_cache(self) -> None:
         """Sync what an earlier process left in the page cache, then drop the cache so that reads come from the disk."""
         ...
 
@@ -73,28 +73,28 @@ class RealFile:
         try:
             self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except OSError as error:
-            raise _failed(error, path, "cannot open") from error
+            raise _disk_error(error, path, "cannot open") from error
 
     @property
     def size(self) -> int:
         try:
             return self._path.stat().st_size
         except OSError as error:
-            raise _failed(error, self._path, "cannot read") from error
+            raise _disk_error(error, self._path, "cannot read") from error
 
     def read(self, offset: int, length: int) -> bytes:
         try:
-            found = os.pread(self._fd, length, offset)
-            if len(found) == length or not found:
-                return found
-            parts = [found]
-            while len(found) and sum(map(len, parts)) < length:
+            data = os.pread(self._fd, length, offset)
+            if len(data) == length or not data:
+                return data
+            parts = [data]
+            while len(data) and sum(map(len, parts)) < length:
                 done = sum(map(len, parts))
-                found = os.pread(self._fd, length - done, offset + done)
-                parts.append(found)
+                data = os.pread(self._fd, length - done, offset + done)
+                parts.append(data)
             return b"".join(parts)
         except OSError as error:
-            raise _failed(error, self._path, "cannot read") from error
+            raise _disk_error(error, self._path, "cannot read") from error
 
     def write(self, offset: int, buffers: Sequence[Buffer]) -> None:
         try:
@@ -109,7 +109,7 @@ class RealFile:
                         done += os.pwrite(self._fd, rest[done:], offset + done)
                 offset += want
         except OSError as error:
-            raise _failed(error, self._path, "cannot write") from error
+            raise _disk_error(error, self._path, "cannot write") from error
 
     def write_synced(self, offset: int, buffers: Sequence[Buffer]) -> None:
         if len(buffers) <= _IOV_MAX:
@@ -118,7 +118,7 @@ class RealFile:
                     return
             except OSError as error:
                 if error.errno != errno.EOPNOTSUPP:
-                    raise _failed(error, self._path, "cannot write") from error
+                    raise _disk_error(error, self._path, "cannot write") from error
         self.write(offset, buffers)
         self.sync()
 
@@ -126,9 +126,9 @@ class RealFile:
         try:
             os.fdatasync(self._fd)
         except OSError as error:
-            raise _failed(error, self._path, "cannot sync") from error
+            raise _disk_error(error, self._path, "cannot sync") from error
 
-    def refresh(self) -> None:
+    def sync_and_drop_cache(self) -> None:
         self.sync()
         # After a failed write, the kernel keeps the pages cached and marks them clean although the disk lacks them.
         os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -151,22 +151,22 @@ class RealDisk:
             # The previous process may have been killed before it had made a new file name durable.
             self._sync_directory()
         except OSError as error:
-            raise _failed(error, directory, "cannot prepare the directory") from error
+            raise _disk_error(error, directory, "cannot prepare the directory") from error
 
     def names(self) -> list[str]:
         try:
             return sorted(os.listdir(self._directory))
         except OSError as error:
-            raise _failed(error, self._directory, "cannot list") from error
+            raise _disk_error(error, self._directory, "cannot list") from error
 
     def open(self, name: str) -> RealFile:
         return RealFile(self._directory / name)
 
     def create(self, name: str, size: int) -> RealFile:
         path = self._directory / name
-        fresh = self._directory / f"{name}.new"
+        temporary = self._directory / f"{name}.new"
         try:
-            fd = os.open(fresh, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             try:
                 for offset in range(0, size, len(_ZEROS)):
                     part = memoryview(_ZEROS)[: min(len(_ZEROS), size - offset)]
@@ -177,11 +177,11 @@ class RealDisk:
                 os.fsync(fd)
             finally:
                 os.close(fd)
-            os.rename(fresh, path)
+            os.rename(temporary, path)
             self._sync_directory()
         except OSError as error:
-            fresh.unlink(missing_ok=True)
-            raise _failed(error, path, "cannot create") from error
+            temporary.unlink(missing_ok=True)
+            raise _disk_error(error, path, "cannot create") from error
         return RealFile(path)
 
     def remove(self, name: str) -> None:
@@ -189,13 +189,13 @@ class RealDisk:
             (self._directory / name).unlink()
             self._sync_directory()
         except OSError as error:
-            raise _failed(error, self._directory / name, "cannot remove") from error
+            raise _disk_error(error, self._directory / name, "cannot remove") from error
 
     def _sync_directory(self) -> None:
         fsync_directory(self._directory)
 
 
-def _failed(error: OSError, path: Path, what: str) -> DiskFailed:
+def _disk_error(error: OSError, path: Path, operation: str) -> DiskFailed:
     return DiskFailed(
-        f"{what}: {error.strerror}", where=str(path), todo="Check the disk and its free space, then restart"
+        f"{operation}: {error.strerror}", where=str(path), todo="Check the disk and its free space, then restart"
     )

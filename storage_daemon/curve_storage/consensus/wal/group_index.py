@@ -7,8 +7,8 @@ from bisect import bisect_right
 from collections.abc import Callable
 
 from curve_storage.consensus.api import Membership
-from curve_storage.consensus.entry import CONFIG, Entry, HardState, pack_membership, unpack_membership
-from curve_storage.consensus.raft.messages import Restored
+from curve_storage.consensus.entry import CONFIG, HardState, LogEntry, pack_membership, unpack_membership
+from curve_storage.consensus.raft.messages import RestoredState
 from curve_storage.consensus.wal.disk import DiskFile
 from curve_storage.consensus.wal.group_state import GroupState
 from curve_storage.consensus.wal.record import COPIED, ENTRY, HEADER_SIZE, unpack_header
@@ -57,7 +57,7 @@ class GroupLog:
     def set_hard(self, hard: HardState) -> None:
         self.term, self.vote = hard
 
-    def append(self, entry: Entry, segment: int, offset: int, length: int) -> None:
+    def append(self, entry: LogEntry, segment: int, offset: int, length: int) -> None:
         self.append_position(entry.index, entry.term, segment, offset, length)
         if entry.kind == CONFIG:
             self.configs.append((entry.index, unpack_membership(entry.header)))
@@ -143,10 +143,10 @@ class GroupLog:
 
         Entries that have been replaced or discarded in the meantime are skipped.
         """
-        for index, before, now in moves:
+        for index, before, after in moves:
             at = index - self.base_index - 1
             if 0 <= at < len(self._positions) and self._positions[at] == before:
-                self._positions[at] = now
+                self._positions[at] = after
 
     def take_copies(self, first: int, previous_term: int, copies: list[tuple[int, int, int]]) -> None:
         """During recovery, point the entries from `first` onwards at their copies.
@@ -166,10 +166,10 @@ class GroupLog:
             raise Internal(
                 f"group {self.group}: the relocated copy of entry {last} matches no entry in the log", where="log"
             )
-        places = array("Q", [place for _, place, _ in copies])
+        positions = array("Q", [place for _, place, _ in copies])
         lengths = array("I", [length for _, _, length in copies])
         start, end = max(first - self.base_index - 1, 0), last - self.base_index
-        self._positions[start:end] = places
+        self._positions[start:end] = positions
         self._lengths[start:end] = lengths
         if first > self.base_index:
             return
@@ -224,9 +224,9 @@ class GroupLog:
         )
         # Keep all memberships, because the last entries, including newer memberships, may still be truncated.
 
-    def restored(self, applied: int) -> Restored:
+    def restored(self, applied: int) -> RestoredState:
         """Return the durable state from which to start a Raft core whose state machine is at index `applied`."""
-        return Restored(
+        return RestoredState(
             term=self.term,
             vote=self.vote,
             base_index=self.base_index,
@@ -237,42 +237,42 @@ class GroupLog:
             applied=applied,
         )
 
-    def installed(self, index: int, term: int, membership: Membership) -> Restored:
+    def installed(self, index: int, term: int, membership: Membership) -> RestoredState:
         """Return the state that `restored` will report once the given snapshot is installed."""
-        return Restored(self.term, self.vote, index, term, index, [], [(index, membership)], index)
+        return RestoredState(self.term, self.vote, index, term, index, [], [(index, membership)], index)
 
     def segment_of(self, index: int) -> int:
         return self._positions[index - self.base_index - 1] >> 32
 
-    def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+    def read(self, low: int, high: int, max_bytes: int) -> list[LogEntry]:
         """Read the entries from `low` to `high` inclusive, up to `max_bytes` but at least one. May raise Corruption."""
-        found: list[Entry] = []
+        entries: list[LogEntry] = []
         total = 0
         for index in range(low, high + 1):
             at = index - self.base_index - 1
             if at < 0 or at >= len(self._positions):
                 raise Internal(f"group {self.group}: entry {index} is not in the log", where="log")
             total += self._lengths[at]
-            if found and total > max_bytes:
+            if entries and total > max_bytes:
                 break
-            found.append(self._read_one(index, self._positions[at], self._lengths[at]))
-        return found
+            entries.append(self._read_one(index, self._positions[at], self._lengths[at]))
+        return entries
 
-    def reader(self, low: int, high: int, max_bytes: int = 1 << 62) -> Callable[[], list[Entry]]:
+    def reader(self, low: int, high: int, max_bytes: int = 1 << 62) -> Callable[[], list[LogEntry]]:
         """Return a function that reads entries like `read`, and can run in another thread while the log changes.
 
         The function raises Corruption if an entry is damaged, and also if it has been discarded in the meantime.
         """
-        places: list[tuple[int, int, int]] = []
+        positions: list[tuple[int, int, int]] = []
         for index in range(low, high + 1):
             at = index - self.base_index - 1
             max_bytes -= self._lengths[at]
-            if places and max_bytes < 0:
+            if positions and max_bytes < 0:
                 break
-            places.append((index, self._positions[at], self._lengths[at]))
-        return lambda: [self._read_one(*place) for place in places]
+            positions.append((index, self._positions[at], self._lengths[at]))
+        return lambda: [self._read_one(*place) for place in positions]
 
-    def _read_one(self, index: int, position: int, length: int) -> Entry:
+    def _read_one(self, index: int, position: int, length: int) -> LogEntry:
         segment, offset = position >> 32, position & 0xFFFFFFFF
         try:
             data = memoryview(self._files(segment).read(offset, length))
@@ -291,7 +291,7 @@ class GroupLog:
                 todo="The replica must be rebuilt from its peers",
             )
         split = HEADER_SIZE + record.header_length
-        entry = Entry(
+        entry = LogEntry(
             index,
             record.term,
             record.kind,

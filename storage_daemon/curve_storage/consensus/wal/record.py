@@ -50,7 +50,7 @@ RESTORE: Final = 10
 COPY: Final = 11
 COPIED: Final = 12
 COPY_END: Final = 13
-NEWEST: Final = COPY_END
+MAX_RECORD_TYPE: Final = COPY_END
 """The highest record type that this version knows."""
 
 _HEAD: Final = Struct("<IBBHIIQQQIII")
@@ -62,7 +62,7 @@ MAX_CHAIN: Final = 0xFFFF_FFFF
 """The chain counter wraps after this value. A group with thousands of writes per second reaches it in weeks."""
 
 
-class Record(NamedTuple):
+class RecordHeader(NamedTuple):
     """The decoded header of a WAL record."""
 
     type: int
@@ -113,7 +113,7 @@ def pack_header(
     return head + _CRC.pack(crc32c(head))
 
 
-def unpack_header(data: Buffer, offset: int = 0) -> Record | None:
+def unpack_header(data: Buffer, offset: int = 0) -> RecordHeader | None:
     """Decode the record header at `offset`, or return None if there is no intact one."""
     if len(data) - offset < HEADER_SIZE:
         return None
@@ -125,4 +125,4 @@ def unpack_header(data: Buffer, offset: int = 0) -> Record | None:
     (crc,) = _CRC.unpack_from(data, offset + _HEAD.size)
     if crc32c(data[offset : offset + _HEAD.size]) != crc:
         return None
-    return Record(type_, kind, segment, chain, group, term, index, header_length, payload_length, data_crc, salt)
+    return RecordHeader(type_, kind, segment, chain, group, term, index, header_length, payload_length, data_crc, salt)

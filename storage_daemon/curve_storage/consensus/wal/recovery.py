@@ -32,24 +32,24 @@ from curve_storage.consensus.wal.record import (
     HEADER_SIZE,
     MAGIC_BYTES,
     MAX_CHAIN,
-    NEWEST,
+    MAX_RECORD_TYPE,
     REMOVE,
     RESTORE,
     RESTORE_BEGIN,
     SEGMENT,
     STATE,
     TRUNCATE,
-    Record,
+    RecordHeader,
     unpack_header,
 )
-from curve_storage.consensus.wal.segment import Segment, erase, release_copied
+from curve_storage.consensus.wal.segment import WalSegment, erase, release_copied
 from curve_storage.errors import Corruption, CurveError, NewerVersion
 from curve_storage.units import MiB
 
 _WINDOW = MiB
 
 
-Owner = tuple[int, int]
+SegmentIdentity = tuple[int, int]
 """The sequence number and salt that identify the records of one segment."""
 
 
@@ -78,37 +78,37 @@ class _Reader:
                 return 0
         return at
 
-    def header(self, offset: int, owner: Owner | None) -> Record | None:
+    def header(self, offset: int, identity: SegmentIdentity | None) -> RecordHeader | None:
         # This avoids `view`, because it runs for every record in the WAL.
         at = self._at(offset, HEADER_SIZE)
         record = unpack_header(self._data, at)
-        if record is None or (owner is not None and (record.segment, record.salt) != owner):
+        if record is None or (identity is not None and (record.segment, record.salt) != identity):
             return None
         return record if offset + record.length <= self.size else None
 
-    def intact(self, offset: int, record: Record) -> bool:
+    def intact(self, offset: int, record: RecordHeader) -> bool:
         length = record.header_length + record.payload_length
         at = self._at(offset + HEADER_SIZE, length)
         return crc32c(self._data[at : at + length]) == record.data_crc
 
-    def search(self, offset: int, owner: Owner | None) -> tuple[int, Record] | None:
+    def search(self, offset: int, identity: SegmentIdentity | None) -> tuple[int, RecordHeader] | None:
         """Return the offset and header of the first intact record header at or after `offset`."""
         while offset < self.size:
             chunk = bytes(self.view(offset, _WINDOW))
             at = chunk.find(MAGIC_BYTES)
             while at >= 0:
-                place = offset + at
-                if place % ALIGN == 0:
-                    record = self.header(place, owner)
+                position = offset + at
+                if position % ALIGN == 0:
+                    record = self.header(position, identity)
                     if record is not None:
-                        return place, record
+                        return position, record
                 at = chunk.find(MAGIC_BYTES, at + 1)
             offset += max(len(chunk) - len(MAGIC_BYTES) + 1, 1)
         return None
 
 
 @dataclass(slots=True)
-class Scanned:
+class RecoveredLog:
     """The result of recovering the WAL.
 
     Attributes:
@@ -119,12 +119,12 @@ class Scanned:
     """
 
     groups: dict[int, GroupLog] = field(default_factory=dict)
-    segments: list[Segment] = field(default_factory=list)
+    segments: list[WalSegment] = field(default_factory=list)
     free: list[DiskFile] = field(default_factory=list)
     damage: list[str] = field(default_factory=list)
 
 
-def scan(files: list[DiskFile], segment_file: SegmentFile) -> Scanned:
+def scan(files: list[DiskFile], segment_file: SegmentFile) -> RecoveredLog:
     """Classify the files as live segments or free files, and replay the live segments.
 
     Raises:
@@ -132,8 +132,8 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> Scanned:
         NewerVersion: The WAL has a record that this version does not know.
     """
     _refresh_unsynced(files)
-    result = Scanned()
-    live: list[tuple[Owner, DiskFile, int]] = []
+    result = RecoveredLog()
+    live: list[tuple[SegmentIdentity, DiskFile, int]] = []
     doubtful: list[DiskFile] = []
     for file in files:
         reader = _Reader(file)
@@ -145,19 +145,19 @@ def scan(files: list[DiskFile], segment_file: SegmentFile) -> Scanned:
             result.free.append(file)
         else:
             doubtful.append(file)
-    known = {owner[0] for owner, _, _ in live}
-    headless = [(_headless(_Reader(file)) or (0, 0), file) for file in doubtful]
+    known = {identity[0] for identity, _, _ in live}
+    headless = [(_identify_headless_segment(_Reader(file)) or (0, 0), file) for file in doubtful]
     for found, file in sorted(headless, key=lambda item: item[0], reverse=True):
         if found[0] and found[0] not in known and (
-            found[0] > min(known) or (found[0] == min(known) - 1 and _rotten(file, found)) if known
-            else _rotten(file, found)
+            found[0] > min(known) or (found[0] == min(known) - 1 and _has_single_bit_error(file, found)) if known
+            else _has_single_bit_error(file, found)
         ):  # fmt: skip
             live.append((found, file, -1))
             known.add(found[0])
         else:
             result.free.append(file)
     live.sort(key=lambda item: item[0])
-    if len(live) > 1 and not _begun(live[-1]):
+    if len(live) > 1 and not _has_complete_start(live[-1]):
         # The write that started the newest segment was torn. Discard the segment; the previous one is still the newest.
         _, file, _ = live.pop()
         erase(file)
@@ -179,25 +179,25 @@ def _refresh_unsynced(files: list[DiskFile]) -> None:
     for file in files:
         record = unpack_header(file.read(0, HEADER_SIZE))
         if record is None or record.type != SEGMENT:
-            file.refresh()
+            file.sync_and_drop_cache()
         elif newest is None or record.segment > newest[0]:
             newest = record.segment, file
     if newest is not None:
-        newest[1].refresh()
+        newest[1].sync_and_drop_cache()
 
 
-def _headless(reader: _Reader) -> Owner | None:
+def _identify_headless_segment(reader: _Reader) -> SegmentIdentity | None:
     """Identify a segment whose first record is damaged although it was synced, or return None."""
     found = reader.search(ALIGN, None)
     while found is not None:
-        place, record = found
+        position, record = found
         if record.type == BATCH:
             return record.segment, record.salt
-        found = reader.search(place + record.length, None)
+        found = reader.search(position + record.length, None)
     return None
 
 
-def _rotten(file: DiskFile, owner: Owner) -> bool:
+def _has_single_bit_error(file: DiskFile, identity: SegmentIdentity) -> bool:
     """Return whether a single flipped bit explains the damage to the segment's first header.
 
     This distinguishes a corrupt oldest segment from a file whose recycling or reuse was interrupted by a crash. Those
@@ -207,38 +207,38 @@ def _rotten(file: DiskFile, owner: Owner) -> bool:
     for bit in range(8 * len(head)):
         head[bit // 8] ^= 1 << bit % 8
         record = unpack_header(head)
-        if record is not None and record.type == SEGMENT and (record.segment, record.salt) == owner:
+        if record is not None and record.type == SEGMENT and (record.segment, record.salt) == identity:
             return True
         head[bit // 8] ^= 1 << bit % 8
     return False
 
 
-def _begun(newest: tuple[Owner, DiskFile, int]) -> bool:
+def _has_complete_start(newest: tuple[SegmentIdentity, DiskFile, int]) -> bool:
     """Return whether the newest segment's initial state records are complete, or are known to have been synced."""
-    owner, file, end_of_previous = newest
+    identity, file, end_of_previous = newest
     if end_of_previous < 0:
         return True
     reader = _Reader(file)
-    record = reader.header(0, owner)
+    record = reader.header(0, identity)
     missing = record.term if record is not None else 0
     offset = record.length if record is not None else 0
     while missing:
-        record = reader.header(offset, owner)
+        record = reader.header(offset, identity)
         if record is None or record.type != STATE or not reader.intact(offset, record):
-            return _was_synced(reader, offset, record, owner)
+            return _was_synced(reader, offset, record, identity)
         offset += record.length
         missing -= 1
     return True
 
 
-def _was_synced(reader: _Reader, offset: int, record: Record | None, owner: Owner) -> bool:
+def _was_synced(reader: _Reader, offset: int, record: RecordHeader | None, identity: SegmentIdentity) -> bool:
     """Return whether a later batch follows `offset`, which proves that the data there was durable."""
-    found = reader.search(offset + (record.length if record else ALIGN), owner)
+    found = reader.search(offset + (record.length if record else ALIGN), identity)
     while found is not None:
-        place, later = found
+        position, later = found
         if later.type == BATCH:
             return True
-        found = reader.search(place + later.length, owner)
+        found = reader.search(position + later.length, identity)
     return False
 
 
@@ -268,7 +268,7 @@ class _Copies:
 class _Replay:
     """Replays the records of the live segments to rebuild each group's index."""
 
-    def __init__(self, result: Scanned, files: SegmentFile) -> None:
+    def __init__(self, result: RecoveredLog, files: SegmentFile) -> None:
         self._result = result
         self._files = files
         self._proved: dict[int, int] = {}
@@ -276,22 +276,22 @@ class _Replay:
         self._copies: dict[int, _Copies] = {}
         """The copies of each group that no COPY_END record has confirmed yet."""
 
-    def run(self, live: list[tuple[Owner, DiskFile, int]]) -> None:
+    def run(self, live: list[tuple[SegmentIdentity, DiskFile, int]]) -> None:
         result = self._result
-        for place, ((sequence, salt), file, _) in enumerate(live):
-            segment = Segment(sequence, salt, file)
+        for position, ((sequence, salt), file, _) in enumerate(live):
+            segment = WalSegment(sequence, salt, file)
             result.segments.append(segment)
-            before = live[place - 1][0][0]
-            if place and sequence != before + 1:
-                self._damaged(f"segments {before + 1}…{sequence - 1} are missing")
-            limit = live[place + 1][2] if place + 1 < len(live) else None
-            self._segment(segment, limit, first=place == 0, newest=place + 1 == len(live))
+            before = live[position - 1][0][0]
+            if position and sequence != before + 1:
+                self._record_damage(f"segments {before + 1}…{sequence - 1} are missing")
+            limit = live[position + 1][2] if position + 1 < len(live) else None
+            self._replay_segment(segment, limit, first=position == 0, newest=position + 1 == len(live))
         damages = len(result.damage)
         for group, log in result.groups.items():
             if self._proved.get(group, 0) < damages and not log.corrupt:
                 log.corrupt = "the group's last record may have been lost: " + result.damage[-1]
 
-    def _damaged(self, text: str, group: GroupLog | None = None) -> None:
+    def _record_damage(self, text: str, group: GroupLog | None = None) -> None:
         self._result.damage.append(text)
         if group is not None:
             group.corrupt = group.corrupt or text
@@ -299,7 +299,7 @@ class _Replay:
             for other in self._result.groups:
                 self._proved[other] = self._proved.get(other, 0) + 1
 
-    def _segment(self, segment: Segment, limit: int | None, *, first: bool, newest: bool) -> None:
+    def _replay_segment(self, segment: WalSegment, limit: int | None, *, first: bool, newest: bool) -> None:
         before = set(self._result.groups)
         seen: set[int] = set()
         damages = len(self._result.damage)
@@ -311,58 +311,60 @@ class _Replay:
             # A group without a state record was removed, and its REMOVE record was in a damaged place.
             for group in before - seen:
                 self._result.groups.pop(group, None)
-                self._forget(group)
+                self._discard_entries(group)
 
-    def _records(self, segment: Segment, limit: int | None, newest: bool) -> Iterator[tuple[int, Record, bytes]]:
+    def _records(
+        self, segment: WalSegment, limit: int | None, newest: bool
+    ) -> Iterator[tuple[int, RecordHeader, bytes]]:
         # Use the file's size, because the configured segment size may have changed.
         size = segment.file.size
         end = size if limit is None or limit < 0 else min(limit, size)
         reader = _Reader(segment.file, end)
-        owner = (segment.sequence, segment.salt)
+        identity = (segment.sequence, segment.salt)
         offset = 0
         while offset < end:
-            record = reader.header(offset, owner)
+            record = reader.header(offset, identity)
             if record is not None and reader.intact(offset, record):
                 header = bytes(reader.view(offset + HEADER_SIZE, record.header_length))
                 yield offset, record, header
                 offset += record.length
                 continue
-            if (limit is None or limit < 0) and not _was_synced(reader, offset, record, owner):
+            if (limit is None or limit < 0) and not _was_synced(reader, offset, record, identity):
                 if newest:
-                    self._clean(segment, reader, offset)
+                    self._erase_torn_tail(segment, reader, offset)
                 break
             where = f"{segment.file.name} offset {offset}"
             if record is not None:
                 group = self._result.groups.get(record.group)
-                self._damaged(f"the record of group {record.group} at {where} is damaged", group)
+                self._record_damage(f"the record of group {record.group} at {where} is damaged", group)
                 if group is not None:
                     group.chain = record.chain
                 offset += record.length
             else:
-                self._damaged(f"the record at {where} is damaged")
-                following = reader.search(offset + ALIGN, owner)
+                self._record_damage(f"the record at {where} is damaged")
+                following = reader.search(offset + ALIGN, identity)
                 offset = following[0] if following else end
         segment.tail = offset
 
-    def _clean(self, segment: Segment, reader: _Reader, offset: int) -> None:
+    def _erase_torn_tail(self, segment: WalSegment, reader: _Reader, offset: int) -> None:
         """Zero the remains of an unsynced write after `offset`, so that they can never look valid later."""
         end = offset
-        owner = (segment.sequence, segment.salt)
-        found = reader.search(offset, owner)
+        identity = (segment.sequence, segment.salt)
+        found = reader.search(offset, identity)
         while found is not None:
-            place, record = found
-            end = place + record.length
-            found = reader.search(end, owner)
+            position, record = found
+            end = position + record.length
+            found = reader.search(end, identity)
         if end > offset:
             for start in range(offset, end, MiB):
                 segment.file.write(start, [bytes(min(MiB, end - start))])
             segment.file.sync()
 
-    def _apply(self, segment: Segment, offset: int, record: Record, header: bytes, first: bool) -> None:
+    def _apply(self, segment: WalSegment, offset: int, record: RecordHeader, header: bytes, first: bool) -> None:
         groups = self._result.groups
         if record.type in (SEGMENT, BATCH):
             return
-        if record.type > NEWEST:
+        if record.type > MAX_RECORD_TYPE:
             raise NewerVersion(
                 f"the log has a record of type {record.type}, which is not known to this version",
                 where=f"{segment.file.name} offset {offset}",
@@ -371,7 +373,7 @@ class _Replay:
         group = record.group
         if record.type == REMOVE:
             groups.pop(group, None)
-            self._forget(group)
+            self._discard_entries(group)
             return
         log = groups.get(group)
         if record.type == CREATE or log is None:
@@ -410,7 +412,7 @@ class _Replay:
                     log.corrupt = error.what
         self._proved[group] = len(self._result.damage)
 
-    def _change(self, segment: Segment, offset: int, record: Record, header: bytes, log: GroupLog) -> None:
+    def _change(self, segment: WalSegment, offset: int, record: RecordHeader, header: bytes, log: GroupLog) -> None:
         kind = record.type
         if kind == ENTRY:
             log.append_position(record.position, record.term, segment.sequence, offset, record.length)
@@ -433,9 +435,9 @@ class _Replay:
             log.pending = (record.position, record.term, unpack_membership(header))
         elif kind == RESTORE:
             log.restore(record.position, record.term, unpack_membership(header))
-            self._forget(log.group)
+            self._discard_entries(log.group)
 
-    def _copy(self, segment: Segment, offset: int, record: Record, log: GroupLog) -> None:
+    def _copy(self, segment: WalSegment, offset: int, record: RecordHeader, log: GroupLog) -> None:
         """Replay a COPY, COPIED or COPY_END record. Raises Corruption or Internal if it does not fit the log."""
         group, index = log.group, record.position
         copies = self._copies.get(group)
@@ -455,7 +457,7 @@ class _Replay:
             log.take_copies(copies.first, copies.previous_term, copies.entries)
             release_copied(self._result.segments, group, copies.first, index, copies.sequence)
 
-    def _forget(self, group: int) -> None:
+    def _discard_entries(self, group: int) -> None:
         self._copies.pop(group, None)
         for segment in self._result.segments:
             segment.last.pop(group, None)

@@ -11,24 +11,24 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import Entry
-from curve_storage.consensus.wal.appender import Batch, Copying, LogEnd
+from curve_storage.consensus.entry import LogEntry
+from curve_storage.consensus.wal.appender import CopyProgress, LogAppender, WalBatch
 from curve_storage.consensus.wal.disk import Disk
 from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.consensus.wal.record import BATCH, COPIED, COPY, COPY_END, HEADER_SIZE, TRUNCATE, record_length
 from curve_storage.consensus.wal.segment import release_copied
 
 
-class CopyingLog(LogEnd):
+class RelocatingAppender(LogAppender):
     """Extends the WAL appender with the relocation of entries."""
 
     def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int]) -> None:
         super().__init__(disk, config, salt)
         self.relocating: set[int] = set()
         """The groups whose entries move to new positions when a pending batch becomes durable."""
-        self._copyings: dict[int, Copying] = {}
+        self._copyings: dict[int, CopyProgress] = {}
 
-    def relocate(self, log: GroupLog, entries: list[Entry]) -> bool:
+    def relocate(self, log: GroupLog, entries: list[LogEntry]) -> bool:
         """Rewrite the group's last entries, which must all be durable, at the end of the WAL in one batch.
 
         A TRUNCATE record makes the new entries replace the old ones. It is written last, into a gap left in front of
@@ -67,14 +67,14 @@ class CopyingLog(LogEnd):
         self._write(TRUNCATE, chain=chain, group=log.group, term=log.term_at(first - 1), index=first)
         self._buffers, segment.tail = [], end
         # Start another batch after the entries, so that recovery never mistakes damage to them for a torn write.
-        self._room(0)
-        self._lower(log.group, first - 1)
+        self._reserve_space(0)
+        self._release_after(log.group, first - 1)
         segment.last[log.group] = log.last_index
         self._batch.moved.append((log, moves))
         self.relocating.add(log.group)
         return True
 
-    def begin_copying(self, log: GroupLog) -> Copying | None:
+    def begin_copying(self, log: GroupLog) -> CopyProgress | None:
         """Start copying at the first entry that is still needed, or resume a copy that ran out of space.
 
         Returns None if the group has been removed or is already being relocated.
@@ -83,10 +83,10 @@ class CopyingLog(LogEnd):
             return None
         copying = self._copyings.get(log.group)
         if copying is None or copying.first <= log.releasable():
-            copying = self._copyings[log.group] = Copying(log, log.releasable() + 1)
+            copying = self._copyings[log.group] = CopyProgress(log, log.releasable() + 1)
         return copying
 
-    def copy(self, copying: Copying, entries: list[Entry]) -> int:
+    def copy(self, copying: CopyProgress, entries: list[LogEntry]) -> int:
         """Append copies of the next entries, and return how many of them fit.
 
         The entries must be durable, and the copy must not have been cancelled.
@@ -94,7 +94,7 @@ class CopyingLog(LogEnd):
         log, group = copying.log, copying.log.group
         for count, entry in enumerate(entries):
             length = record_length(len(entry.header), len(entry.payload))
-            if not self._room(HEADER_SIZE + length):
+            if not self._reserve_space(HEADER_SIZE + length):
                 return count
             segment = self._current
             if segment.sequence != copying.segment:
@@ -105,7 +105,7 @@ class CopyingLog(LogEnd):
             self._write_entry(log, entry, length, COPIED)
         return len(entries)
 
-    def end_copying(self, copying: Copying) -> bool:
+    def end_copying(self, copying: CopyProgress) -> bool:
         """Append the record that makes the copies replace the originals. Returns False if there is no space.
 
         The copy must not have been cancelled. The change takes effect when the current batch is durable.
@@ -121,9 +121,9 @@ class CopyingLog(LogEnd):
     def _drop_copying(self, group: int) -> None:
         copying = self._copyings.pop(group, None)
         if copying is not None:
-            copying.void = True
+            copying.cancelled = True
 
-    def _moved(self, batch: Batch) -> None:
+    def _apply_relocations(self, batch: WalBatch) -> None:
         """Point the index at the new positions of the entries that this durable batch relocated."""
         for log, moves in batch.moved:
             log.move(moves)
@@ -133,7 +133,7 @@ class CopyingLog(LogEnd):
             release_copied(self.segments, copying.log.group, copying.first, copying.next - 1, copying.moves[0][2] >> 32)
             self.relocating.discard(copying.log.group)
 
-    def _lower(self, group: int, last: int) -> None:
+    def _release_after(self, group: int, last: int) -> None:
         """Stop counting the group's entries after index `last` as keeping segments in use.
 
         For older segments, this takes effect when the current batch is durable. A copy in progress is cancelled

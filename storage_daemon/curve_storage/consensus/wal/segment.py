@@ -14,7 +14,7 @@ import re
 import threading
 from typing import Final
 
-from curve_storage.consensus.config import FEWEST_SEGMENTS, LogConfig
+from curve_storage.consensus.config import MIN_SEGMENTS, LogConfig
 from curve_storage.consensus.wal.disk import Disk, DiskFile
 from curve_storage.consensus.wal.record import HEADER_SIZE, MAGIC_BYTES
 
@@ -36,7 +36,7 @@ def erase(file: DiskFile) -> None:
     file.write(0, [_NO_MAGIC + bytes(byte ^ 0xFF for byte in rest)])
 
 
-class Segment:
+class WalSegment:
     """A live WAL segment.
 
     Attributes:
@@ -54,7 +54,7 @@ class Segment:
         self.last: dict[int, int] = {}
 
 
-def release_copied(segments: list[Segment], group: int, first: int, last: int, sequence: int) -> None:
+def release_copied(segments: list[WalSegment], group: int, first: int, last: int, sequence: int) -> None:
     """Release older segments from holding the entries `first` to `last`, whose copies begin in segment `sequence`.
 
     A segment that also has newer entries of the group stays in use.
@@ -77,7 +77,7 @@ class SegmentPool:
         self._free: list[DiskFile] = []
         self._numbers: set[int] = set()
         self.max_files = config.max_size // config.segment_size
-        self._refused = False
+        self._creation_failed = False
         self._keeps_reserve = False
         self._reserve: DiskFile | None = None
 
@@ -88,7 +88,7 @@ class SegmentPool:
         it as an ordinary free file.
         """
         self._keeps_reserve = True
-        self.max_files = max(FEWEST_SEGMENTS, self.max_files - 1)
+        self.max_files = max(MIN_SEGMENTS, self.max_files - 1)
         self._reserve = self.take()
 
     @property
@@ -123,20 +123,20 @@ class SegmentPool:
         return len(self._numbers) - (self._reserve is not None)
 
     @property
-    def refused(self) -> bool:
+    def creation_failed(self) -> bool:
         """Whether the last attempt to create a file failed, usually because the disk is full."""
-        return self._refused
+        return self._creation_failed
 
     @property
     def limit(self) -> int:
         """The maximum number of files: `max_files`, or the current number while no further file can be created."""
-        return self.files if self._refused else self.max_files
+        return self.files if self._creation_failed else self.max_files
 
     @property
     def _may_grow(self) -> bool:
         return self.files < self.max_files + self._lacks_reserve
 
-    def wants_more(self) -> bool:
+    def needs_more_files(self) -> bool:
         return (len(self._free) < self._config.ready_segments or self._lacks_reserve) and self._may_grow
 
     def prepare(self, beyond_limit: bool = False) -> bool:
@@ -158,9 +158,9 @@ class SegmentPool:
         except BaseException:
             with self._lock:
                 self._numbers.discard(number)
-                self._refused = True
+                self._creation_failed = True
             raise
-        self._refused = False
+        self._creation_failed = False
         if beyond_limit:
             self.add_free(file)
         else:

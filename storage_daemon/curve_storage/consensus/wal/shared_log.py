@@ -16,8 +16,8 @@ from typing import Any
 
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import Entry, HardState, pack_membership
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.entry import HardState, LogEntry, pack_membership
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.consensus.wal.disk import Disk, DiskFile
 from curve_storage.consensus.wal.group_index import GroupLog
 from curve_storage.consensus.wal.record import (
@@ -31,8 +31,8 @@ from curve_storage.consensus.wal.record import (
     record_length,
 )
 from curve_storage.consensus.wal.recovery import scan
-from curve_storage.consensus.wal.relocation import CopyingLog
-from curve_storage.consensus.wal.segment import Segment
+from curve_storage.consensus.wal.relocation import RelocatingAppender
+from curve_storage.consensus.wal.segment import WalSegment
 from curve_storage.errors import AlreadyExists, NotFound
 
 
@@ -40,7 +40,7 @@ def _random_salt() -> int:
     return int.from_bytes(os.urandom(4), "little")
 
 
-class SharedLog(CopyingLog):
+class SharedLog(RelocatingAppender):
     """The shared WAL: recovery at startup, appends, batching and reclamation of segments.
 
     Methods that append take a `token`, which is returned in `Batch.tokens` of the batch that makes the records durable.
@@ -53,20 +53,20 @@ class SharedLog(CopyingLog):
         """A description of each damaged place found during recovery."""
         self._waiting: deque[Callable[[], bool]] = deque()
         """Appends that are waiting for space. Each returns False if it still cannot proceed."""
-        self._held = False
+        self._suspended = False
         self._synced = 0
-        self._rested_at = self._sealed_at = (0, 0)
+        self._idle_position = self._sealed_at = (0, 0)
 
     # --- start -----------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
         """Recover the existing segments and prepare for appending. Raises DiskFailed."""
-        found = scan(self.pool.existing(), self._file)
-        self.groups = found.groups
-        self.segments = found.segments
-        self.damage = found.damage
-        self._files.update({segment.sequence: segment.file for segment in found.segments})
-        for file in found.free:
+        recovered = scan(self.pool.existing(), self._file)
+        self.groups = recovered.groups
+        self.segments = recovered.segments
+        self.damage = recovered.damage
+        self._files.update({segment.sequence: segment.file for segment in recovered.segments})
+        for file in recovered.free:
             self.pool.add_free(file)
         if self.segments:
             self._current = self.segments[-1]
@@ -77,10 +77,10 @@ class SharedLog(CopyingLog):
             self._roll()
 
     def _file(self, sequence: int) -> DiskFile:
-        found = self._files.get(sequence)
-        if found is None:
+        file = self._files.get(sequence)
+        if file is None:
             raise NotFound(f"write-ahead log segment {sequence} has already been reclaimed", where="log")
-        return found
+        return file
 
     def close(self) -> None:
         for segment in self.segments:
@@ -115,7 +115,7 @@ class SharedLog(CopyingLog):
             self.groups[group] = log
             return True
 
-        self._do(put)
+        self._run_or_queue(put)
         self._token(token)
         return log
 
@@ -131,13 +131,13 @@ class SharedLog(CopyingLog):
                 self._batch.dropped.append(group)
             return True
 
-        self._do(put)
+        self._run_or_queue(put)
         self._token(token)
 
-    def save(self, log: GroupLog, hard: HardState | None, entries: list[Entry], token: Any) -> None:
+    def save(self, log: GroupLog, hard: HardState | None, entries: list[LogEntry], token: Any) -> None:
         """Append the hard state and entries of a `Ready`, truncating the log if the entries overlap it."""
         if hard is not None:
-            self._do(lambda: self._put_hard(log, hard))
+            self._run_or_queue(lambda: self._put_hard(log, hard))
         waiting = self._waiting
         for entry in entries:
             if waiting or not self._put_entry(log, entry):
@@ -160,7 +160,7 @@ class SharedLog(CopyingLog):
             log.pending = (index, term, membership)
             return True
 
-        self._do(put)
+        self._run_or_queue(put)
         self._token(token)
 
     def restore(self, log: GroupLog, index: int, term: int, membership: Membership, token: Any) -> None:
@@ -175,13 +175,13 @@ class SharedLog(CopyingLog):
             log.restore(index, term, membership)
             log.released = index
             # Release only the entries written so far. Later ones may be appended before this record is durable.
-            self._lower(log.group, 0)
+            self._release_after(log.group, 0)
             return True
 
-        self._do(put)
+        self._run_or_queue(put)
         self._token(token)
 
-    def _do(self, action: Callable[[], bool]) -> None:
+    def _run_or_queue(self, action: Callable[[], bool]) -> None:
         if self._waiting or not action():
             self._waiting.append(action)
 
@@ -203,18 +203,18 @@ class SharedLog(CopyingLog):
         while waiting and waiting[0]():
             waiting.popleft()
 
-    def tell(self, done: Callable[[], None]) -> None:
+    def call_when_durable(self, done: Callable[[], None]) -> None:
         """Call `done` when everything appended so far is durable. Appends queued for lack of space are not included."""
         self._batch.tokens.append(done)
 
-    def hold(self) -> None:
+    def suspend_appends(self) -> None:
         """Queue all appends until `allow_appends`, so that relocation copies get the remaining space."""
-        if not self._held:
-            self._held = True
-            self._waiting.appendleft(lambda: not self._held)
+        if not self._suspended:
+            self._suspended = True
+            self._waiting.appendleft(lambda: not self._suspended)
 
-    def let_go(self) -> None:
-        self._held = False
+    def allow_appends(self) -> None:
+        self._suspended = False
         self.resume()
 
     def _put_hard(self, log: GroupLog, hard: HardState) -> bool:
@@ -223,16 +223,16 @@ class SharedLog(CopyingLog):
         log.set_hard(hard)
         return True
 
-    def _put_entry(self, log: GroupLog, entry: Entry) -> bool:
+    def _put_entry(self, log: GroupLog, entry: LogEntry) -> bool:
         index = entry.index
         if index <= log.last_index:
             previous = log.term_at(index - 1)
             if not self._put(log, TRUNCATE, term=previous, index=index):
                 return False
             log.truncate(index, previous)
-            self._lower(log.group, index - 1)
+            self._release_after(log.group, index - 1)
         length = record_length(len(entry.header), len(entry.payload))
-        if not self._room(length):
+        if not self._reserve_space(length):
             return False
         segment = self._current
         log.append(entry, segment.sequence, segment.tail, length)
@@ -247,28 +247,28 @@ class SharedLog(CopyingLog):
         """Whether records have been appended that `take_batch` has not returned yet."""
         return bool(self._batch.parts)
 
-    def take_batch(self) -> Batch | None:
+    def take_batch(self) -> WalBatch | None:
         """Return everything appended since the previous batch, or None. The previous batch must be finished."""
         if not self._batch.parts and not self._batch.tokens:
             return None
         self._close_part()
-        batch, self._batch = self._batch, Batch()
+        batch, self._batch = self._batch, WalBatch()
         batch.sequence = self._current.sequence
         batch.size = sum(len(buffer) for _, _, buffers in batch.parts for buffer in buffers)
         return batch
 
-    def finish(self, batch: Batch) -> None:
+    def finish(self, batch: WalBatch) -> None:
         """Record that the batch is durable, and apply its relocations, truncations and removals to the index."""
         self._synced = batch.sequence
         # Relocations must be applied before truncations. Otherwise a segment could be reclaimed although its entry
         # survives only in copies that recovery would consider obsolete.
-        self._moved(batch)
+        self._apply_relocations(batch)
         for segment, group, last in batch.lowered:
             segment.last[group] = min(segment.last.get(group, last), last)
         for group in batch.dropped:
             self._removing.discard(group)
-            for each in self.segments:
-                each.last.pop(group, None)
+            for live_segment in self.segments:
+                live_segment.last.pop(group, None)
 
     # --- sealing the end ---------------------------------------------------------------------------------------------
 
@@ -279,20 +279,20 @@ class SharedLog(CopyingLog):
         of an idle WAL provides that evidence, so only the writes just before a crash lack it. The previous batch must
         be finished.
         """
-        place = (self._current.sequence, self._current.tail)
-        if self._waiting or self._batch.parts or place == self._sealed_at:
+        position = (self._current.sequence, self._current.tail)
+        if self._waiting or self._batch.parts or position == self._sealed_at:
             return False
-        rested, self._rested_at = place == self._rested_at, place
+        was_idle, self._idle_position = position == self._idle_position, position
         # If the segment is full, the start of the next segment provides the evidence.
-        if not rested or self._current.tail + 2 * HEADER_SIZE > self._config.segment_size:
+        if not was_idle or self._current.tail + 2 * HEADER_SIZE > self._config.segment_size:
             return False
-        self._room(0)
-        self._sealed_at = self._rested_at = (self._current.sequence, self._current.tail)
+        self._reserve_space(0)
+        self._sealed_at = self._idle_position = (self._current.sequence, self._current.tail)
         return True
 
     def seal_end(self) -> None:
         """Append and write the empty batch of `seal_idle` immediately, before shutdown. Raises DiskFailed."""
-        self._rested_at = (self._current.sequence, self._current.tail)
+        self._idle_position = (self._current.sequence, self._current.tail)
         if self.seal_idle() and (batch := self.take_batch()) is not None:
             batch.write()
 
@@ -303,37 +303,37 @@ class SharedLog(CopyingLog):
         return len(self.segments) * self._config.segment_size
 
     @property
-    def kept(self) -> int:
+    def retained_segments(self) -> int:
         """How many segments to keep even if no local group needs them; 0 while the WAL is stalled.
 
         They allow a member that was unavailable to catch up from the log instead of a snapshot.
         """
         return 0 if self.stalled else self.pool.limit * 3 // 4
 
-    def needed(self) -> tuple[int, list[int]]:
+    def needed_segments(self) -> tuple[int, list[int]]:
         """Return how many segments are still needed, and the groups that need the oldest of them.
 
         A group needs a segment until its checkpoint covers its last entry in that segment.
         """
         for at, segment in enumerate(self.segments):
-            if groups := self._needing(segment):
+            if groups := self._groups_needing(segment):
                 return len(self.segments) - at, groups
         return 0, []
 
-    def holding(self) -> list[int]:
+    def blocking_groups(self) -> list[int]:
         """Return the groups that need the older half of the needed segments, ordered by their oldest segment."""
-        needed, _ = self.needed()
+        needed, _ = self.needed_segments()
         older = self.segments[len(self.segments) - needed :][: (needed + 1) // 2]
-        return list(dict.fromkeys(group for segment in older for group in self._needing(segment)))
+        return list(dict.fromkeys(group for segment in older for group in self._groups_needing(segment)))
 
-    def _needing(self, segment: Segment) -> list[int]:
+    def _groups_needing(self, segment: WalSegment) -> list[int]:
         return [
             group
             for group, last in segment.last.items()
             if group in self._removing or ((log := self.groups.get(group)) is not None and log.releasable() < last)
         ]
 
-    def collect(self, keep: int = 0) -> tuple[list[DiskFile], dict[int, int]]:
+    def reclaim_segments(self, keep: int = 0) -> tuple[list[DiskFile], dict[int, int]]:
         """Drop the oldest segments that no group needs, as long as more than `keep` remain.
 
         Returns:
@@ -344,7 +344,7 @@ class SharedLog(CopyingLog):
         while (
             len(self.segments) > max(keep, 1)
             and self.segments[0].sequence < self._synced
-            and not self._needing(self.segments[0])
+            and not self._groups_needing(self.segments[0])
         ):
             oldest = self.segments.pop(0)
             for group, last in oldest.last.items():

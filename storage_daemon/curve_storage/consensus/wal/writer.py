@@ -14,63 +14,63 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Final, Protocol
 
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.errors import CurveError, DiskFailed
 from curve_storage.units import KiB
 
-Finished = Callable[[Batch, CurveError | None, float], None]
+BatchCallback = Callable[[WalBatch, CurveError | None, float], None]
 """Callback for a finished batch: (batch, error or None, duration in seconds)."""
 
-_SMALL: Final = 256 * KiB
-QUICK: Final = 0.0005
+_MAX_INLINE_BYTES: Final = 256 * KiB
+FAST_SYNC_SECONDS: Final = 0.0005
 """Batches are written on the event loop while their average duration is below this many seconds."""
-LONG: Final = 0.03
+SLOW_SYNC_SECONDS: Final = 0.03
 """A batch that takes longer than this many seconds sends the next COOLDOWN_BATCHES batches to the thread."""
-REST: Final = 200
+COOLDOWN_BATCHES: Final = 200
 
 
-class Pace:
+class SyncLatencyEstimator:
     """Estimates from recent batches whether the disk is fast enough to be written on the event loop.
 
     The disk counts as slow until measurements show otherwise.
     """
 
     def __init__(self) -> None:
-        self._average = 2 * QUICK
-        self._rest = 0
+        self._average = 2 * FAST_SYNC_SECONDS
+        self._cooldown = 0
 
     @property
-    def quick(self) -> bool:
-        return self._average < QUICK and self._rest == 0
+    def is_fast(self) -> bool:
+        return self._average < FAST_SYNC_SECONDS and self._cooldown == 0
 
     def observe(self, seconds: float) -> None:
-        self._average += (min(seconds, LONG) - self._average) / 16
-        if seconds > LONG:
-            self._rest = REST
-        elif self._rest:
-            self._rest -= 1
+        self._average += (min(seconds, SLOW_SYNC_SECONDS) - self._average) / 16
+        if seconds > SLOW_SYNC_SECONDS:
+            self._cooldown = COOLDOWN_BATCHES
+        elif self._cooldown:
+            self._cooldown -= 1
 
 
 class LogWriter(Protocol):
     """Writes one batch at a time, and reports each to a `BatchCallback`. See `AdaptiveLogWriter`."""
 
     def start(self) -> None: ...
-    def submit(self, batch: Batch) -> None: ...
-    def settle(self) -> None: ...
+    def submit(self, batch: WalBatch) -> None: ...
+    def write_pending(self) -> None: ...
     def stop(self) -> None: ...
 
 
-class LogSync:
+class AdaptiveLogWriter:
     """A `LogWriter` that writes either on the event loop or in a thread, depending on the disk's latency.
 
     `finished` is always called on the event loop. Nothing may be written after it has reported an error.
     """
 
-    def __init__(self, finished: Finished) -> None:
+    def __init__(self, finished: BatchCallback) -> None:
         self._finished = finished
-        self._pace = Pace()
-        self._here: Batch | None = None
-        self._queue: SimpleQueue[Batch | None] = SimpleQueue()
+        self._latency = SyncLatencyEstimator()
+        self._inline_batch: WalBatch | None = None
+        self._queue: SimpleQueue[WalBatch | None] = SimpleQueue()
         self._worker = threading.Thread(target=self._run, name="log-sync", daemon=True)
         self._loop: asyncio.AbstractEventLoop
 
@@ -78,20 +78,20 @@ class LogSync:
         self._loop = asyncio.get_running_loop()
         self._worker.start()
 
-    def submit(self, batch: Batch) -> None:
+    def submit(self, batch: WalBatch) -> None:
         """Start writing a batch. The previous batch must have finished.
 
         An inline write is deferred with `call_soon`, so that pending messages to peers are sent first.
         """
-        if self._pace.quick and batch.size <= _SMALL:
-            self._here = batch
-            self._loop.call_soon(self.settle)
+        if self._latency.is_fast and batch.size <= _MAX_INLINE_BYTES:
+            self._inline_batch = batch
+            self._loop.call_soon(self.write_pending)
         else:
             self._queue.put(batch)
 
-    def settle(self) -> None:
+    def write_pending(self) -> None:
         """Write the batch that is scheduled on the event loop, if any, immediately."""
-        batch, self._here = self._here, None
+        batch, self._inline_batch = self._inline_batch, None
         if batch is not None:
             self._done(batch, *_write(batch))
 
@@ -101,8 +101,8 @@ class LogSync:
             self._queue.put(None)
             self._worker.join(30)
 
-    def _done(self, batch: Batch, error: CurveError | None, seconds: float) -> None:
-        self._pace.observe(seconds)
+    def _done(self, batch: WalBatch, error: CurveError | None, seconds: float) -> None:
+        self._latency.observe(seconds)
         self._finished(batch, error, seconds)
 
     def _run(self) -> None:
@@ -115,7 +115,7 @@ class LogSync:
                 return
 
 
-def _write(batch: Batch) -> tuple[CurveError | None, float]:
+def _write(batch: WalBatch) -> tuple[CurveError | None, float]:
     started = time.perf_counter()
     try:
         batch.write()

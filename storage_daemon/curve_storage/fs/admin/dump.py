@@ -25,35 +25,37 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.fs.admin import lifecycle
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.metadata import consistency, dump_import, keys
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
+from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.state_machine import FORMAT
 from curve_storage.fs.protocol import dump_format
-from curve_storage.fs.protocol.model import BLOCK, NODE_BITS, ROOT
-from curve_storage.fs.protocol.requests import Export, GetUsage, Load
-from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, ROOT_INO
+from curve_storage.fs.protocol.requests import ExportPage, GetUsage, ImportPage
+from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import KiB, MiB
 
-_PAGE: Final = 256 * KiB
+_PAGE_BYTES: Final = 256 * KiB
 """The approximate size in bytes of one page of an import."""
-_COPIES: Final = 8
+_MAX_CONCURRENT_COPIES: Final = 8
 """The number of objects that an import copies concurrently."""
 
 
-async def exported(partitions: Partitions, filesystem: int) -> AsyncIterator[list[dump_format.Pair]]:
+async def export_pages(metadata: RemoteMetadataClient, filesystem: int) -> AsyncIterator[list[dump_format.Pair]]:
     """Yield pages of a file system's keys and values in sorted order, as the metaservers store them.
 
     Raises Unavailable if the metaserver's view is lost during the export, or another CurveError.
     """
-    for first in partitions.firsts:
+    for partition_ino in metadata.partition_inos:
         # This query raises an error if the partition does not exist, whereas an export would just be empty.
-        await partitions.ask(first, GetUsage())
-        prefix, view, after = keys.prefix(filesystem, first >> NODE_BITS), secrets.randbits(63), b""
-        while (reply := await partitions.ask(first, Export(view, after), expected=(errno.ESTALE, errno.EBUSY))).pairs:
+        await metadata.query(partition_ino, GetUsage())
+        prefix, view, after = keys.prefix(filesystem, partition_ino >> INO_BITS), secrets.randbits(63), b""
+        while (
+            reply := await metadata.query(partition_ino, ExportPage(view, after), expected=(errno.ESTALE, errno.EBUSY))
+        ).pairs:
             yield [(prefix + key, value) for key, value in reply.pairs]
             after = reply.pairs[-1][0]
         if reply.errno:
@@ -63,18 +65,18 @@ async def exported(partitions: Partitions, filesystem: int) -> AsyncIterator[lis
                 else "the metaserver leader changed, or the export timed out"
             )
             raise Unavailable(f"failed to export the file system's metadata: {why}", todo="Retry the command")
-        await partitions.ask(first, Export(view, None))
+        await metadata.query(partition_ino, ExportPage(view, None))
 
 
 @contextmanager
-def scratch() -> Iterator[Engine]:
+def temporary_store() -> Iterator[KvStore]:
     """Provide an empty database in the temporary directory, because the metadata may not fit into memory."""
-    with tempfile.TemporaryDirectory(prefix="curvefs-") as folder:
-        engine = Engine(Path(folder), shared_cache(64 * MiB), create=True)
+    with tempfile.TemporaryDirectory(prefix="curvefs-") as directory:
+        kv_store = KvStore(Path(directory), shared_cache(64 * MiB), create=True)
         try:
-            yield engine
+            yield kv_store
         finally:
-            engine.close()
+            kv_store.close()
 
 
 async def save(cluster: Cluster, name: str, path: Path) -> int:
@@ -95,12 +97,12 @@ async def _save(cluster: Cluster, name: str, path: Path) -> int:
     with tempfile.TemporaryFile(dir=path.parent) as spool:
         count = 1
         spool.write(dump_format.encode([(keys.FORMAT, bytes((FORMAT,)))]))
-        async with lifecycle.administered(cluster, name) as (grant, partitions):
-            async for page in exported(partitions, grant.filesystem.id):
+        async with lifecycle.admin_access(cluster, name) as (grant, metadata):
+            async for page in export_pages(metadata, grant.filesystem.id):
                 count += len(page)
                 spool.write(dump_format.encode(page))
         spool.seek(0)
-        writer, (descriptor, fresh) = dump_format.Writer(), tempfile.mkstemp(dir=path.parent, prefix=".curvefs-")
+        writer, (descriptor, fresh) = dump_format.DumpWriter(), tempfile.mkstemp(dir=path.parent, prefix=".curvefs-")
         try:
             with open(descriptor, "wb") as file:
                 file.write(writer.begin(count))
@@ -117,26 +119,26 @@ async def _save(cluster: Cluster, name: str, path: Path) -> int:
     return count
 
 
-def read(path: Path, engine: Engine) -> Partition:
+def read(path: Path, kv_store: KvStore) -> Partition:
     """Load a dump into an empty database and return its only partition.
 
     Raises Corruption, NewerVersion, InvalidArgument or OSError.
     """
-    reader, prefixes, where = dump_format.Reader(str(path)), set[bytes](), str(path)
+    reader, prefixes, where = dump_format.DumpReader(str(path)), set[bytes](), str(path)
     with open(path, "rb") as file:
         while data := file.read(MiB):
             pairs = reader.feed(data)
-            engine.write(dict(pairs))
+            kv_store.write(dict(pairs))
             prefixes |= {key[:8] for key, _ in pairs if key[8:] == keys.STATE}
     reader.finish()
-    if (form := engine.get(keys.FORMAT)) and form[0] > FORMAT:
+    if (format_version := kv_store.get(keys.FORMAT)) and format_version[0] > FORMAT:
         raise NewerVersion(
-            f"the dump uses metadata format {form[0]}, which this version does not support",
+            f"the dump uses metadata format {format_version[0]}, which this version does not support",
             where=where,
             todo="Run a newer version",
         )
     try:
-        found = [Partition(engine, int.from_bytes(each[:4]), int.from_bytes(each[4:])) for each in prefixes]
+        found = [Partition(kv_store, int.from_bytes(each[:4]), int.from_bytes(each[4:])) for each in prefixes]
     except msgspec.DecodeError as error:
         raise Corruption(f"the state of a partition is unreadable: {error}", where=where) from error
     found = [each for each in found if not each.state.dropped]
@@ -173,20 +175,22 @@ async def restore(
             where=name,
             todo="Choose another name. If an earlier import failed, delete that file system first",
         )
-    with scratch() as engine:
-        partition, lacking = read(path, engine), set[int]()
-        if (problem := next(consistency.problems(partition), None)) is not None:
+    with temporary_store() as kv_store:
+        partition, incomplete = read(path, kv_store), set[int]()
+        if (problem := next(consistency.find_problems(partition), None)) is not None:
             raise Corruption("the dump is inconsistent at inode {}: {}".format(*problem), where=str(path))
-        if next(_objects(partition), None) is not None:
+        if next(_iter_objects(partition), None) is not None:
             await _check_source(source)
 
-        async def fill(target: ObjectStore, partitions: Partitions) -> None:
+        async def fill(target: ObjectStore, metadata: RemoteMetadataClient) -> None:
             if source is not None:
-                objects = _objects(partition)
-                await gather_or_cancel(_copy(objects, source, target, lacking) for _ in range(_COPIES))
+                objects = _iter_objects(partition)
+                await gather_or_cancel(
+                    _copy(objects, source, target, incomplete) for _ in range(_MAX_CONCURRENT_COPIES)
+                )
             attempt = secrets.randbits(63)
-            for page in _pages(partition):
-                if (await partitions.change(ROOT, Load(attempt, page), expected=(errno.EEXIST,))).errno:
+            for page in _iter_pages(partition):
+                if (await metadata.execute(ROOT_INO, ImportPage(attempt, page), expected=(errno.EEXIST,))).errno:
                     raise AlreadyExists(
                         "another client is creating a file system with this name",
                         where=name,
@@ -194,7 +198,7 @@ async def restore(
                     )
 
         await lifecycle.create(cluster, name, store=store, options=options, poolset=poolset, fill=fill)
-        return sorted(os.fsdecode(each) for each in consistency.paths(partition, lacking).values())
+        return sorted(os.fsdecode(each) for each in consistency.find_paths(partition, incomplete).values())
 
 
 async def _check_source(source: ObjectStore | None) -> None:
@@ -204,7 +208,7 @@ async def _check_source(source: ObjectStore | None) -> None:
             todo="Specify the source with --objects-of or --objects",
         )
     try:
-        await source.get(MARK, 0, 1)
+        await source.get(MARKER_NAME, 0, 1)
     except NotFound:
         raise FailedPrecondition(
             "the source location does not contain the objects of a Curve file system",
@@ -213,32 +217,32 @@ async def _check_source(source: ObjectStore | None) -> None:
         ) from None
 
 
-def _objects(partition: Partition) -> Iterator[tuple[int, str]]:
-    for node, _, record in consistency.records(partition):
+def _iter_objects(partition: Partition) -> Iterator[tuple[int, str]]:
+    for ino, _, record in consistency.iter_slices(partition):
         assert record.objects is not None
-        yield from ((node, name) for name in record.objects.names(node, record.length))
+        yield from ((ino, name) for name in record.objects.names(ino, record.length))
 
 
 async def _copy(
-    objects: Iterator[tuple[int, str]], source: ObjectStore, target: ObjectStore, lacking: set[int]
+    objects: Iterator[tuple[int, str]], source: ObjectStore, target: ObjectStore, incomplete: set[int]
 ) -> None:
     """Copy objects from a shared iterator, and add the inodes of missing objects to `incomplete`."""
-    for node, name in objects:
+    for ino, name in objects:
         try:
-            data = await source.get(name, 0, BLOCK)
+            data = await source.get(name, 0, OBJECT_SIZE)
         except NotFound:
-            lacking.add(node)
+            incomplete.add(ino)
         else:
             await target.put(name, data)
 
 
-def _pages(partition: Partition) -> Iterator[list[dump_format.Pair]]:
+def _iter_pages(partition: Partition) -> Iterator[list[dump_format.Pair]]:
     """Yield the pages to import. The partition's state comes last, because it completes the import."""
     page: list[dump_format.Pair] = []
     size = 0
-    for kind in sorted(dump_import.KINDS, key=lambda kind: kind == keys.STATE):
-        for key, value in consistency.pairs(partition, kind):
-            if size >= _PAGE:
+    for kind in sorted(dump_import.IMPORTED_KINDS, key=lambda kind: kind == keys.STATE):
+        for key, value in consistency.iter_pairs(partition, kind):
+            if size >= _PAGE_BYTES:
                 yield page
                 page, size = [], 0
             page.append((key, value))

@@ -9,11 +9,11 @@ from typing import Final
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, Fenced, Unavailable
-from curve_storage.fs.admin.lifecycle import administered
-from curve_storage.fs.client.meta.access_grant import FileGrant
-from curve_storage.fs.client.meta.client import Partitions
-from curve_storage.fs.protocol.model import NODE_BITS, ROOT
-from curve_storage.fs.protocol.requests import Evict, Leave
+from curve_storage.fs.admin.lifecycle import admin_access
+from curve_storage.fs.client.meta.access_grant import AccessGrant
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
+from curve_storage.fs.protocol.requests import EndSession, EvictSession
 from curve_storage.objectstore.api import release_marker
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
@@ -32,9 +32,9 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
 
     Raises CurveError. If only the object server fails, the mount is removed all the same, so that it gets no new token.
     """
-    async with administered(cluster, name) as (_, partitions):
-        for first in partitions.firsts:
-            await partitions.change(first, Evict(mount))
+    async with admin_access(cluster, name) as (_, metadata):
+        for partition_ino in metadata.partition_inos:
+            await metadata.execute(partition_ino, EvictSession(mount))
     failure = await _fence_objects(cluster, name, mount, _STORE_TIMEOUT)
     await cluster.mds.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=mount))
     if failure:
@@ -49,7 +49,7 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
 async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float) -> str:
     """Make the object server, if there is one, refuse the mount. Return the reason for a failure, or ""."""
     try:
-        async with asyncio.timeout(seconds), administered(cluster, name) as (grant, _):
+        async with asyncio.timeout(seconds), admin_access(cluster, name) as (grant, _):
             if server_of(grant.filesystem.store) is not None:
                 await grant.store(cluster).put(release_marker(mount), b"released")
     except CurveError as error:
@@ -59,29 +59,29 @@ async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float
     return ""
 
 
-async def evict(cluster: Cluster, name: str, mount: int, token: bytes, patience: float) -> None:
+async def evict(cluster: Cluster, name: str, mount: int, token: bytes, timeout: float) -> None:
     """End a mount's session on its behalf, by acting as its last possible data process. Safe to repeat.
 
     The mount's locks and leases are released immediately, and its later commands and journals are rejected. `token` is
     the mount's token from the FenceNode call, and `timeout` is in seconds. Raises CurveError.
     """
 
-    async def ask() -> pb.Access:
-        access: pb.Access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name), timeout=patience)
+    async def request_access() -> pb.Access:
+        access: pb.Access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name), timeout=timeout)
         access.token = token
         return access
 
-    grant = FileGrant(await ask(), ask, _LAST_GENERATION)
+    grant = AccessGrant(await request_access(), request_access, _LAST_GENERATION)
     for each in grant.filesystem.partitions:
-        partitions = Partitions(
-            cluster, grant, StallMonitor(cluster.clock, grant.where), session=mount, patience=patience
+        metadata = RemoteMetadataClient(
+            cluster, grant, StallMonitor(cluster.clock, grant.where), session=mount, timeout=timeout
         )
         try:
             # Fenced means that the session has already ended. It also stops the client, so each partition gets its own.
             with suppress(Fenced):
-                await partitions.change(each.number << NODE_BITS | ROOT, Leave())
+                await metadata.execute(each.number << INO_BITS | ROOT_INO, EndSession())
         finally:
-            await partitions.close()
+            await metadata.close()
     if server_of(grant.filesystem.store) is not None and (
         failure := await _fence_objects(cluster, name, mount, _LOST_NODE_STORE_TIMEOUT)
     ):

@@ -17,20 +17,20 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Corruption, FailedPrecondition, NotFound
 from curve_storage.fs.admin import dump
-from curve_storage.fs.admin.lifecycle import administered, check_store, has_objects_without_marker, marker_content
+from curve_storage.fs.admin.lifecycle import admin_access, check_store, has_objects_without_marker, marker_content
 from curve_storage.fs.client.data.object_io import checksums_of
-from curve_storage.fs.client.meta.client import Partitions
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.metadata import consistency, keys
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.metaserver.kv_store import Engine
-from curve_storage.fs.protocol.model import BLOCK, CHUNK, NODE_BITS, PIECE, ROOT, Record
-from curve_storage.fs.protocol.requests import GetRecords
-from curve_storage.objectstore.api import MARK, RELEASED, ObjectStore
+from curve_storage.fs.metaserver.kv_store import KvStore
+from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, OBJECT_SIZE, PIECE_SIZE, ROOT_INO, Slice
+from curve_storage.fs.protocol.requests import GetSlices
+from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore
 
-MOST_SHOWN: Final = 1000
-_READERS: Final = 8
+MAX_FINDINGS: Final = 1000
+_MAX_CONCURRENT_READS: Final = 8
 MAX_REPAIR_SAMPLES: Final = 16
-_LISTED: Final = bytes(8) + b"object/"
+_LISTED_PREFIX: Final = bytes(8) + b"object/"
 """The key prefix, in the temporary database, of listed objects that no slice has referred to yet."""
 
 
@@ -38,13 +38,13 @@ _LISTED: Final = bytes(8) + b"object/"
 class Finding:
     """One problem that the check has found. `path` is empty if the inode is not reachable from the root."""
 
-    node: int
+    ino: int
     path: str
     what: str
 
 
 @dataclass
-class Report:
+class FsckReport:
     """The result of a check.
 
     Attributes:
@@ -62,21 +62,21 @@ class Report:
     findings: list[Finding] = field(default_factory=list)
 
 
-async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> Report:
+async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> FsckReport:
     """Check a file system. With `read_data`, also read every object and verify its checksums. Raises CurveError."""
-    async with administered(cluster, name) as (grant, partitions):
+    async with admin_access(cluster, name) as (grant, metadata):
         store = grant.store(cluster)
         marker_missing = await has_objects_without_marker(store)
         if not marker_missing:
             await check_store(store, grant.filesystem)
-        with dump.scratch() as engine:
-            async for page in dump.exported(partitions, grant.filesystem.id):
-                engine.write(dict(page))
-            report = await _Run(engine, partitions, store, read_data).report(grant.filesystem.id)
+        with dump.temporary_store() as kv_store:
+            async for page in dump.export_pages(metadata, grant.filesystem.id):
+                kv_store.write(dict(page))
+            report = await _ObjectCheck(kv_store, metadata, store, read_data).report(grant.filesystem.id)
     if marker_missing:
         report.problems += 1
-        what = f"the marker object `{MARK}` is missing; run `curve fs repair-marker {name}`"
-        report.findings.insert(0, Finding(ROOT, "/", what))
+        what = f"the marker object `{MARKER_NAME}` is missing; run `curve fs repair-marker {name}`"
+        report.findings.insert(0, Finding(ROOT_INO, "/", what))
     return report
 
 
@@ -85,106 +85,112 @@ async def repair_marker(cluster: Cluster, name: str) -> bool:
 
     Returns False if the marker is intact. Raises FailedPrecondition if the store is a different one, or CurveError.
     """
-    async with administered(cluster, name) as (grant, partitions):
+    async with admin_access(cluster, name) as (grant, metadata):
         store, filesystem = grant.store(cluster), grant.filesystem
         with suppress(NotFound):
-            await store.get(MARK, 0, 1)
+            await store.get(MARKER_NAME, 0, 1)
             await check_store(store, filesystem)
             return False
-        with dump.scratch() as engine:
-            async for page in dump.exported(partitions, filesystem.id):
-                engine.write(dict(page))
-            if not await _Run(engine, partitions, store, True).has_matching_data(filesystem.id):
+        with dump.temporary_store() as kv_store:
+            async for page in dump.export_pages(metadata, filesystem.id):
+                kv_store.write(dict(page))
+            if not await _ObjectCheck(kv_store, metadata, store, True).has_matching_data(filesystem.id):
                 raise FailedPrecondition(
                     f"cannot repair the marker of {name}: the store has no object that matches its checksums",
                     where=store.where,
                     todo="Check that this machine sees the right store",
                 )
-        await store.put(MARK, marker_content(filesystem))
+        await store.put(MARKER_NAME, marker_content(filesystem))
     return True
 
 
-class _Run:
+class _ObjectCheck:
     """Compares exported metadata with the contents of the object store."""
 
-    def __init__(self, engine: Engine, partitions: Partitions, store: ObjectStore, read_data: bool) -> None:
-        self._engine = engine
-        self._partitions = partitions
+    def __init__(self, kv_store: KvStore, metadata: RemoteMetadataClient, store: ObjectStore, read_data: bool) -> None:
+        self._kv_store = kv_store
+        self._metadata = metadata
         self._store = store
         self._read_data = read_data
-        self._report = Report()
+        self._report = FsckReport()
         self._found: list[consistency.Problem] = []
 
-    async def report(self, filesystem: int) -> Report:
+    async def report(self, filesystem: int) -> FsckReport:
         report, after = self._report, ""
         # List the objects after exporting the metadata. Objects are uploaded before their slices are committed, so
         # every exported slice's objects are listed.
         while page := await self._store.listing(after):
             after = page[-1][0]
-            sizes = {_key(name): size for name, size in page if name != MARK and not name.endswith(RELEASED)}
-            self._engine.write({key: size.to_bytes(8) for key, size in sizes.items()})
+            sizes = {
+                _key(name): size for name, size in page if name != MARKER_NAME and not name.endswith(RELEASED_SUFFIX)
+            }
+            self._kv_store.write({key: size.to_bytes(8) for key, size in sizes.items()})
             report.unnamed += len(sizes)
             report.unnamed_bytes += sum(sizes.values())
-        for first in self._partitions.firsts:
-            partition = Partition(self._engine, filesystem, first >> NODE_BITS)
+        for partition_ino in self._metadata.partition_inos:
+            partition = Partition(self._kv_store, filesystem, partition_ino >> INO_BITS)
             report.files += partition.state.usage.files
-            for problem in consistency.problems(partition):
-                self._note(problem)
-            records = consistency.records(partition)
-            await gather_or_cancel(self._look_at(records) for _ in range(_READERS))
-            for node, _, record in consistency.records(partition, keys.GARBAGE):
-                for name in record.objects.names(node, record.length) if record.objects else ():
+            for problem in consistency.find_problems(partition):
+                self._add_problem(problem)
+            slices = consistency.iter_slices(partition)
+            await gather_or_cancel(self._check_slices(slices) for _ in range(_MAX_CONCURRENT_READS))
+            for ino, _, file_slice in consistency.iter_slices(partition, keys.GARBAGE):
+                for name in file_slice.objects.names(ino, file_slice.length) if file_slice.objects else ():
                     self._claim(name)
-            paths = consistency.paths(partition, {node for node, _ in self._found})
-            report.findings += [Finding(node, os.fsdecode(paths.get(node, b"")), what) for node, what in self._found]
+            paths = consistency.find_paths(partition, {ino for ino, _ in self._found})
+            report.findings += [Finding(ino, os.fsdecode(paths.get(ino, b"")), what) for ino, what in self._found]
             self._found.clear()
         return report
 
     async def has_matching_data(self, filesystem: int) -> bool:
         """Return whether one of the first objects that exist matches its checksums, or no file has any object."""
-        records, mismatches = 0, 0
-        for first in self._partitions.firsts:
-            for node, _, record in consistency.records(Partition(self._engine, filesystem, first >> NODE_BITS)):
-                assert record.objects is not None
-                records += 1
-                name, length = record.objects.name(node, 0), min(BLOCK, record.length)
-                fault = await self._fault(name, length, record.objects.checksums)
+        slices, mismatches = 0, 0
+        for partition_ino in self._metadata.partition_inos:
+            for ino, _, file_slice in consistency.iter_slices(
+                Partition(self._kv_store, filesystem, partition_ino >> INO_BITS)
+            ):
+                assert file_slice.objects is not None
+                slices += 1
+                name, length = file_slice.objects.name(ino, 0), min(OBJECT_SIZE, file_slice.length)
+                fault = await self._diagnose(name, length, file_slice.objects.checksums)
                 if not fault:
                     return True
                 mismatches += fault != "is missing"
                 if mismatches >= MAX_REPAIR_SAMPLES:
                     return False
-        return not records
+        return not slices
 
-    def _note(self, problem: consistency.Problem) -> None:
+    def _add_problem(self, problem: consistency.Problem) -> None:
         self._report.problems += 1
-        if self._report.problems <= MOST_SHOWN:
+        if self._report.problems <= MAX_FINDINGS:
             self._found.append(problem)
 
     def _claim(self, name: str) -> int | None:
         """Mark an object as referenced, and return its size, or None if it was not listed."""
-        found = self._engine.get(_key(name))
+        found = self._kv_store.get(_key(name))
         if found is None:
             return None
-        self._engine.write({_key(name): None})
+        self._kv_store.write({_key(name): None})
         self._report.unnamed -= 1
         self._report.unnamed_bytes -= int.from_bytes(found)
         return int.from_bytes(found)
 
-    async def _look_at(self, records: Iterator[tuple[int, int, Record]]) -> None:
-        for node, order, record in records:
-            assert record.objects is not None
-            for block, name in enumerate(record.objects.names(node, record.length)):
+    async def _check_slices(self, slices: Iterator[tuple[int, int, Slice]]) -> None:
+        for ino, seq, file_slice in slices:
+            assert file_slice.objects is not None
+            for block, name in enumerate(file_slice.objects.names(ino, file_slice.length)):
                 self._report.objects += 1
-                length = min(BLOCK, record.length - block * BLOCK)
+                length = min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE)
                 if self._claim(name) == length and not self._read_data:
                     continue
-                fault = await self._fault(name, length, record.objects.checksums[block * BLOCK // PIECE * 4 :])
-                if fault and await self._is_still_there(node, order, record):
-                    start = record.offset + block * BLOCK
-                    self._note((node, f"the object {name} {fault}: {length} bytes at file offset {start}"))
+                fault = await self._diagnose(
+                    name, length, file_slice.objects.checksums[block * OBJECT_SIZE // PIECE_SIZE * 4 :]
+                )
+                if fault and await self._slice_exists(ino, seq, file_slice):
+                    start = file_slice.offset + block * OBJECT_SIZE
+                    self._add_problem((ino, f"the object {name} {fault}: {length} bytes at file offset {start}"))
 
-    async def _fault(self, name: str, length: int, expected: bytes) -> str:
+    async def _diagnose(self, name: str, length: int, expected: bytes) -> str:
         """Read an object and return what is wrong with it, or an empty string if it is intact."""
         try:
             data = await self._store.get(name, 0, length)
@@ -196,11 +202,11 @@ class _Run:
             return "is too short"
         return "" if expected.startswith(checksums_of(data)) else "is corrupt"
 
-    async def _is_still_there(self, node: int, order: int, record: Record) -> bool:
+    async def _slice_exists(self, ino: int, seq: int, file_slice: Slice) -> bool:
         """Return whether a slice still exists. If not, its objects were legitimately deleted during the check."""
-        query = GetRecords(node, record.offset // CHUNK, max(0, order - 1))
-        return (order, record) in (await self._partitions.ask(node, query, expected=(errno.ESTALE,))).records
+        query = GetSlices(ino, file_slice.offset // CHUNK_SIZE, max(0, seq - 1))
+        return (seq, file_slice) in (await self._metadata.query(ino, query, expected=(errno.ESTALE,))).slices
 
 
 def _key(name: str) -> bytes:
-    return _LISTED + os.fsencode(name)
+    return _LISTED_PREFIX + os.fsencode(name)

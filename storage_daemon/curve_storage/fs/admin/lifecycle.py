@@ -11,29 +11,29 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NoSpace, NotFound, Unavailable
 from curve_storage.fs.client.data.gc import delete_batch
-from curve_storage.fs.client.meta.access_grant import FileGrant
-from curve_storage.fs.client.meta.client import Partitions
-from curve_storage.fs.protocol.model import ROOT, Usage
+from curve_storage.fs.client.meta.access_grant import AccessGrant
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.protocol.model import ROOT_INO, QuotaUsage
 from curve_storage.fs.protocol.requests import (
-    Backlog,
-    Drop,
-    Format,
-    GetChores,
+    CollectGarbage,
+    DeletionBacklog,
+    DropPartition,
+    FormatPartition,
     GetDeletionBacklog,
+    GetGcWork,
     GetUsage,
     SetQuota,
-    Sweep,
 )
-from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto.metadata_pb2 import AdoptRequest
 
-KEEP: Final = 600
+DEFAULT_RETENTION: Final = 600
 """The default retention period for unlinked files and removed objects, in seconds. See `FormatPartition`."""
-LEAST_KEEP: Final = 10
+MIN_RETENTION: Final = 10
 """The minimum retention period in seconds. It spans three session renewals, which report open files."""
-_PATIENCE: Final = 30.0
+_REQUEST_TIMEOUT: Final = 30.0
 _PROBE: Final = "probe"
 
 
@@ -42,7 +42,7 @@ def marker_content(filesystem: pb.Filesystem) -> bytes:
     return f"The objects of the Curve file system {filesystem.name} ({filesystem.id})\n".encode()
 
 
-async def marks_on_object_servers(cluster: Cluster) -> dict[int, bytes]:
+async def markers_on_object_servers(cluster: Cluster) -> dict[int, bytes]:
     """Return the marker content of each file system that uses an object server, by file system ID."""
     known = (await cluster.mds.filesystems.List(pb.ListRequest())).filesystems
     return {each.id: marker_content(each) for each in known if server_of(each.store)}
@@ -56,17 +56,17 @@ async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:
         Unavailable: The object store does not respond.
     """
     try:
-        found = await store.get(MARK, 0, len(marker_content(filesystem)))
+        found = await store.get(MARKER_NAME, 0, len(marker_content(filesystem)))
     except NotFound:
         raise FailedPrecondition(
-            f"the object store does not contain file system {filesystem.name}: the marker object `{MARK}` is missing",
+            f"the object store does not contain file system {filesystem.name}: the marker object `{MARKER_NAME}` is missing",
             where=store.where,
             todo="Every machine with a mount must see the same store. If only the marker was deleted, for example by "
             f"a lifecycle rule, run `curve fs repair-marker {filesystem.name}`",
         ) from None
     if found != marker_content(filesystem):
         raise FailedPrecondition(
-            f"the object store does not contain file system {filesystem.name}: the marker object `{MARK}` has other "
+            f"the object store does not contain file system {filesystem.name}: the marker object `{MARKER_NAME}` has other "
             "content",
             where=store.where,
             todo="Every machine with a mount must see the same store",
@@ -76,7 +76,7 @@ async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:
 async def has_objects_without_marker(store: ObjectStore) -> bool:
     """Return whether the file system's prefix contains objects although its marker is missing."""
     try:
-        await store.get(MARK, 0, 1)
+        await store.get(MARKER_NAME, 0, 1)
     except NotFound:
         return bool(await store.listing(""))
     return False
@@ -92,21 +92,21 @@ async def _check_permissions(store: ObjectStore, filesystem: pb.Filesystem) -> N
 
 
 @asynccontextmanager
-async def _granted(cluster: Cluster, access: pb.Access) -> AsyncIterator[tuple[FileGrant, Partitions]]:
+async def _connect(cluster: Cluster, access: pb.Access) -> AsyncIterator[tuple[AccessGrant, RemoteMetadataClient]]:
     request = pb.NameRequest(name=access.filesystem.name)
-    grant = FileGrant(access, lambda: cluster.mds.filesystems.Administer(request))
-    partitions = Partitions(cluster, grant, StallMonitor(cluster.clock, grant.where), patience=_PATIENCE)
+    grant = AccessGrant(access, lambda: cluster.mds.filesystems.Administer(request))
+    metadata = RemoteMetadataClient(cluster, grant, StallMonitor(cluster.clock, grant.where), timeout=_REQUEST_TIMEOUT)
     try:
-        yield grant, partitions
+        yield grant, metadata
     finally:
-        await partitions.close()
+        await metadata.close()
         await grant.close()
 
 
 @asynccontextmanager
-async def administered(cluster: Cluster, name: str) -> AsyncIterator[tuple[FileGrant, Partitions]]:
+async def admin_access(cluster: Cluster, name: str) -> AsyncIterator[tuple[AccessGrant, RemoteMetadataClient]]:
     """Provide administrative access to a file system without mounting it. Raises NotFound or CurveError."""
-    async with _granted(cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))) as granted:
+    async with _connect(cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))) as granted:
         yield granted
 
 
@@ -117,8 +117,8 @@ async def create(
     store: str,
     options: Mapping[str, str],
     poolset: str = "",
-    keep: int = KEEP,
-    fill: Callable[[ObjectStore, Partitions], Awaitable[None]] | None = None,
+    retention: int = DEFAULT_RETENTION,
+    fill: Callable[[ObjectStore, RemoteMetadataClient], Awaitable[None]] | None = None,
 ) -> pb.Filesystem:
     """Create a file system. If it already exists with this object store, it is left unchanged.
 
@@ -129,28 +129,28 @@ async def create(
     access = await service.Create(pb.CreateRequest(name=name, store=store, store_options=options, poolset=poolset))
     filesystem = access.filesystem
     if filesystem.status == pb.FILESYSTEM_STATUS_CREATING:
-        async with _granted(cluster, access) as (grant, partitions):
+        async with _connect(cluster, access) as (grant, metadata):
             try:
                 objects = grant.store(cluster)
                 await objects.prepare()
                 await _check_permissions(objects, filesystem)
-                await objects.put(MARK, marker_content(filesystem))
+                await objects.put(MARKER_NAME, marker_content(filesystem))
                 await check_store(objects, filesystem)
             except CurveError:
                 with suppress(CurveError):
                     await service.CancelCreation(pb.IdRequest(id=filesystem.id))
                 raise
-            empty = Format(int(cluster.clock.wall() * 1e9), keep)
+            empty = FormatPartition(int(cluster.clock.wall() * 1e9), retention)
             if fill is not None:
-                await fill(objects, partitions)
-            elif (await partitions.change(ROOT, empty, expected=(errno.EEXIST,))).errno:
+                await fill(objects, metadata)
+            elif (await metadata.execute(ROOT_INO, empty, expected=(errno.EEXIST,))).errno:
                 raise FailedPrecondition(
                     "cannot create the file system: an earlier import of it did not complete",
                     where=name,
                     todo=f"Run `curve fs delete {name}`, then retry",
                 )
-    made: pb.Filesystem = await service.FinishCreation(pb.IdRequest(id=filesystem.id))
-    return made
+    created: pb.Filesystem = await service.FinishCreation(pb.IdRequest(id=filesystem.id))
+    return created
 
 
 async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
@@ -159,13 +159,13 @@ async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
     Raises CurveError, and changes nothing, unless the name, object store and prefix lead to its objects.
     """
     request.trial = True
-    async with _granted(cluster, await cluster.mds.metadata.AdoptFilesystem(request)) as (grant, _):
+    async with _connect(cluster, await cluster.mds.metadata.AdoptFilesystem(request)) as (grant, _):
         try:
             await check_store(grant.store(cluster), grant.filesystem)
         except (FailedPrecondition, Unavailable) as error:
             todo = (
                 "Specify the file system's name, its store and --prefix, which is the directory in the object "
-                f"store that contains its marker object `{MARK}`"
+                f"store that contains its marker object `{MARKER_NAME}`"
             )
             raise FailedPrecondition(error.what, where=error.where, todo=todo) from error
     request.trial = False
@@ -174,7 +174,7 @@ async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
 
 async def check(cluster: Cluster, name: str) -> None:
     """Verify that a file system's object store is reachable from here. Raises NotFound, or as `check_store`."""
-    async with administered(cluster, name) as (grant, _):
+    async with admin_access(cluster, name) as (grant, _):
         await check_store(grant.store(cluster), grant.filesystem)
 
 
@@ -186,7 +186,7 @@ async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, s
     access = await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))
     access.store_options.clear()
     access.store_options.update(options)
-    async with _granted(cluster, access) as (grant, _):
+    async with _connect(cluster, access) as (grant, _):
         store = grant.store(cluster)
         try:
             await check_store(store, grant.filesystem)
@@ -206,14 +206,14 @@ async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False, le
     object store is not touched. Raises InUse while the file system is mounted, or another CurveError.
     """
     service = cluster.mds.filesystems
-    async with administered(cluster, name) as (grant, _):
+    async with admin_access(cluster, name) as (grant, _):
         if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and not leave_objects:
             # With the wrong object store, the deletion would appear to succeed while the real objects remain.
             await check_store(grant.store(cluster), grant.filesystem)
-    async with _granted(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, partitions):
+    async with _connect(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, metadata):
         try:
-            for first in () if leave_metadata else partitions.firsts:
-                await partitions.change(first, Drop())
+            for partition_ino in () if leave_metadata else metadata.partition_inos:
+                await metadata.execute(partition_ino, DropPartition())
         except (DeadlineExceeded, Unavailable) as error:
             raise Unavailable(
                 f"the metaservers did not delete the file system's metadata: {error.what}",
@@ -226,27 +226,27 @@ async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False, le
     await service.FinishDeletion(pb.IdRequest(id=grant.filesystem.id))
 
 
-async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> Usage:
+async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> QuotaUsage:
     """Return a file system's usage and limits, after applying `quota` if it is given. Raises CurveError."""
-    async with administered(cluster, name) as (_, partitions):
-        reply = await (partitions.ask(ROOT, GetUsage()) if quota is None else partitions.change(ROOT, quota))
+    async with admin_access(cluster, name) as (_, metadata):
+        reply = await (metadata.query(ROOT_INO, GetUsage()) if quota is None else metadata.execute(ROOT_INO, quota))
     assert reply.usage is not None
     return reply.usage
 
 
-async def backlog(cluster: Cluster, name: str) -> Backlog:
+async def backlog(cluster: Cluster, name: str) -> DeletionBacklog:
     """Return the amount and age of the garbage that the store has refused to delete. Raises CurveError."""
-    total = Backlog()
-    async with administered(cluster, name) as (_, partitions):
-        for first in partitions.firsts:
-            part = (await partitions.ask(first, GetDeletionBacklog())).backlog
-            total = Backlog(
+    total = DeletionBacklog()
+    async with admin_access(cluster, name) as (_, metadata):
+        for partition_ino in metadata.partition_inos:
+            part = (await metadata.query(partition_ino, GetDeletionBacklog())).backlog
+            total = DeletionBacklog(
                 total.objects + part.objects, total.size + part.size, max(total.age_seconds, part.age_seconds)
             )
     return total
 
 
-async def collect(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool:
+async def collect_garbage(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool:
     """Run garbage collection as mounts do in the background, and return whether nothing more is due.
 
     No new step starts after `seconds`. Deleted quota directories are due immediately. Unlinked files expire on the
@@ -255,18 +255,18 @@ async def collect(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool
     Raises CurveError, in particular FailedPrecondition if the object store is not the file system's.
     """
     deadline = cluster.clock.monotonic() + seconds
-    async with administered(cluster, name) as (grant, partitions):
+    async with admin_access(cluster, name) as (grant, metadata):
         store, checked = grant.store(cluster), False
         failure: CurveError | None = None
-        for first in partitions.firsts:
-            await partitions.change(first, Sweep())
-            while (due := await partitions.ask(first, GetChores())).garbage or due.inodes_due:
+        for partition_ino in metadata.partition_inos:
+            await metadata.execute(partition_ino, CollectGarbage())
+            while (due := await metadata.query(partition_ino, GetGcWork())).garbage or due.inodes_due:
                 if cluster.clock.monotonic() >= deadline:
                     return False
                 if due.garbage and not checked:
                     await check_store(store, grant.filesystem)
                     checked = True
-                failure = await delete_batch(store, partitions, first, due.garbage) or failure
+                failure = await delete_batch(store, metadata, partition_ino, due.garbage) or failure
     if failure is not None:
         raise Unavailable(f"some objects could not be deleted and were postponed: {failure.what}", where=failure.where)
     return True

@@ -15,28 +15,34 @@ from typing import Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, NoSpace, NotFound
-from curve_storage.fs.admin.lifecycle import administered, collect
-from curve_storage.fs.protocol.model import LARGEST, LONGEST_NAME, ROOT, Tree, Usage
-from curve_storage.fs.protocol.requests import DeleteTree, GetTree, ListTrees, MakeTree, SetQuota
+from curve_storage.fs.admin.lifecycle import admin_access, collect_garbage
+from curve_storage.fs.protocol.model import MAX_INT64, MAX_NAME_LENGTH, ROOT_INO, QuotaDirectory, QuotaUsage
+from curve_storage.fs.protocol.requests import (
+    CreateQuotaDirectory,
+    DeleteQuotaDirectory,
+    GetQuotaDirectory,
+    ListQuotaDirectories,
+    SetQuota,
+)
 
-_COLLECT: Final = 1.0
+_GC_SECONDS: Final = 1.0
 """Seconds that `delete` spends on garbage collecting the directory's contents."""
 _ABSENT: Final = (errno.ENOENT,)
 
 
 async def create(
-    cluster: Cluster, filesystem: str, name: str, *, most_bytes: int, most_files: int = 0, mode: int = 0o777
-) -> Usage:
+    cluster: Cluster, filesystem: str, name: str, *, max_bytes: int, max_files: int = 0, mode: int = 0o777
+) -> QuotaUsage:
     """Create a quota directory that is owned by root. An existing one is left unchanged.
 
     Raises:
         AlreadyExists: Something other than a quota directory has this name.
         NoSpace: The file system has reached its limit on the number of files.
     """
-    _check_limits(most_bytes, most_files)
-    command = MakeTree(_encoded(name), mode & 0o7777, _now(cluster), most_bytes, most_files)
-    async with administered(cluster, filesystem) as (_, partitions):
-        reply = await partitions.change(ROOT, command, expected=(errno.EEXIST, errno.ENOSPC))
+    _check_limits(max_bytes, max_files)
+    command = CreateQuotaDirectory(_encode_name(name), mode & 0o7777, _now(cluster), max_bytes, max_files)
+    async with admin_access(cluster, filesystem) as (_, metadata):
+        reply = await metadata.execute(ROOT_INO, command, expected=(errno.EEXIST, errno.ENOSPC))
     where = f"{filesystem}/{name}"
     if reply.errno == errno.EEXIST:
         raise AlreadyExists(
@@ -53,24 +59,24 @@ async def create(
     return reply.usage
 
 
-async def usage(cluster: Cluster, filesystem: str, name: str) -> Usage:
+async def usage(cluster: Cluster, filesystem: str, name: str) -> QuotaUsage:
     """Return the usage and limits of a quota directory. Raises NotFound if it does not exist."""
-    async with administered(cluster, filesystem) as (_, partitions):
-        found = (await partitions.ask(ROOT, GetTree(_encoded(name)), expected=_ABSENT)).tree
+    async with admin_access(cluster, filesystem) as (_, metadata):
+        found = (await metadata.query(ROOT_INO, GetQuotaDirectory(_encode_name(name)), expected=_ABSENT)).quota_dir
     if found is None:
-        raise _missing(filesystem, name)
+        raise _not_found_error(filesystem, name)
     return found.usage
 
 
 async def set_quota(
-    cluster: Cluster, filesystem: str, name: str, *, most_bytes: int | None, most_files: int | None = None
-) -> Usage:
+    cluster: Cluster, filesystem: str, name: str, *, max_bytes: int | None, max_files: int | None = None
+) -> QuotaUsage:
     """Change a quota directory's limits, even to less than it uses. None leaves a limit unchanged. Raises NotFound."""
-    _check_limits(most_bytes or 0, most_files or 0)
-    async with administered(cluster, filesystem) as (_, partitions):
-        reply = await partitions.change(ROOT, SetQuota(most_bytes, most_files, _encoded(name)), expected=_ABSENT)
+    _check_limits(max_bytes or 0, max_files or 0)
+    async with admin_access(cluster, filesystem) as (_, metadata):
+        reply = await metadata.execute(ROOT_INO, SetQuota(max_bytes, max_files, _encode_name(name)), expected=_ABSENT)
     if reply.usage is None:
-        raise _missing(filesystem, name)
+        raise _not_found_error(filesystem, name)
     return reply.usage
 
 
@@ -80,23 +86,26 @@ async def delete(cluster: Cluster, filesystem: str, name: str) -> None:
     Its name and its share of the file system's quota are freed immediately. Contents that cannot be removed within a
     second are removed later by mounts or by `lifecycle.collect_garbage`.
     """
-    async with administered(cluster, filesystem) as (_, partitions):
-        tree = (await partitions.ask(ROOT, GetTree(_encoded(name)), expected=_ABSENT)).tree
-        if tree is not None:
-            await partitions.change(ROOT, DeleteTree(tree.node, _now(cluster)))
+    async with admin_access(cluster, filesystem) as (_, metadata):
+        quota_dir = (await metadata.query(ROOT_INO, GetQuotaDirectory(_encode_name(name)), expected=_ABSENT)).quota_dir
+        if quota_dir is not None:
+            await metadata.execute(ROOT_INO, DeleteQuotaDirectory(quota_dir.ino, _now(cluster)))
     # The object store may be unreachable from here. The garbage stays recorded, so it is collected later.
     with suppress(CurveError, TimeoutError):
-        async with asyncio.timeout(3 * _COLLECT):
-            await collect(cluster, filesystem, seconds=_COLLECT)
+        async with asyncio.timeout(3 * _GC_SECONDS):
+            await collect_garbage(cluster, filesystem, seconds=_GC_SECONDS)
 
 
-async def usages(cluster: Cluster, filesystem: str) -> dict[str, Usage]:
+async def usages(cluster: Cluster, filesystem: str) -> dict[str, QuotaUsage]:
     """Return the usage of every quota directory, sorted by name."""
-    found: list[Tree] = []
-    async with administered(cluster, filesystem) as (_, partitions):
-        while page := (await partitions.ask(ROOT, ListTrees(found[-1].node if found else 0))).trees:
+    found: list[QuotaDirectory] = []
+    async with admin_access(cluster, filesystem) as (_, metadata):
+        while page := (await metadata.query(ROOT_INO, ListQuotaDirectories(found[-1].ino if found else 0))).quota_dirs:
             found += page
-    return {os.fsdecode(tree.name): tree.usage for tree in sorted(found, key=lambda tree: tree.name)}
+    return {
+        os.fsdecode(quota_dir.name): quota_dir.usage
+        for quota_dir in sorted(found, key=lambda quota_dir: quota_dir.name)
+    }
 
 
 async def names(cluster: Cluster, filesystem: str) -> list[str]:
@@ -104,21 +113,21 @@ async def names(cluster: Cluster, filesystem: str) -> list[str]:
     return list(await usages(cluster, filesystem))
 
 
-def _encoded(name: str) -> bytes:
+def _encode_name(name: str) -> bytes:
     encoded = os.fsencode(name)
-    if encoded in (b"", b".", b"..") or b"/" in encoded or b"\0" in encoded or len(encoded) > LONGEST_NAME:
+    if encoded in (b"", b".", b"..") or b"/" in encoded or b"\0" in encoded or len(encoded) > MAX_NAME_LENGTH:
         raise InvalidArgument(
             f"{name!r} is not a valid name for a quota directory",
-            todo=f"Name a directory directly below the root, with at most {LONGEST_NAME} bytes",
+            todo=f"Name a directory directly below the root, with at most {MAX_NAME_LENGTH} bytes",
         )
     return encoded
 
 
 def _check_limits(*limits: int) -> None:
     for limit in limits:
-        if not 0 <= limit <= LARGEST:
+        if not 0 <= limit <= MAX_INT64:
             raise InvalidArgument(
-                f"{limit} is not a valid quota limit", todo=f"Use 0 for unlimited, or a number up to {LARGEST}"
+                f"{limit} is not a valid quota limit", todo=f"Use 0 for unlimited, or a number up to {MAX_INT64}"
             )
 
 
@@ -126,7 +135,7 @@ def _now(cluster: Cluster) -> int:
     return int(cluster.clock.wall() * 1e9)
 
 
-def _missing(filesystem: str, name: str) -> NotFound:
+def _not_found_error(filesystem: str, name: str) -> NotFound:
     return NotFound(
         "the quota directory does not exist", where=f"{filesystem}/{name}", todo=f"See `curve fs usage {filesystem}`"
     )

@@ -16,7 +16,7 @@ from typing import Final
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.protocol.model import Inode
-from curve_storage.fs.protocol.requests import Reserve
+from curve_storage.fs.protocol.requests import ReserveQuota
 from curve_storage.units import KiB, MiB
 
 RENEW_INTERVAL: Final = 0.5
@@ -41,8 +41,8 @@ class _Account:
         active: Whether a write has used the reservation since the last renewal.
     """
 
-    def __init__(self, node: int) -> None:
-        self.node = node
+    def __init__(self, ino: int) -> None:
+        self.ino = ino
         self.quota_bytes = 0
         self.disk_bytes = 0
         self.active = False
@@ -51,7 +51,7 @@ class _Account:
         self.requesting = asyncio.Lock()
 
 
-class Admission:
+class StagingAdmission:
     """The quota reservations and staging limits of one mount.
 
     Args:
@@ -60,12 +60,12 @@ class Admission:
     """
 
     def __init__(
-        self, partitions: MetadataClient, files: dict[int, OpenFile], start_flush: Callable[[OpenFile], None]
+        self, metadata: MetadataClient, files: dict[int, OpenFile], start_flush: Callable[[OpenFile], None]
     ) -> None:
-        self._partitions = partitions
+        self._metadata = metadata
         self._files = files
         self._start_flush = start_flush
-        self._now = partitions.clock.monotonic
+        self._now = metadata.clock.monotonic
         self._accounts: dict[int, _Account] = {}
         self._synchronous_until = float("-inf")
 
@@ -77,10 +77,10 @@ class Admission:
         # The first write to an unlinked file charges all of it, which a reservation for the write would not cover.
         if self._now() < self._synchronous_until or not (inode.links or inode.open_unlinked):
             return False
-        account = self._accounts.get(inode.tree)
+        account = self._accounts.get(inode.quota_dir)
         if account is None:
-            account = self._accounts[inode.tree] = _Account(inode.node)
-        if not self._take_disk_space(account, inode.tree, length + (0 if file.stages else _FILE_OVERHEAD)):
+            account = self._accounts[inode.quota_dir] = _Account(inode.ino)
+        if not self._take_disk_space(account, inode.quota_dir, length + (0 if file.staging_files else _FILE_OVERHEAD)):
             return False
         if self._take_quota(account, file, offset, length):
             return True
@@ -89,26 +89,28 @@ class Admission:
                 return True
             if self._now() < account.paused_until:
                 return False
-            await self._reserve(account, inode.tree, file.growth(offset, length) - file.growth())
+            await self._reserve(account, inode.quota_dir, file.growth(offset, length) - file.growth())
         return self._take_quota(account, file, offset, length)
 
-    def out_of_space(self) -> None:
+    def on_out_of_space(self) -> None:
         """Make writes synchronous for a while, so that applications get ENOSPC from write(2)."""
         self._synchronous_until = self._now() + _FULL_COOLDOWN_SECONDS
 
     async def renew(self) -> None:
         """Renew the reservations that are in use and release the others. Raises CurveError."""
-        for tree, account in list(self._accounts.items()):
+        for quota_dir, account in list(self._accounts.items()):
             async with account.requesting:
                 if account.valid_until > float("-inf"):
                     active, account.active = account.active, False
-                    await self._reserve(account, tree, int(active))
+                    await self._reserve(account, quota_dir, int(active))
 
-    def _take_disk_space(self, account: _Account, tree: int, size: int) -> bool:
+    def _take_disk_space(self, account: _Account, quota_dir: int, size: int) -> bool:
         size += _WRITE_OVERHEAD
         if account.disk_bytes < size:
-            files = self._staged_in(tree)
-            used = _FILE_OVERHEAD * len(files) + sum([stage.size for file in files for stage in file.stages])
+            files = self._staged_in(quota_dir)
+            used = _FILE_OVERHEAD * len(files) + sum(
+                [staging_file.size for file in files for staging_file in file.staging_files]
+            )
             account.disk_bytes = MAX_STAGED_BYTES - used
             if account.disk_bytes < size:
                 return False
@@ -125,32 +127,32 @@ class Admission:
         account.active = True
         return True
 
-    async def _reserve(self, account: _Account, tree: int, wanted: int) -> None:
+    async def _reserve(self, account: _Account, quota_dir: int, wanted: int) -> None:
         # The metaserver may take back the unused part of the reservation.
         account.quota_bytes = 0
         for file in list(self._files.values()):
             # Staging files that were inherited from the previous data process have no inode loaded yet.
-            if file.stages and file.content.inode is None:
+            if file.staging_files and file.content.inode is None:
                 with suppress(OSError):
-                    await file.content.known()
-        staged, asked_at = sum([file.growth() for file in self._staged_in(tree)]), self._now()
+                    await file.content.get_inode()
+        staged, requested_at = sum([file.growth() for file in self._staged_in(quota_dir)]), self._now()
         # If the request is cancelled, this makes `renew` release whatever it may have reserved.
-        account.valid_until = asked_at
-        reply = await self._partitions.change(account.node, Reserve(tree, staged, wanted))
+        account.valid_until = requested_at
+        reply = await self._metadata.execute(account.ino, ReserveQuota(quota_dir, staged, wanted))
         account.quota_bytes = max(0, reply.reserved_bytes - staged)
         account.valid_until = (
-            asked_at + _VALID_SECONDS if reply.reserved_bytes and (staged or wanted) else float("-inf")
+            requested_at + _VALID_SECONDS if reply.reserved_bytes and (staged or wanted) else float("-inf")
         )
         if reply.recalled:
             account.paused_until = self._now() + _RECALL_COOLDOWN_SECONDS
-            for file in self._staged_in(tree):
+            for file in self._staged_in(quota_dir):
                 if not file.flushing.locked():
                     self._start_flush(file)
 
-    def _staged_in(self, tree: int) -> list[OpenFile]:
+    def _staged_in(self, quota_dir: int) -> list[OpenFile]:
         found = []
         for file in self._files.values():
             inode = file.content.inode
-            if file.stages and inode is not None and inode.tree == tree:
+            if file.staging_files and inode is not None and inode.quota_dir == quota_dir:
                 found.append(file)
         return found

@@ -12,89 +12,97 @@ from curve_storage.errors import CurveError
 from curve_storage.fs.client.admission import RENEW_INTERVAL
 from curve_storage.fs.client.data.gc import delete_batch
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.protocol.model import NODE_BITS
-from curve_storage.fs.protocol.requests import LATE_LIMIT, PAGE, SESSION_TTL, GetChores, Renew
+from curve_storage.fs.protocol.model import INO_BITS
+from curve_storage.fs.protocol.requests import (
+    DEFAULT_LATE_WRITE_LIMIT,
+    MAX_PAGE_ITEMS,
+    SESSION_TTL,
+    GetGcWork,
+    RenewSession,
+)
 from curve_storage.telemetry import logs
 
-STAGED_FOR: Final = 5.0
+FLUSH_DELAY: Final = 5.0
 """Seconds after which staged writes are flushed even without close or fsync."""
-RENEW_EVERY: Final = SESSION_TTL / 10
-SWEEP_EVERY: Final = 2.0
+SESSION_RENEW_INTERVAL: Final = SESSION_TTL / 10
+GC_INTERVAL: Final = 2.0
 
 _log = logs.get("files")
 
 
-class Chores:
+class BackgroundTasks:
     """Runs the periodic tasks of one mount until its file system is stopped."""
 
-    def __init__(self, filesystem: Filesystem, late_limit: float = LATE_LIMIT) -> None:
+    def __init__(self, filesystem: Filesystem, late_limit: float = DEFAULT_LATE_WRITE_LIMIT) -> None:
         """Create the tasks. After `late_limit` seconds without contact, the mount's unsynced writes are set aside."""
         self._limit = int(late_limit * 1000)
         self._filesystem = filesystem
-        self._partitions = filesystem.partitions
+        self._metadata = filesystem.metadata
 
-    async def begin(self) -> None:
+    async def register_session(self) -> None:
         """Register this data process with every partition, which fences all earlier ones. Raises CurveError."""
-        for first in self._partitions.firsts:
-            await self._partitions.change(first, Renew(limit=self._limit))
+        for partition_ino in self._metadata.partition_inos:
+            await self._metadata.execute(partition_ino, RenewSession(limit=self._limit))
 
     def start(self, *, read_only: bool) -> None:
-        self._filesystem.start(self._rounds(RENEW_EVERY, self._renew))
+        self._filesystem.start(self._run_periodically(SESSION_RENEW_INTERVAL, self._renew))
         if not read_only:
-            self._filesystem.start(self._rounds(1.0, self._flush_old))
-            self._filesystem.start(self._rounds(RENEW_INTERVAL, self._filesystem.admission.renew))
-            self._filesystem.start(self._rounds(SWEEP_EVERY, self._sweep))
+            self._filesystem.start(self._run_periodically(1.0, self._flush_old))
+            self._filesystem.start(self._run_periodically(RENEW_INTERVAL, self._filesystem.admission.renew))
+            self._filesystem.start(self._run_periodically(GC_INTERVAL, self._collect_garbage))
 
-    async def _rounds(self, interval: float, work: Callable[[], Awaitable[None]]) -> None:
-        said = ""
-        while self._partitions.calls.dead is None:
+    async def _run_periodically(self, interval: float, work: Callable[[], Awaitable[None]]) -> None:
+        last_error = ""
+        while self._metadata.calls.fatal_error is None:
             try:
                 await work()
-                said = ""
+                last_error = ""
             except (CurveError, OSError) as error:
-                if said != (said := str(error)):
-                    _log.warning("a background task of the mount failed; it will be retried", reason=said)
+                if last_error != (last_error := str(error)):
+                    _log.warning("a background task of the mount failed; it will be retried", reason=last_error)
             await asyncio.sleep(interval)
 
     async def _flush_old(self) -> None:
         filesystem = self._filesystem
         now = filesystem.clock.monotonic()
         for file in list(filesystem.files.values()):
-            if file.stages and now - file.since >= STAGED_FOR and not file.flushing.locked():
-                file.since = now
-                filesystem.flush_beside(file)
+            if file.staging_files and now - file.staged_since >= FLUSH_DELAY and not file.flushing.locked():
+                file.staged_since = now
+                filesystem.start_flush(file)
 
     async def _renew(self) -> None:
         """Renew the session, and keep and charge the open files that have been unlinked, perhaps by another mount."""
-        nodes = sorted(self._filesystem.handles.of)
-        for _, group in itertools.groupby(nodes, lambda node: node >> NODE_BITS):
-            await self._hold(list(group))
-        for first in self._partitions.firsts:
-            if (await self._partitions.change(first, Renew(limit=self._limit))).overdue:
-                await self._set_aside(first >> NODE_BITS)
-                await self._partitions.change(first, Renew(resume=True))
+        inos = sorted(self._filesystem.handles.by_inode)
+        for _, group in itertools.groupby(inos, lambda ino: ino >> INO_BITS):
+            await self._retain_unlinked(list(group))
+        for partition_ino in self._metadata.partition_inos:
+            if (await self._metadata.execute(partition_ino, RenewSession(limit=self._limit))).overdue:
+                await self._set_aside(partition_ino >> INO_BITS)
+                await self._metadata.execute(partition_ino, RenewSession(resume=True))
 
     async def _set_aside(self, partition: int) -> None:
         """Drop and keep for export the staged writes in a partition that has declared this mount overdue."""
-        for node in [node for node in self._filesystem.files if node >> NODE_BITS == partition]:
-            with self._filesystem.using(node) as file:
+        for ino in [ino for ino in self._filesystem.files if ino >> INO_BITS == partition]:
+            with self._filesystem.using(ino) as file:
                 async with file.flushing:
-                    if file.stages:
+                    if file.staging_files:
                         await file.drop(OSError(errno.ETIME, "the mount was out of contact beyond the time limit"))
 
-    async def _hold(self, nodes: list[int]) -> None:
+    async def _retain_unlinked(self, inos: list[int]) -> None:
         """Find out which of these open files are unlinked, and keep those from being garbage collected."""
-        for first in range(0, len(nodes), PAGE):
-            reply = await self._partitions.ask(nodes[0], GetChores(nodes[first : first + PAGE]))
+        for first in range(0, len(inos), MAX_PAGE_ITEMS):
+            reply = await self._metadata.query(inos[0], GetGcWork(inos[first : first + MAX_PAGE_ITEMS]))
             if reply.unlinked:
-                await self._partitions.change(nodes[0], Renew(reply.unlinked))
+                await self._metadata.execute(inos[0], RenewSession(reply.unlinked))
                 self._filesystem.open_unlinked.update(reply.unlinked)
                 # The file may have been closed while the requests were in flight.
-                for node in reply.unlinked:
-                    await self._filesystem.uncharge_if_closed(node)
+                for ino in reply.unlinked:
+                    await self._filesystem.uncharge_if_closed(ino)
 
-    async def _sweep(self) -> None:
-        for first in self._partitions.firsts:
-            while (due := await self._partitions.ask(first, GetChores())).garbage or due.inodes_due:
-                if error := await delete_batch(self._filesystem.objects.store, self._partitions, first, due.garbage):
+    async def _collect_garbage(self) -> None:
+        for partition_ino in self._metadata.partition_inos:
+            while (due := await self._metadata.query(partition_ino, GetGcWork())).garbage or due.inodes_due:
+                if error := await delete_batch(
+                    self._filesystem.objects.store, self._metadata, partition_ino, due.garbage
+                ):
                     _log.warning("failed to delete objects; they will be retried later", reason=str(error))

@@ -21,14 +21,14 @@ from pathlib import Path
 from typing import Final
 
 from curve_storage.errors import CurveError, NoSpace
-from curve_storage.fs.client.data.base_version import Basis
-from curve_storage.fs.client.data.object_io import RecordObjects, all_or_undone
-from curve_storage.fs.client.data.staging import Stage
+from curve_storage.fs.client.data.base_version import BaseVersion
+from curve_storage.fs.client.data.object_io import SliceStore, gather_or_undo
+from curve_storage.fs.client.data.staging import StagingFile
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import batches_of
-from curve_storage.fs.client.write_behind.client import WriteBehind
-from curve_storage.fs.client.write_behind.small_files import Cargo
-from curve_storage.fs.protocol.model import INLINE, Record
+from curve_storage.fs.client.write_behind.client import WriteBehindClient
+from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
+from curve_storage.fs.protocol.model import INLINE_LIMIT, Slice
 from curve_storage.fs.protocol.requests import LateWrite, Write
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
@@ -40,35 +40,37 @@ _REASONS: Final = {
     errno.ETIME: "the mount was out of contact beyond the time limit",
     errno.EBUSY: "another mount holds a lock on the file",
 }
-_OF_THE_DISK: Final = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)
+_DISK_ERRNOS: Final = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)
 """The errors for a bad sector, and those with which ext4 and XFS report their own corruption."""
 
 _log = logs.get("files")
 
 
-class _Refused(Exception):
+class _RejectedError(Exception):
     """A staging file cannot be applied. The reason is logged, and recovery continues with the next file."""
 
     pass
 
 
-async def save(folder: Path, partitions: WriteBehind, objects: RecordObjects) -> None:
+async def recover_mount(directory: Path, metadata: WriteBehindClient, objects: SliceStore) -> None:
     """Commit or reject all journals and staged writes in a mount's state directory. Safe to repeat.
 
     Raises CurveError, or OSError if the directory cannot be accessed.
     """
-    journals, staged = folder / "journals", folder / "staged"
-    await partitions.recover(folder, Cargo(objects, partitions.clock), take_leases=False, but=_cut_unreadable(journals))
-    await staged_writes(staged, partitions, objects, but=_cut_unreadable(staged))
+    journals, staged = directory / "journals", directory / "staged"
+    await metadata.recover(
+        directory, SmallFileUploader(objects, metadata.clock), take_leases=False, exclude=_truncate_unreadable(journals)
+    )
+    await recover_staged_writes(staged, metadata, objects, exclude=_truncate_unreadable(staged))
 
 
-def _cut_unreadable(folder: Path) -> set[str]:
+def _truncate_unreadable(directory: Path) -> set[str]:
     """Truncate each file in a directory at its first unreadable byte, like any other corruption.
 
     Returns the names of the files that can be neither read nor truncated. They are treated as missing.
     """
     missing = set()
-    for path in folder.iterdir() if folder.exists() else ():
+    for path in directory.iterdir() if directory.exists() else ():
         good = 0
         try:
             with path.open("rb", buffering=0) as file:
@@ -76,12 +78,12 @@ def _cut_unreadable(folder: Path) -> set[str]:
                 while data := file.read(MiB):
                     good += len(data)
         except OSError as error:
-            if error.errno not in _OF_THE_DISK:
+            if error.errno not in _DISK_ERRNOS:
                 raise
             try:
                 os.truncate(path, good)
             except OSError as second:
-                if second.errno not in _OF_THE_DISK:
+                if second.errno not in _DISK_ERRNOS:
                     raise
                 missing.add(path.name)
                 good = 0
@@ -92,101 +94,112 @@ def _cut_unreadable(folder: Path) -> set[str]:
     return missing
 
 
-async def staged_writes(
-    folder: Path, partitions: MetadataClient, objects: RecordObjects, but: Container[str] = ()
+async def recover_staged_writes(
+    directory: Path, metadata: MetadataClient, objects: SliceStore, exclude: Container[str] = ()
 ) -> None:
     """Commit or reject each staging file, then remove it. Call this after the journals have been sent."""
     numbers: defaultdict[int, list[int]] = defaultdict(list)
-    for name in os.listdir(folder) if folder.exists() else ():
-        if name not in but and (found := _NAME.fullmatch(name)):
+    for name in os.listdir(directory) if directory.exists() else ():
+        if name not in exclude and (found := _NAME.fullmatch(name)):
             numbers[int(found[1])].append(int(found[2]))
-    for node in sorted(numbers):
+    for ino in sorted(numbers):
         # Use one task per file. The metaserver caches the replies until the task ends, so a process that retries this
         # file after a crash continues where this one stopped.
-        await asyncio.create_task(_File(node, partitions, objects).save(folder, sorted(numbers[node])))
+        await asyncio.create_task(_FileRecovery(ino, metadata, objects).recover(directory, sorted(numbers[ino])))
 
 
-class _File:
+class _FileRecovery:
     """Recovers the staging files of one inode, in order."""
 
-    def __init__(self, node: int, partitions: MetadataClient, objects: RecordObjects) -> None:
-        self._node = node
-        self._partitions = partitions
+    def __init__(self, ino: int, metadata: MetadataClient, objects: SliceStore) -> None:
+        self._ino = ino
+        self._metadata = metadata
         self._objects = objects
 
-    async def save(self, folder: Path, numbers: list[int]) -> None:
-        stages = [self._proven(folder, number) for number in numbers]
-        after: dict[int, Basis] = {}
+    async def recover(self, directory: Path, numbers: list[int]) -> None:
+        staging_files = [self._open_verified(directory, number) for number in numbers]
+        after: dict[int, BaseVersion] = {}
         """By the tag of each stage that was stored: the content then."""
-        for stage in stages:
+        for staging_file in staging_files:
             try:
-                basis, aside = stage.basis, self._partitions.aside
-                if aside is not None and aside.has(stage.path):
-                    raise _Refused("the writes were already rejected earlier")
-                if basis is None or basis[:3] != (self._partitions.session, self._node, stage.number):
-                    raise _Refused("the file version on which the writes are based is unknown")
-                if stage.stored_in_part:
-                    raise _Refused("the mount was lost while the writes were partly committed")
-                after[basis.tag(stage.written)] = await self._store(stage, after.get(basis.follows, basis))
-                _log.info("recovered the staged writes of a lost mount", ino=self._node, bytes=stage.written)
-            except (_Refused, NoSpace) as error:
+                base_version, kept_writes = staging_file.base_version, self._metadata.kept_writes
+                if kept_writes is not None and kept_writes.has(staging_file.path):
+                    raise _RejectedError("the writes were already rejected earlier")
+                if base_version is None or base_version[:3] != (self._metadata.session, self._ino, staging_file.number):
+                    raise _RejectedError("the file version on which the writes are based is unknown")
+                if staging_file.partly_committed:
+                    raise _RejectedError("the mount was lost while the writes were partly committed")
+                after[base_version.tag(staging_file.written)] = await self._commit(
+                    staging_file, after.get(base_version.follows, base_version)
+                )
+                _log.info("recovered the staged writes of a lost mount", ino=self._ino, bytes=staging_file.written)
+            except (_RejectedError, NoSpace) as error:
                 _log.error(
                     "rejected the staged writes of a lost mount; see `curve fs kept`",
-                    ino=self._node,
-                    bytes=stage.written,
+                    ino=self._ino,
+                    bytes=staging_file.written,
                     reason=str(error),
                 )
-                self._partitions.keep_aside(stage.path)
-        for stage in reversed(stages):
-            stage.remove()
+                self._metadata.keep_for_export(staging_file.path)
+        for staging_file in reversed(staging_files):
+            staging_file.remove()
 
-    def _proven(self, folder: Path, number: int) -> Stage:
+    def _open_verified(self, directory: Path, number: int) -> StagingFile:
         """Open a staging file and truncate it at its first corrupt write."""
-        stage, good = Stage(folder, self._node, number), 0
+        staging_file, good = StagingFile(directory, self._ino, number), 0
         try:
-            for size in stage.check():
+            for size in staging_file.verify():
                 good += size
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
             _log.warning(
                 "a lost mount's staging file is corrupt; the writes after the corruption are lost",
-                ino=self._node,
-                bytes_left=stage.size - good,
+                ino=self._ino,
+                bytes_left=staging_file.size - good,
             )
-            stage.close()
-            file = os.open(folder / f"{self._node}.{number}", os.O_WRONLY | os.O_CLOEXEC)
+            staging_file.close()
+            file = os.open(directory / f"{self._ino}.{number}", os.O_WRONLY | os.O_CLOEXEC)
             try:
                 os.ftruncate(file, good)
             finally:
                 os.close(file)
-            return Stage(folder, self._node, number)
-        return stage
+            return StagingFile(directory, self._ino, number)
+        return staging_file
 
-    async def _store(self, stage: Stage, basis: Basis) -> Basis:
+    async def _commit(self, staging_file: StagingFile, base_version: BaseVersion) -> BaseVersion:
         """Commit a staging file on top of `basis`, and return the file's resulting version."""
-        if not basis.known:
-            raise _Refused("earlier writes are missing, or the file version on which the writes are based is unknown")
-        for ranges in batches_of(stage):
-            records = await all_or_undone((self._record(stage, *each) for each in ranges), self._undo)
-            write = Write(self._node, records, stage.time)
-            command = LateWrite(write, basis.version, basis.origin, basis.mode, basis.uid, basis.gid)
+        if not base_version.is_known:
+            raise _RejectedError(
+                "earlier writes are missing, or the file version on which the writes are based is unknown"
+            )
+        for ranges in batches_of(staging_file):
+            slices = await gather_or_undo((self._create_slice(staging_file, *each) for each in ranges), self._undo)
+            write = Write(self._ino, slices, staging_file.time)
+            command = LateWrite(
+                write,
+                base_version.version,
+                base_version.version_lease,
+                base_version.mode,
+                base_version.uid,
+                base_version.gid,
+            )
             try:
-                inode = (await self._partitions.change(self._node, command, stage.name(ranges))).inode
+                inode = (await self._metadata.execute(self._ino, command, staging_file.request_id(ranges))).inode
             except OSError as error:
                 with suppress(CurveError):
-                    await self._undo(records)
-                raise _Refused(_REASONS.get(error.errno or 0, error.strerror)) from error
+                    await self._undo(slices)
+                raise _RejectedError(_REASONS.get(error.errno or 0, error.strerror)) from error
             # An unexpected version means that this is the cached reply to a commit that the mount itself had sent.
-            if inode is None or not basis.gives(inode, 1):
-                raise _Refused(_REASONS[errno.ESTALE])
-            basis = basis.on(inode)
-        return basis
+            if inode is None or not base_version.leads_to(inode, 1):
+                raise _RejectedError(_REASONS[errno.ESTALE])
+            base_version = base_version.with_inode(inode)
+        return base_version
 
-    async def _record(self, stage: Stage, start: int, end: int) -> Record:
-        if end <= INLINE:
-            return Record(start, end - start, data=stage.read(start, end - start))
-        return await self._objects.write(self._node, start, end - start, stage.read)
+    async def _create_slice(self, staging_file: StagingFile, start: int, end: int) -> Slice:
+        if end <= INLINE_LIMIT:
+            return Slice(start, end - start, data=staging_file.read(start, end - start))
+        return await self._objects.write(self._ino, start, end - start, staging_file.read)
 
-    async def _undo(self, records: list[Record]) -> None:
-        await self._objects.delete((self._node, record) for record in records)
+    async def _undo(self, slices: list[Slice]) -> None:
+        await self._objects.delete((self._ino, file_slice) for file_slice in slices)

@@ -27,21 +27,21 @@ from curve_storage.aio import eager
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, NoSpace
-from curve_storage.fs.client.admission import Admission
-from curve_storage.fs.client.cache.disk_cache import Cache
+from curve_storage.fs.client.admission import StagingAdmission
+from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.data import staging
-from curve_storage.fs.client.data.object_io import RecordObjects
-from curve_storage.fs.client.handles import Handles
+from curve_storage.fs.client.data.object_io import SliceStore
+from curve_storage.fs.client.handles import HandleTable
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile, errno_of
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import LARGEST, Inode
+from curve_storage.fs.protocol.model import MAX_INT64, Inode
 from curve_storage.telemetry import logs
 
 T = TypeVar("T")
-_REMEMBERED: Final = 16384
+_MAX_REMEMBERED_FILES: Final = 16384
 """The maximum number of closed files whose last inode and cached version are remembered."""
-_IN_STEP: Final = os.O_DSYNC | os.O_DIRECT
+_SYNC_FLAGS: Final = os.O_DSYNC | os.O_DIRECT
 """The open flags that make a write synchronous."""
 _UNCACHED: Final = 1 << 62
 """Set in a handle that bypasses the page cache. It keeps doing so if fcntl(2) changes the flags of the open file."""
@@ -52,7 +52,7 @@ _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 _log = logs.get("files")
 
 
-class Kernel(Protocol):
+class KernelNotifier(Protocol):
     """The notifications that invalidate the kernel's caches. Implemented by the FUSE session."""
 
     def invalidate_attributes(self, inode: int) -> None: ...
@@ -74,7 +74,7 @@ def bypasses_cache(flags: int) -> bool:
     return bool(flags & (os.O_APPEND | os.O_DIRECT))
 
 
-class Use:
+class OpenFileGuard:
     """A context manager that keeps an `OpenFile` in `Filesystem.files` while a request uses it."""
 
     def __init__(self, filesystem: Filesystem, file: OpenFile) -> None:
@@ -88,9 +88,9 @@ class Use:
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         file = self._file
         file.users -= 1
-        if not (file.users or file.stages or file.node in self._filesystem.handles.of):
-            del self._filesystem.files[file.node]
-            self._filesystem.objects.cancel_read_ahead(file.node)
+        if not (file.users or file.staging_files or file.ino in self._filesystem.handles.by_inode):
+            del self._filesystem.files[file.ino]
+            self._filesystem.objects.cancel_read_ahead(file.ino)
 
 
 class Filesystem:
@@ -100,41 +100,46 @@ class Filesystem:
     before the first request.
     """
 
-    kernel: Kernel
+    kernel: KernelNotifier
 
     def __init__(
-        self, partitions: MetadataClient, objects: RecordObjects, folder: Path, clock: Clock, cache: Cache | None = None
+        self,
+        metadata: MetadataClient,
+        objects: SliceStore,
+        directory: Path,
+        clock: Clock,
+        cache: DiskCache | None = None,
     ) -> None:
         self.cache = cache
-        self.partitions = partitions
+        self.metadata = metadata
         self.objects = objects
         self.clock = clock
-        self.handles = Handles(folder / "handles")
+        self.handles = HandleTable(directory / "handles")
         self.files: dict[int, OpenFile] = {}
         self.open_unlinked: set[int] = set()
         """Unlinked files that count towards a quota until this mount reports that it has closed them."""
-        self.admission = Admission(partitions, self.files, self.flush_beside)
-        self._staged = folder / "staged"
+        self.admission = StagingAdmission(metadata, self.files, self.start_flush)
+        self._staged = directory / "staged"
         self._staged.mkdir(mode=0o700, exist_ok=True)
         self._written: OrderedDict[int, Inode] = OrderedDict()
         """The inode after this mount's last change. It overrides older replies that were in flight during a close."""
-        self._cached: OrderedDict[int, int] = OrderedDict()
+        self._cached_versions: OrderedDict[int, int] = OrderedDict()
         """For each released file, the content version of the pages that the kernel has cached."""
         self._tasks = TaskSet()
-        self._dropping = ThreadPoolExecutor(thread_name_prefix="pages")
+        self._invalidation_executor = ThreadPoolExecutor(thread_name_prefix="pages")
         """Threads for invalidating pages.
 
         Invalidation waits for pending reads, and reads from a directory-backed object store need the event loop's
         default executor. Sharing that executor could deadlock.
         """
-        for node, stages in staging.left_in(self._staged).items():
-            self._file(node).stages = stages
-        self._inherited = [stage for file in self.files.values() for stage in file.stages]
+        for ino, staging_files in staging.load_all(self._staged).items():
+            self._get_open_file(ino).staging_files = staging_files
+        self._inherited = [staging_file for file in self.files.values() for staging_file in file.staging_files]
 
     @property
     def settled(self) -> bool:
         """Whether all inherited staging files, which an earlier process may already have committed, are resolved."""
-        while self._inherited and self._inherited[-1].answered:
+        while self._inherited and self._inherited[-1].resolved:
             self._inherited.pop()
         return not self._inherited
 
@@ -144,54 +149,54 @@ class Filesystem:
 
     # ---- Names and attributes
 
-    def view(self, inode: Inode | None) -> Inode:
+    def local_view(self, inode: Inode | None) -> Inode:
         """Return an inode as applications on this mount should see it, including staged writes."""
         assert inode is not None
         if inode.open_unlinked:
-            self.open_unlinked.add(inode.node)
-        if (written := self._written.get(inode.node)) is not None and written.change > inode.change:
+            self.open_unlinked.add(inode.ino)
+        if (written := self._written.get(inode.ino)) is not None and written.change > inode.change:
             inode = written
-        file = self.files.get(inode.node)
-        return inode if file is None else file.view(inode)
+        file = self.files.get(inode.ino)
+        return inode if file is None else file.local_view(inode)
 
-    async def ask(self, node: int, query: r.BaseQuery[r.InodeReply]) -> Inode:
+    async def query_inode(self, ino: int, query: r.BaseQuery[r.InodeReply]) -> Inode:
         """Send a query that returns an inode, and return the local view of that inode."""
-        return self.view((await self.partitions.ask(node, query)).inode)
+        return self.local_view((await self.metadata.query(ino, query)).inode)
 
-    async def change(self, node: int, command: r.BaseCommand[r.InodeReply], unique: int) -> Inode:
+    async def change_inode(self, ino: int, command: r.BaseCommand[r.InodeReply], request_id: int) -> Inode:
         """Send a command that returns an inode, and return the local view of that inode."""
-        return self.view((await self.partitions.change(node, command, unique)).inode)
+        return self.local_view((await self.metadata.execute(ino, command, request_id)).inode)
 
-    async def alter(self, unique: int, command: r.SetAttributes | r.Allocate) -> Inode:
+    async def flush_and_execute(self, request_id: int, command: r.SetAttributes | r.Allocate) -> Inode:
         """Flush a file, then change its attributes or allocate a range of it."""
-        with self.using(command.node) as file:
-            inode = await file.alter(unique, command)
+        with self.using(command.ino) as file:
+            inode = await file.flush_and_execute(request_id, command)
         if isinstance(command, r.SetAttributes) and command.size is not None:
             file.kernel_size = inode.size
-            self._clear_reported(inode.node)
+            self._clear_reported(inode.ino)
             # Truncation would have removed the dropped writes anyway.
             if not command.size:
-                self.handles.set_inode_error(inode.node, 0)
+                self.handles.set_inode_error(inode.ino, 0)
         return inode
 
-    def refuse_replaced(self, inode: Inode) -> None:
+    def check_not_replaced(self, inode: Inode) -> None:
         """Raise ESTALE for an unlinked file that is not open here, so that the kernel looks up its name again."""
-        if not inode.links and inode.is_file and inode.node not in self.handles.of:
+        if not inode.links and inode.is_file and inode.ino not in self.handles.by_inode:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
 
-    async def xattr(self, node: int, name: bytes | None) -> bytes | None:
+    async def get_xattr(self, ino: int, name: bytes | None) -> bytes | None:
         """Return an extended attribute's value, or None if it is missing. If `name` is None, return all names."""
-        file = self.files.get(node)
-        if name == _CAPABILITY and file and file.content.inode and not file.content.inode.xattr_names:
+        file = self.files.get(ino)
+        if name == _CAPABILITY and file and file.content.inode and not file.content.inode.xattr_list_size:
             # Answer from memory, because the kernel requests this attribute before every write.
             return None
-        reply = await self.partitions.ask(node, r.GetXattr(node, name), expected=_NO_XATTR)
+        reply = await self.metadata.query(ino, r.GetXattr(ino, name), expected=_NO_XATTR)
         return None if reply.errno else reply.data
 
     # ---- Open files
 
     async def open(
-        self, unique: int, node: int, flags: int, believed: int | None = None,
+        self, request_id: int, ino: int, flags: int, kernel_size: int | None = None,
         *, check: Callable[[Inode], Awaitable[None]] | None = None,
     ) -> tuple[int, bool]:  # fmt: skip
         """Open a file, and return its handle and whether the kernel may keep its cached pages.
@@ -201,94 +206,96 @@ class Filesystem:
                 that the kernel refreshes the size and retries.
             check: Called with the current inode. It can refuse the open by raising OSError.
         """
-        inode = await self.ask(node, r.GetInode(node))
+        inode = await self.query_inode(ino, r.GetInode(ino))
         if check is not None:
             await check(inode)
-        self.refuse_replaced(inode)
-        if believed is not None and believed < inode.size:
-            self.kernel.invalidate_attributes(node)
+        self.check_not_replaced(inode)
+        if kernel_size is not None and kernel_size < inode.size:
+            self.kernel.invalidate_attributes(ino)
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-        keep = self._cached.get(node) == inode.version
+        keep = self._cached_versions.get(ino) == inode.version
         if not keep:
-            self._cached.pop(node, None)
-            self.kernel.invalidate_attributes(node)
-        return self.opened(unique, inode, flags), keep
+            self._cached_versions.pop(ino, None)
+            self.kernel.invalidate_attributes(ino)
+        return self.add_handle(request_id, inode, flags), keep
 
-    def opened(self, unique: int, inode: Inode, flags: int) -> int:
+    def add_handle(self, request_id: int, inode: Inode, flags: int) -> int:
         """Record an open file and return its handle. A resent request gets the same handle."""
-        handle = unique << 1 | (flags & os.O_ACCMODE != os.O_RDONLY) | (_UNCACHED if bypasses_cache(flags) else 0)
-        self.handles.opened(inode.node, handle)
-        file = self._file(inode.node)
+        handle = request_id << 1 | (flags & os.O_ACCMODE != os.O_RDONLY) | (_UNCACHED if bypasses_cache(flags) else 0)
+        self.handles.on_open(inode.ino, handle)
+        file = self._get_open_file(inode.ino)
         # With staged writes, `inode` is the local view, which must not be mistaken for the committed state.
-        if not file.stages:
-            file.content.learn(inode)
-        file.kernel_has[handle] = inode.version
-        if len(self.handles.of[inode.node]) == 1:
+        if not file.staging_files:
+            file.content.update_inode(inode)
+        file.page_versions[handle] = inode.version
+        if len(self.handles.by_inode[inode.ino]) == 1:
             file.kernel_size, file.announced_version = inode.size, inode.version
         return handle
 
-    async def read(self, node: int, offset: int, size: int, flags: int) -> bytes | bytearray:
-        with self.using(node) as file:
+    async def read(self, ino: int, offset: int, size: int, flags: int) -> bytes | bytearray:
+        with self.using(ino) as file:
             # These reads bypass the page cache, so the kernel does not refresh the attributes before them.
             if flags & (os.O_DIRECT | os.O_APPEND):
                 await file.content.refresh()
             return await file.read(offset, size)
 
-    async def write(self, unique: int, node: int, offset: int, data: memoryview, flags: int, handle: int = 0) -> None:
+    async def write(
+        self, request_id: int, ino: int, offset: int, data: memoryview, flags: int, handle: int = 0
+    ) -> None:
         """Stage a write, or commit it if its flags or `StagingAdmission` require that.
 
         `handle` is 0 for the writeback of a mapping, which does not fail because of earlier writes.
         """
-        self.handles.clear_reported(node, handle)
-        with self.using(node) as file:
-            if flags & (os.O_APPEND | _IN_STEP):
+        self.handles.clear_reported(ino, handle)
+        with self.using(ino) as file:
+            if flags & (os.O_APPEND | _SYNC_FLAGS):
                 await self._flush_quietly(file)
             else:
                 if file.fullness >= 2:
                     await file.flush()
-                await file.room()
-                if await self.admission.admit(file, await file.content.known(), offset, len(data)):
+                await file.wait_for_capacity()
+                if await self.admission.admit(file, await file.content.get_inode(), offset, len(data)):
                     self._fail_write_once(handle)
                     await self._stage(file, offset, data)
                     if (full := file.seal()) is not None:
-                        self.flush_beside(file, full)
+                        self.start_flush(file, full)
                     return
             if flags & os.O_DSYNC and handle in self.handles.errors:
                 # An application that uses O_DSYNC calls no fsync that could report the error.
-                await self.sync(node, handle)
+                await self.sync(ino, handle)
             self._fail_write_once(handle)
             if flags & os.O_APPEND:
-                await file.append(unique, bytes(data), self.now())
+                await file.append(request_id, bytes(data), self.now())
             else:
                 try:
-                    await file.write_through(unique, offset, data, self.now())
+                    await file.write_through(request_id, offset, data, self.now())
                 except NoSpace:
-                    self.admission.out_of_space()
+                    self.admission.on_out_of_space()
                     raise
-            if flags & _IN_STEP:
-                await self._check_journal(node, synced=True)
+            if flags & _SYNC_FLAGS:
+                await self._check_journal(ino, synced=True)
                 self._fail_write_once(handle)
 
-    async def write_back(self, unique: int, node: int, offset: int, data: memoryview, flags: int) -> None:
+    async def write_back(self, request_id: int, ino: int, offset: int, data: memoryview, flags: int) -> None:
         """Write dirty pages of a mapping. No application receives the result, so a failure is recorded for fsync."""
-        self._clear_reported(node)
+        self._clear_reported(ino)
         try:
-            await self.write(unique, node, offset, data, flags)
+            await self.write(request_id, ino, offset, data, flags)
             return
         except (OSError, CurveError) as error:
             failure = error
-        if self.partitions.calls.dead is None:
-            self.handles.record_error(node, errno_of(failure))
-            with self.using(node) as file:
+        if self.metadata.calls.fatal_error is None:
+            self.handles.record_error(ino, errno_of(failure))
+            with self.using(ino) as file:
                 await file.set_write_error(errno_of(failure))
         raise failure
 
     async def _stage(self, file: OpenFile, offset: int, data: memoryview) -> None:
         """Append a write to a staging file. If the node's disk is full, free space and try once more."""
-        if self.partitions.calls.dead is not None:
-            raise self.partitions.calls.dead
-        if not file.stages:
-            file.since = self.clock.monotonic()
+        if self.metadata.calls.fatal_error is not None:
+            raise self.metadata.calls.fatal_error
+        if not file.staging_files:
+            file.staged_since = self.clock.monotonic()
         try:
             file.write(offset, data, self.now())
             return
@@ -300,98 +307,98 @@ class Filesystem:
         await self.flush_all()
         file.write(offset, data, self.now())
 
-    async def drop_privileges(self, node: int) -> None:
+    async def drop_privileges(self, ino: int) -> None:
         """Clear setuid and setgid before a write by an unprivileged user. See `Inode.mode_without_setid`."""
-        with self.using(node) as file:
-            inode = await file.content.known()
+        with self.using(ino) as file:
+            inode = await file.content.get_inode()
             if inode.mode_without_setid != inode.mode:
-                await file.alter(0, r.SetAttributes(node, self.now(), drop_setid=True))
-                self.kernel.invalidate_attributes(node)
+                await file.flush_and_execute(0, r.SetAttributes(ino, self.now(), drop_setid=True))
+                self.kernel.invalidate_attributes(ino)
 
-    async def drop_capabilities(self, node: int) -> None:
+    async def drop_capabilities(self, ino: int) -> None:
         """Remove the file's capabilities before its content changes.
 
         The kernel does this only for writes through its page cache, and does not notice capabilities that another mount
         has set.
         """
-        with self.using(node) as file:
-            inode = await file.content.known()
-            if inode.xattr_names and file.incapable_at != inode.change:
-                if await self.xattr(node, _CAPABILITY) is not None:
-                    command = r.SetXattr(node, _CAPABILITY, None, self.now())
-                    await self.partitions.change(node, command, expected=_NO_XATTR)
-                file.incapable_at = inode.change
+        with self.using(ino) as file:
+            inode = await file.content.get_inode()
+            if inode.xattr_list_size and file.capabilities_checked_at != inode.change:
+                if await self.get_xattr(ino, _CAPABILITY) is not None:
+                    command = r.SetXattr(ino, _CAPABILITY, None, self.now())
+                    await self.metadata.execute(ino, command, expected=_NO_XATTR)
+                file.capabilities_checked_at = inode.change
 
-    async def flush(self, node: int) -> None:
-        if node in self.files:
-            with self.using(node) as file:
+    async def flush(self, ino: int) -> None:
+        if ino in self.files:
+            with self.using(ino) as file:
                 await file.flush()
 
-    async def close(self, node: int, handle: int) -> None:
+    async def close(self, ino: int, handle: int) -> None:
         """Handle close(2) of a writable descriptor: flush, and raise any write error that is still unreported."""
-        await self.flush(node)
-        await self._check_journal(node, synced=False)
-        if (number := self.handles.errors.get(handle)) and handle not in self.handles.reported:
-            raise OSError(number, os.strerror(number))
+        await self.flush(ino)
+        await self._check_journal(ino, synced=False)
+        if (error_number := self.handles.errors.get(handle)) and handle not in self.handles.reported:
+            raise OSError(error_number, os.strerror(error_number))
 
-    async def sync(self, node: int, handle: int = 0) -> None:
+    async def sync(self, ino: int, handle: int = 0) -> None:
         """Handle fsync(2) of a file, or without a handle of a directory. Raises ENOSPC or EIO for dropped writes."""
-        with self.using(node) as file:
-            commits = bool(file.stages)
+        with self.using(ino) as file:
+            commits = bool(file.staging_files)
             await self._flush_quietly(file)
             # If there was something to commit, its reply has already brought the current `write_error`.
             if not commits:
                 # The file may have been deleted.
                 with suppress(OSError):
                     await file.content.refresh()
-            if self.partitions.calls.dead is not None:
-                raise self.partitions.calls.dead
-            await self._check_journal(node, synced=True)
+            if self.metadata.calls.fatal_error is not None:
+                raise self.metadata.calls.fatal_error
+            await self._check_journal(ino, synced=True)
             stored = 0 if file.content.inode is None else file.content.inode.write_error
-            number = self.handles.errors.get(handle) or self.handles.inode_errors.get(node) or stored
-            if not number:
+            error_number = self.handles.errors.get(handle) or self.handles.inode_errors.get(ino) or stored
+            if not error_number:
                 return
-            self.handles.mark_reported(node, handle)
+            self.handles.mark_reported(ino, handle)
             if stored:
-                self.handles.set_inode_error(node, number)
+                self.handles.set_inode_error(ino, error_number)
                 await file.set_write_error(0)
 
-        def answered(cancelled: bool) -> None:
+        def on_replied(cancelled: bool) -> None:
             # More writes may have been dropped while the reply was on its way to the kernel.
             unreported = self.handles.errors.get(handle) and handle not in self.handles.reported
-            if self.partitions.calls.dead is None and not (cancelled or unreported):
-                self.handles.set_inode_error(node, 0)
+            if self.metadata.calls.fatal_error is None and not (cancelled or unreported):
+                self.handles.set_inode_error(ino, 0)
 
         # Clear the error only after the reply is sent. Until then the kernel may resend the request to the next
         # process.
-        eager.when_over(answered)
-        raise OSError(number, os.strerror(number))
+        eager.add_done_callback(on_replied)
+        raise OSError(error_number, os.strerror(error_number))
 
-    async def _check_journal(self, node: int, *, synced: bool) -> None:
+    async def _check_journal(self, ino: int, *, synced: bool) -> None:
         """Record EIO if journaled changes of the file were rejected. If `synced`, first wait until they are durable."""
         try:
             if synced:
-                await self.partitions.sync(node)
+                await self.metadata.sync(ino)
             else:
-                self.partitions.tell_loss(node)
+                self.metadata.report_loss(ino)
         except OSError:
-            self.handles.record_error(node, errno.EIO)
+            self.handles.record_error(ino, errno.EIO)
 
-    def _clear_reported(self, node: int) -> None:
-        for handle in list(self.handles.of.get(node, ())):
-            self.handles.clear_reported(node, handle)
+    def _clear_reported(self, ino: int) -> None:
+        for handle in list(self.handles.by_inode.get(ino, ())):
+            self.handles.clear_reported(ino, handle)
 
     def _fail_write_once(self, handle: int) -> None:
-        if (number := self.handles.errors.get(handle)) and handle not in self.handles.failed_write:
+        if (error_number := self.handles.errors.get(handle)) and handle not in self.handles.failed_write:
             self.handles.failed_write.add(handle)
-            raise OSError(number, os.strerror(number))
+            raise OSError(error_number, os.strerror(error_number))
 
-    async def seek(self, node: int, offset: int, *, data: bool) -> int:
+    async def seek(self, ino: int, offset: int, *, data: bool) -> int:
         """Return the offset for lseek(2) with SEEK_DATA or, if `data` is false, SEEK_HOLE."""
-        with self.using(node) as file:
+        with self.using(ino) as file:
             await self._flush_quietly(file)
             size = (await file.content.refresh()).size
-            found = LARGEST
+            found = MAX_INT64
             if 0 <= offset < size:
                 found = (
                     await file.content.next_data(offset) if data else min(size, await file.content.next_hole(offset))
@@ -400,38 +407,38 @@ class Filesystem:
                 raise OSError(errno.ENXIO, os.strerror(errno.ENXIO))
             return found
 
-    async def release(self, node: int, handle: int) -> None:
+    async def release(self, ino: int, handle: int) -> None:
         """Close a handle. Flush first, because writes through a memory mapping may still be staged."""
-        with self.using(node) as file:
-            last = self.handles.of.get(node, {}).keys() <= {handle}
+        with self.using(ino) as file:
+            last = self.handles.by_inode.get(ino, {}).keys() <= {handle}
             try:
                 if last or may_write(handle):
                     await self._flush_quietly(file)
             finally:
-                version = file.kernel_has.pop(handle, None)
-            self.handles.released(node, handle)
+                version = file.page_versions.pop(handle, None)
+            self.handles.on_release(ino, handle)
             if version is not None:
-                _remember(self._cached, node, version)
-        await self.uncharge_if_closed(node)
+                _remember(self._cached_versions, ino, version)
+        await self.uncharge_if_closed(ino)
 
     async def charge_if_open(self, unlinked: list[int]) -> None:
         """Keep the files that have just lost their last name in the quota, if they are open here."""
-        for node in unlinked:
-            if node in self.handles.of:
-                await self.partitions.change(node, r.OpenUnlinked(node))
-                self.open_unlinked.add(node)
-                await self.uncharge_if_closed(node)
+        for ino in unlinked:
+            if ino in self.handles.by_inode:
+                await self.metadata.execute(ino, r.OpenUnlinked(ino))
+                self.open_unlinked.add(ino)
+                await self.uncharge_if_closed(ino)
 
-    async def uncharge_if_closed(self, node: int) -> None:
+    async def uncharge_if_closed(self, ino: int) -> None:
         """Free the quota of an unlinked file that is no longer open here. On failure, garbage collection does it."""
-        if node in self.open_unlinked and node not in self.handles.of:
-            self.open_unlinked.remove(node)
+        if ino in self.open_unlinked and ino not in self.handles.by_inode:
+            self.open_unlinked.remove(ino)
             try:
-                await self.partitions.change(node, r.CloseUnlinked(node))
+                await self.metadata.execute(ino, r.CloseUnlinked(ino))
             except (OSError, CurveError) as error:
                 _log.warning(
                     "failed to free the quota of a closed, unlinked file; garbage collection will free it later",
-                    ino=node,
+                    ino=ino,
                     reason=str(error),
                 )
 
@@ -441,96 +448,96 @@ class Filesystem:
         The kernel raises the size first and drops its pages afterwards. In between, other readers would get the zero
         padding of the old last page as content.
         """
-        file = self.files.get(inode.node)
+        file = self.files.get(inode.ino)
         if file is None:
             return
-        if inode.size > file.kernel_size and self._has_cached_handle(inode.node):
-            await asyncio.get_running_loop().run_in_executor(self._dropping, self._grow_in_kernel, inode)
+        if inode.size > file.kernel_size and self._has_cached_handle(inode.ino):
+            await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self._grow_in_kernel, inode)
         file.kernel_size = inode.size
 
     def _grow_in_kernel(self, inode: Inode) -> None:
         """Drop the pages and set the size. Dropping makes the kernel discard the reply that carries the new size."""
-        self.kernel.invalidate_pages(inode.node)
-        self.kernel.extend_size(inode.node, inode.size)
+        self.kernel.invalidate_pages(inode.ino)
+        self.kernel.extend_size(inode.ino, inode.size)
 
     def announce_version(self, inode: Inode) -> bool:
         """Record that the kernel gets `inode`, and return whether it brings another mount's change of an open file."""
-        file = self.files.get(inode.node)
+        file = self.files.get(inode.ino)
         if file is None or file.announced_version == inode.version:
             return False
         file.announced_version = inode.version
         return True
 
-    def _has_cached_handle(self, node: int) -> bool:
-        return any(not handle & _UNCACHED for handle in self.handles.of.get(node, ()))
+    def _has_cached_handle(self, ino: int) -> bool:
+        return any(not handle & _UNCACHED for handle in self.handles.by_inode.get(ino, ()))
 
-    def forget_pages(self, node: int) -> None:
+    def discard_pages(self, ino: int) -> None:
         """Drop cached pages that hold refused data. It does not wait, because a write in progress has locked some."""
-        self._cached.pop(node, None)
-        if (file := self.files.get(node)) is not None:
-            file.kernel_has.clear()
-        self.start(self._drop_pages(node))
+        self._cached_versions.pop(ino, None)
+        if (file := self.files.get(ino)) is not None:
+            file.page_versions.clear()
+        self.start(self._drop_pages(ino))
 
-    async def invalidate_after_write(self, node: int, handle: int, end: int) -> None:
+    async def invalidate_after_write(self, ino: int, handle: int, end: int) -> None:
         """Drop the cached pages that a write through this handle has bypassed. Call it before replying to the write.
 
         The kernel pads the last page of a file with zeros. The reply raises the file size, so readers would get that
         padding as content. Writes through other handles keep a page locked, so invalidating there would deadlock.
         """
         if handle & _UNCACHED:
-            self._cached.pop(node, None)
-            if self._has_cached_handle(node):
-                await self._drop_pages(node)
-        elif (file := self.files.get(node)) is not None:
+            self._cached_versions.pop(ino, None)
+            if self._has_cached_handle(ino):
+                await self._drop_pages(ino)
+        elif (file := self.files.get(ino)) is not None:
             file.kernel_size = max(file.kernel_size, end)
 
     async def expire_names(self, names: list[tuple[int, bytes]]) -> None:
         """Make the kernel look these names up again before it uses them."""
-        await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.expire_names, names)
+        await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self.kernel.expire_names, names)
 
-    async def take_news(self, inode: Inode | None) -> None:
+    async def refresh_after_lock(self, inode: Inode | None) -> None:
         """Drop outdated cached pages after a lock was acquired, so that reads see the previous holder's writes."""
-        inode = self.view(inode)
-        with self.using(inode.node) as file:
-            if inode.version not in file.kernel_has.values() or len(set(file.kernel_has.values())) > 1:
+        inode = self.local_view(inode)
+        with self.using(inode.ino) as file:
+            if inode.version not in file.page_versions.values() or len(set(file.page_versions.values())) > 1:
                 loop = asyncio.get_running_loop()
-                await loop.run_in_executor(self._dropping, self.kernel.invalidate_pages, inode.node)
-                file.kernel_has = dict.fromkeys(self.handles.of.get(inode.node, ()), inode.version)
+                await loop.run_in_executor(self._invalidation_executor, self.kernel.invalidate_pages, inode.ino)
+                file.page_versions = dict.fromkeys(self.handles.by_inode.get(inode.ino, ()), inode.version)
 
     # ---- Background work
 
-    def flush_beside(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
+    def start_flush(self, file: OpenFile, up_to: staging.StagingFile | None = None) -> None:
         async def flush() -> None:
-            with self.using(file.node) as mine:
-                await self._flush_quietly(mine, up_to)
+            with self.using(file.ino) as open_file:
+                await self._flush_quietly(open_file, up_to)
 
         self.start(flush())
 
     async def flush_all(self) -> None:
         """Flush every file. Failures are recorded for fsync and close, not raised."""
-        for node in [node for node, file in self.files.items() if file.stages]:
-            with self.using(node) as file:
+        for ino in [ino for ino, file in self.files.items() if file.staging_files]:
+            with self.using(ino) as file:
                 await self._flush_quietly(file)
 
-    async def _flush_quietly(self, file: OpenFile, up_to: staging.Stage | None = None) -> None:
+    async def _flush_quietly(self, file: OpenFile, up_to: staging.StagingFile | None = None) -> None:
         """Flush without raising. A failure has been recorded for fsync and close, unless the mount has ended."""
         with suppress(OSError, CurveError):
             await file.flush(up_to)
 
-    def _dropped(self, file: OpenFile, cause: Exception) -> None:
+    def _on_writes_dropped(self, file: OpenFile, cause: Exception) -> None:
         _log.error(
             "discarding staged writes after a failed flush; the next fsync of the file reports the error",
-            ino=file.node, lost_bytes=sum([stage.written for stage in file.stages]), reason=str(cause),
+            ino=file.ino, lost_bytes=sum([staging_file.written for staging_file in file.staging_files]), reason=str(cause),
         )  # fmt: skip
-        self.handles.record_error(file.node, errno_of(cause))
+        self.handles.record_error(file.ino, errno_of(cause))
         # An exhausted quota raises OSError instead. It affects only one tenant, so it must not slow down the others.
         if isinstance(cause, NoSpace):
-            self.admission.out_of_space()
-        self.kernel.invalidate_attributes(file.node)
-        self.forget_pages(file.node)
+            self.admission.on_out_of_space()
+        self.kernel.invalidate_attributes(file.ino)
+        self.discard_pages(file.ino)
 
-    async def _drop_pages(self, node: int) -> None:
-        await asyncio.get_running_loop().run_in_executor(self._dropping, self.kernel.invalidate_pages, node)
+    async def _drop_pages(self, ino: int) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self.kernel.invalidate_pages, ino)
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background until it finishes or `stop` is called."""
@@ -538,7 +545,7 @@ class Filesystem:
 
     def stop(self) -> None:
         """Stop all changes to the cluster and to the mount's state directory."""
-        self.partitions.stop()
+        self.metadata.stop()
         self.objects.stop()
         self._tasks.cancel()
         for file in self.files.values():
@@ -546,26 +553,32 @@ class Filesystem:
         if self.cache is not None:
             self.cache.stop()
 
-    def using(self, node: int) -> Use:
+    def using(self, ino: int) -> OpenFileGuard:
         """Return a context manager that provides the `OpenFile` of an inode, creating it if necessary."""
-        return Use(self, self._file(node))
+        return OpenFileGuard(self, self._get_open_file(ino))
 
-    def _file(self, node: int) -> OpenFile:
-        file = self.files.get(node)
+    def _get_open_file(self, ino: int) -> OpenFile:
+        file = self.files.get(ino)
         if file is None:
-            file = self.files[node] = OpenFile(
-                node, self._staged, self.partitions, self.objects, self._changed, self._dropped, self.cache
+            file = self.files[ino] = OpenFile(
+                ino,
+                self._staged,
+                self.metadata,
+                self.objects,
+                self._on_inode_changed,
+                self._on_writes_dropped,
+                self.cache,
             )
         return file
 
-    def _changed(self, inode: Inode) -> None:
+    def _on_inode_changed(self, inode: Inode) -> None:
         if inode.open_unlinked:
-            self.open_unlinked.add(inode.node)
-        _remember(self._written, inode.node, inode)
+            self.open_unlinked.add(inode.ino)
+        _remember(self._written, inode.ino, inode)
 
 
-def _remember(known: OrderedDict[int, T], node: int, value: T) -> None:
-    known.pop(node, None)
-    known[node] = value
-    if len(known) > _REMEMBERED:
+def _remember(known: OrderedDict[int, T], ino: int, value: T) -> None:
+    known.pop(ino, None)
+    known[ino] = value
+    if len(known) > _MAX_REMEMBERED_FILES:
         known.popitem(last=False)

@@ -14,13 +14,13 @@ from pathlib import Path
 from struct import Struct
 from typing import Final
 
-_CHANGE: Final = Struct("<BQQQ")
+_RECORD: Final = Struct("<BQQQ")
 _OPENED, _RELEASED, _LOCKED, _UNLOCKED, _EVER_LOCKED, _FAILED, _REPORTED, _INODE_ERROR = range(8)
-_SLACK: Final = 20_000
+_COMPACTION_THRESHOLD: Final = 20_000
 """The number of obsolete records after which the log is compacted."""
 
 
-class Handles:
+class HandleTable:
     """The open handles of a mount. Only `on_open` and `on_lock` raise OSError if the log cannot be written.
 
     Attributes:
@@ -33,7 +33,7 @@ class Handles:
     """
 
     def __init__(self, path: Path) -> None:
-        self.of: dict[int, dict[int, set[int]]] = {}
+        self.by_inode: dict[int, dict[int, set[int]]] = {}
         self.ever_locked: set[int] = set()
         self.errors: dict[int, int] = {}
         self.reported: set[int] = set()
@@ -42,53 +42,53 @@ class Handles:
         self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         data = path.read_bytes()
-        self._count = len(data) // _CHANGE.size
-        self._limit = _SLACK
-        for change in _CHANGE.iter_unpack(data[: self._count * _CHANGE.size]):
-            self._take(*change)
+        self._count = len(data) // _RECORD.size
+        self._limit = _COMPACTION_THRESHOLD
+        for change in _RECORD.iter_unpack(data[: self._count * _RECORD.size]):
+            self._apply(*change)
 
-    def opened(self, node: int, handle: int) -> None:
-        self._note(_OPENED, handle, node, 0)
+    def on_open(self, ino: int, handle: int) -> None:
+        self._append(_OPENED, handle, ino, 0)
 
-    def released(self, node: int, handle: int) -> None:
-        self._note(_RELEASED, handle, node, 0)
+    def on_release(self, ino: int, handle: int) -> None:
+        self._append(_RELEASED, handle, ino, 0)
 
-    def locked(self, node: int, handle: int, owner: int) -> None:
-        if owner not in self.of.get(node, {}).get(handle, ()):
-            self._note(_LOCKED, handle, node, owner)
+    def on_lock(self, ino: int, handle: int, owner: int) -> None:
+        if owner not in self.by_inode.get(ino, {}).get(handle, ()):
+            self._append(_LOCKED, handle, ino, owner)
 
-    def has_locked(self, node: int, owner: int) -> bool:
-        return node in self.ever_locked and any(owner in owners for owners in self.of[node].values())
+    def has_locked(self, ino: int, owner: int) -> bool:
+        return ino in self.ever_locked and any(owner in owners for owners in self.by_inode[ino].values())
 
-    def unlocked(self, node: int, owner: int) -> None:
-        self._note(_UNLOCKED, 0, node, owner)
+    def on_unlock(self, ino: int, owner: int) -> None:
+        self._append(_UNLOCKED, 0, ino, owner)
 
-    def record_error(self, node: int, number: int) -> None:
+    def record_error(self, ino: int, error_number: int) -> None:
         """Record that writes to a file were dropped, for its inode and for every handle that is open now."""
-        self.set_inode_error(node, number)
-        for handle in list(self.of.get(node, ())):
-            self._note(_FAILED, handle, node, number)
+        self.set_inode_error(ino, error_number)
+        for handle in list(self.by_inode.get(ino, ())):
+            self._append(_FAILED, handle, ino, error_number)
 
-    def mark_reported(self, node: int, handle: int) -> None:
+    def mark_reported(self, ino: int, handle: int) -> None:
         """Record that fsync returns a handle's error, if it has one. The handle keeps it until `clear_reported`."""
         if handle in self.errors and handle not in self.reported:
-            self._note(_REPORTED, handle, node, 0)
+            self._append(_REPORTED, handle, ino, 0)
 
-    def clear_reported(self, node: int, handle: int) -> None:
+    def clear_reported(self, ino: int, handle: int) -> None:
         """Forget a handle's error if fsync has reported it to the application."""
         if handle in self.reported:
-            self._note(_FAILED, handle, node, 0)
+            self._append(_FAILED, handle, ino, 0)
 
-    def set_inode_error(self, node: int, number: int) -> None:
+    def set_inode_error(self, ino: int, error_number: int) -> None:
         """Set the error that the next fsync of an inode returns, through any handle. 0 clears it."""
-        if self.inode_errors.get(node, 0) != number:
-            self._note(_INODE_ERROR, 0, node, number)
+        if self.inode_errors.get(ino, 0) != error_number:
+            self._append(_INODE_ERROR, 0, ino, error_number)
 
-    def _note(self, kind: int, handle: int, node: int, owner: int) -> None:
+    def _append(self, kind: int, handle: int, ino: int, owner: int) -> None:
         """Append a record to the log and apply it to the in-memory state."""
         try:
-            change = _CHANGE.pack(kind, handle, node, owner)
-            if os.pwrite(self._file, change, self._count * _CHANGE.size) != len(change):
+            change = _RECORD.pack(kind, handle, ino, owner)
+            if os.pwrite(self._file, change, self._count * _RECORD.size) != len(change):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
             self._count += 1
         except OSError:
@@ -96,19 +96,19 @@ class Handles:
                 raise
             # The log now lacks this record, so rewrite it as soon as the disk allows.
             self._limit = 0
-        self._take(kind, handle, node, owner)
+        self._apply(kind, handle, ino, owner)
         if self._count > self._limit:
             with suppress(OSError):
-                self._write_anew()
+                self._compact()
 
-    def _take(self, kind: int, handle: int, node: int, owner: int) -> None:
-        handles = self.of.setdefault(node, {})
+    def _apply(self, kind: int, handle: int, ino: int, owner: int) -> None:
+        handles = self.by_inode.setdefault(ino, {})
         if kind in (_OPENED, _LOCKED):
             handles.setdefault(handle, set())
         if kind == _LOCKED:
             handles[handle].add(owner)
         if kind in (_LOCKED, _EVER_LOCKED):
-            self.ever_locked.add(node)
+            self.ever_locked.add(ino)
         elif kind == _RELEASED:
             handles.pop(handle, None)
             self._forget_error(handle)
@@ -119,39 +119,39 @@ class Handles:
         elif kind == _REPORTED:
             self.reported.add(handle)
         elif kind == _INODE_ERROR:
-            self.inode_errors.pop(node, None)
+            self.inode_errors.pop(ino, None)
             if owner:
-                self.inode_errors[node] = owner
+                self.inode_errors[ino] = owner
         elif kind == _UNLOCKED:
             for owners in handles.values():
                 owners.discard(owner)
         if not handles:
-            del self.of[node]
-            self.ever_locked.discard(node)
+            del self.by_inode[ino]
+            self.ever_locked.discard(ino)
 
     def _forget_error(self, handle: int) -> None:
         self.errors.pop(handle, None)
         self.reported.discard(handle)
         self.failed_write.discard(handle)
 
-    def _write_anew(self) -> None:
+    def _compact(self) -> None:
         """Atomically replace the log with the records that describe the current state."""
         changes = []
-        for node, handles in self.of.items():
+        for ino, handles in self.by_inode.items():
             for handle, owners in handles.items():
-                changes += [(_OPENED, handle, node, 0), *((_LOCKED, handle, node, owner) for owner in owners)]
+                changes += [(_OPENED, handle, ino, 0), *((_LOCKED, handle, ino, owner) for owner in owners)]
                 if handle in self.errors:
-                    changes.append((_FAILED, handle, node, self.errors[handle]))
+                    changes.append((_FAILED, handle, ino, self.errors[handle]))
                 if handle in self.reported:
-                    changes.append((_REPORTED, handle, node, 0))
-        changes += [(_INODE_ERROR, 0, node, number) for node, number in self.inode_errors.items()]
-        changes += [(_EVER_LOCKED, 0, node, 0) for node in self.ever_locked]
+                    changes.append((_REPORTED, handle, ino, 0))
+        changes += [(_INODE_ERROR, 0, ino, error_number) for ino, error_number in self.inode_errors.items()]
+        changes += [(_EVER_LOCKED, 0, ino, 0) for ino in self.ever_locked]
         fresh = self._path.with_suffix(".new")
-        fresh.write_bytes(b"".join(_CHANGE.pack(*change) for change in changes))
+        fresh.write_bytes(b"".join(_RECORD.pack(*change) for change in changes))
         file = os.open(fresh, os.O_RDWR | os.O_CLOEXEC)
         fresh.rename(self._path)
         os.close(self._file)
-        self._file, self._count, self._limit = file, len(changes), 2 * len(changes) + _SLACK
+        self._file, self._count, self._limit = file, len(changes), 2 * len(changes) + _COMPACTION_THRESHOLD
 
     def close(self) -> None:
         os.close(self._file)

@@ -21,11 +21,11 @@ ORIGIN: Final = "origin.json"
 _log = logs.get("files")
 
 
-class Aside:
+class KeptWriteStore:
     """One mount's kept writes. The directory must be named after the mount, because journal checksums cover that."""
 
-    def __init__(self, folder: Path, filesystem: str, mount_point: str) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, filesystem: str, mount_point: str) -> None:
+        self._directory = directory
         self._origin = json.dumps({"filesystem": filesystem, "path": mount_point})
 
     def has(self, path: Path) -> bool:
@@ -39,18 +39,18 @@ class Aside:
         try:
             if not path.exists() or not path.stat().st_size or self.has(path):
                 return
-            target = self._folder / path.parent.name / path.name
-            self._folder.parent.mkdir(mode=0o700, exist_ok=True)
+            target = self._directory / path.parent.name / path.name
+            self._directory.parent.mkdir(mode=0o700, exist_ok=True)
             target.parent.mkdir(parents=True, exist_ok=True)
             if path.parent.name == "staged":
                 # A file's staging files are numbered from 1 again after each flush, so the name may be taken.
                 numbers = [int(each.suffix[1:]) for each in self._candidates(path)]
                 target = target.with_suffix(f".{max(numbers, default=0) + 1}")
             os.link(path, target)
-            os.utime(self._folder)
+            os.utime(self._directory)
             _log.error("unsynced writes are not applied but kept aside; see `curve fs kept`", path=str(target))
             with suppress(OSError):
-                (self._folder / ORIGIN).write_text(self._origin)
+                (self._directory / ORIGIN).write_text(self._origin)
             # The mount now removes its own name and syncs that removal. Without this, a power failure could lose both
             # names. Any of the directories may have just been created.
             with suppress(OSError):
@@ -59,14 +59,14 @@ class Aside:
         except OSError as error:
             _log.error("failed to keep rejected writes for export; they are lost", path=str(path), reason=str(error))
 
-    def keep_all(self, mount_folder: Path) -> None:
+    def keep_all(self, mount_directory: Path) -> None:
         """Keep all journals and staging files in a mount's state directory."""
         for part in ("journals", "staged"):
             # Sorting by length first puts the staging files of each inode in numerical order.
             for path in sorted(
-                mount_folder.glob(f"{part}/[0-9]*.[0-9]*"), key=lambda each: (len(each.name), each.name)
+                mount_directory.glob(f"{part}/[0-9]*.[0-9]*"), key=lambda each: (len(each.name), each.name)
             ):
                 self.keep(path)
 
     def _candidates(self, path: Path) -> list[Path]:
-        return list(self._folder.glob(f"{path.parent.name}/{path.stem}.[0-9]*"))
+        return list(self._directory.glob(f"{path.parent.name}/{path.stem}.[0-9]*"))

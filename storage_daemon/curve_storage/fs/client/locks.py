@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from curve_storage.client.retry import Backoff
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.protocol.model import Lock
+from curve_storage.fs.protocol.model import FileLock
 from curve_storage.fs.protocol.requests import CloseLocks, GetLock, SetLock
 
 T = TypeVar("T")
@@ -22,7 +22,7 @@ _RELEASE_DELAYS: Final = [0.005, 0.02, 0.075]
 """Seconds between the attempts of a non-blocking flock(2)."""
 
 
-async def to_its_end(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
+async def run_uninterrupted(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
     """Run a coroutine to completion, and return its result and whether the caller was cancelled meanwhile.
 
     The cancellation is not passed on. Otherwise an application that gets frequent timer signals would interrupt and
@@ -37,98 +37,98 @@ async def to_its_end(work: Coroutine[Any, Any, T]) -> tuple[T, bool]:
     return task.result(), cancelled
 
 
-class Locking:
+class LockManager:
     """Acquires and releases a mount's locks at the metaserver. Methods raise OSError or CurveError."""
 
     def __init__(self, filesystem: Filesystem) -> None:
         self._filesystem = filesystem
-        self._partitions = filesystem.partitions
+        self._metadata = filesystem.metadata
         self._handles = filesystem.handles
-        self.session = filesystem.partitions.session
+        self.session = filesystem.metadata.session
 
-    async def in_the_way(self, node: int, wanted: Lock) -> Lock | None:
+    async def find_conflict(self, ino: int, requested: FileLock) -> FileLock | None:
         """Return a lock that conflicts with the requested one, or None."""
-        with self._filesystem.using(node) as file:
+        with self._filesystem.using(ino) as file:
             # Wait for a release in progress, because close(2) returns before its FUSE RELEASE request is handled.
             async with file.releasing:
                 pass
-        return (await self._partitions.ask(node, GetLock(node, wanted))).lock
+        return (await self._metadata.query(ino, GetLock(ino, requested))).lock
 
-    async def take(self, node: int, handle: int, lock: Lock) -> None:
+    async def acquire(self, ino: int, handle: int, lock: FileLock) -> None:
         """Acquire a lock in one attempt. Raises EAGAIN if another owner holds it."""
-        await self._note(node, handle, lock)
+        await self._record_owner(ino, handle, lock)
         if not lock.exclusive:
             # A shared lock may replace an exclusive one, so flush as if releasing that.
-            await self._store(node)
-        reply = await self._partitions.change(node, SetLock(node, lock))
+            await self._flush(ino)
+        reply = await self._metadata.execute(ino, SetLock(ino, lock))
         # Record the owner again, because a close in another thread may have removed the first record.
-        await self._note(node, handle, lock)
-        await self._filesystem.take_news(reply.inode)
+        await self._record_owner(ino, handle, lock)
+        await self._filesystem.refresh_after_lock(reply.inode)
 
-    async def take_soon(self, node: int, handle: int, lock: Lock) -> None:
+    async def acquire_nonblocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Take a lock without blocking. Raises EAGAIN if another owner holds it.
 
         A flock(2) lock is retried briefly, because the holder's mount releases it only after close(2) has returned.
         """
-        for delay in _RELEASE_DELAYS if lock.whole else []:
+        for delay in _RELEASE_DELAYS if lock.is_flock else []:
             with suppress(BlockingIOError):
-                return await self.take(node, handle, lock)
+                return await self.acquire(ino, handle, lock)
             await asyncio.sleep(delay)
-        await self.take(node, handle, lock)
+        await self.acquire(ino, handle, lock)
 
-    async def _note(self, node: int, handle: int, lock: Lock) -> None:
-        with self._filesystem.using(node) as file:
+    async def _record_owner(self, ino: int, handle: int, lock: FileLock) -> None:
+        with self._filesystem.using(ino) as file:
             async with file.releasing:
-                self._handles.locked(node, handle, lock.owner)
+                self._handles.on_lock(ino, handle, lock.owner)
 
-    async def wait_for(self, node: int, handle: int, lock: Lock) -> None:
+    async def acquire_blocking(self, ino: int, handle: int, lock: FileLock) -> None:
         """Wait until a lock is acquired. If cancelled, either return with the lock or raise without it."""
         backoff = Backoff(0.002, 0.1)
         while True:
-            taken, cancelled = await to_its_end(self._try(node, handle, lock))
+            taken, cancelled = await run_uninterrupted(self._try_acquire(ino, handle, lock))
             if taken:
                 return
             if cancelled:
                 raise asyncio.CancelledError
             await asyncio.sleep(backoff.next())
-            while await self.in_the_way(node, lock) is not None:
+            while await self.find_conflict(ino, lock) is not None:
                 await asyncio.sleep(backoff.next())
 
-    async def _try(self, node: int, handle: int, lock: Lock) -> bool:
+    async def _try_acquire(self, ino: int, handle: int, lock: FileLock) -> bool:
         with suppress(BlockingIOError):
-            await self.take(node, handle, lock)
+            await self.acquire(ino, handle, lock)
             return True
         # flock(2) drops the old lock when a conversion blocks. Otherwise two holders that both upgrade would deadlock.
-        if lock.whole:
-            await self.give_up(node, lock)
+        if lock.is_flock:
+            await self.unlock(ino, lock)
         return False
 
-    async def give_up(self, node: int, lock: Lock) -> None:
+    async def unlock(self, ino: int, lock: FileLock) -> None:
         """Flush the file and unlock a range."""
-        if self._handles.has_locked(node, lock.owner):
-            await self._store(node)
-            await self._partitions.change(node, SetLock(node, lock, release=True))
+        if self._handles.has_locked(ino, lock.owner):
+            await self._flush(ino)
+            await self._metadata.execute(ino, SetLock(ino, lock, release=True))
 
-    async def closed(self, node: int, owner: int) -> None:
+    async def on_close(self, ino: int, owner: int) -> None:
         """Release a process's fcntl(2) locks on a file, because it has closed one of its descriptors."""
-        if self._handles.has_locked(node, owner):
-            with self._filesystem.using(node) as file:
+        if self._handles.has_locked(ino, owner):
+            with self._filesystem.using(ino) as file:
                 async with file.releasing:
-                    await self._store(node)
-                    await self._partitions.change(node, CloseLocks(node, [owner], last=False))
-                    self._handles.unlocked(node, owner)
+                    await self._flush(ino)
+                    await self._metadata.execute(ino, CloseLocks(ino, [owner], last=False))
+                    self._handles.on_unlock(ino, owner)
 
-    async def released(self, node: int, handle: int) -> None:
+    async def on_release(self, ino: int, handle: int) -> None:
         """Release the locks that belong to an open file description, whose last descriptor has been closed."""
-        if node not in self._handles.ever_locked or handle not in self._handles.of[node]:
+        if ino not in self._handles.ever_locked or handle not in self._handles.by_inode[ino]:
             return
-        await self._store(node)
-        owners = list(self._handles.of[node][handle])
-        last = len(self._handles.of[node]) == 1
+        await self._flush(ino)
+        owners = list(self._handles.by_inode[ino][handle])
+        last = len(self._handles.by_inode[ino]) == 1
         if owners or last:
-            await self._partitions.change(node, CloseLocks(node, owners, last))
+            await self._metadata.execute(ino, CloseLocks(ino, owners, last))
 
-    async def _store(self, node: int) -> None:
+    async def _flush(self, ino: int) -> None:
         # close and fsync report a failed flush. It must not prevent the lock from being released.
         with suppress(OSError, CurveError):
-            await self._filesystem.flush(node)
+            await self._filesystem.flush(ino)

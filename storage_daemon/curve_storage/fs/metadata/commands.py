@@ -10,18 +10,26 @@ from typing import NamedTuple, assert_never
 
 from curve_storage.errors import CurveError
 from curve_storage.fs.metadata import dump_import, keys, sessions
-from curve_storage.fs.metadata.keys import Range
+from curve_storage.fs.metadata.keys import KeyRange
 from curve_storage.fs.metadata.ops import directories, gc, journaled, leases, locks, quotas, reservations, slices
-from curve_storage.fs.metadata.partition import NOBODY, Keys, Occupied, Partition, ended_by, missing, refuse
-from curve_storage.fs.metadata.state import Lease, State
+from curve_storage.fs.metadata.partition import (
+    BYPASS_NO_LEASES,
+    KeyReader,
+    LeaseConflictError,
+    Partition,
+    error_reply,
+    fail,
+    missing_partition_error,
+)
+from curve_storage.fs.metadata.state import InodeLease, PartitionState
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.requests import Head, Reply, encode
+from curve_storage.fs.protocol.requests import Reply, RequestHeader, encode
 
-_ASK_AGAIN = (errno.EINPROGRESS, errno.ERANGE)
+_CONTINUATION_ERRNOS = (errno.EINPROGRESS, errno.ERANGE)
 """Errors after which the client continues with another command under the same request ID, so they are not cached."""
 
 
-class Outcome(NamedTuple):
+class CommandOutcome(NamedTuple):
     """The effect of one command.
 
     Attributes:
@@ -32,143 +40,162 @@ class Outcome(NamedTuple):
 
     result: bytes | CurveError
     changes: dict[bytes, bytes | None]
-    ranges: tuple[Range, ...] = ()
+    ranges: tuple[KeyRange, ...] = ()
 
 
-def execute(stored: Keys, head: Head, wall: int, command: r.Command) -> Outcome:
+def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Command) -> CommandOutcome:
     """Execute a command against the stored keys, without modifying them.
 
     `wall` is the leader's wall-clock time in milliseconds. Errors of `stored` are propagated.
     """
-    partition = Partition(stored, head.filesystem, head.partition, passes=NOBODY)
-    if isinstance(command, r.Drop):
-        partition.state = State(dropped=True)
-        return Outcome(encode(Reply()), partition.changes(), ((partition.prefix, keys.behind(partition.prefix)),))
-    if isinstance(command, r.Load):
-        return Outcome(encode(Reply(dump_import.load(partition, command))), partition.keys)
-    if isinstance(command, r.Format) and not partition.exists:
-        if partition.get(keys.LOADING) is not None:
-            return Outcome(encode(Reply(errno.EEXIST)), {})
-        partition.state = State(keep=command.keep * 1000, wall=wall)
-        directories.make_root(partition, command.time)
+    partition = Partition(stored, header.filesystem, header.partition, bypass_session=BYPASS_NO_LEASES)
+    if isinstance(command, r.DropPartition):
+        partition.state = PartitionState(dropped=True)
+        return CommandOutcome(
+            encode(Reply()), partition.changes(), ((partition.prefix, keys.prefix_end(partition.prefix)),)
+        )
+    if isinstance(command, r.ImportPage):
+        return CommandOutcome(encode(Reply(dump_import.import_page(partition, command))), partition.keys)
+    if isinstance(command, r.FormatPartition) and not partition.exists:
+        if partition.get(keys.IMPORT) is not None:
+            return CommandOutcome(encode(Reply(errno.EEXIST)), {})
+        partition.state = PartitionState(retention_ms=command.retention * 1000, wall=wall)
+        directories.create_root(partition, command.time)
     elif not partition.exists or partition.state.dropped:
-        return Outcome(missing(head), {})
+        return CommandOutcome(missing_partition_error(header), {})
     partition.tick(wall)
-    if not head.session:
+    if not header.session:
         try:
-            return Outcome(encode(_administer(partition, command)), partition.changes())
-        except (OSError, Occupied) as error:
-            return Outcome(encode(ended_by(command, error)), {})
-    session = sessions.load(partition, head.session)
-    if (refusal := session.refusal(head)) is not None:
-        return Outcome(refusal, {})
+            return CommandOutcome(encode(_execute_admin_command(partition, command)), partition.changes())
+        except (OSError, LeaseConflictError) as error:
+            return CommandOutcome(encode(error_reply(command, error)), {})
+    session = sessions.load(partition, header.session)
+    if (refusal := session.rejection(header)) is not None:
+        return CommandOutcome(refusal, {})
     silent = session.check_silence(partition.state, command)
-    result = session.hear(head, partition.state.clock)
+    result = session.on_command(header, partition.state.clock)
     if result is None:
-        if isinstance(command, r.Renew) and command.resume and not silent:
+        if isinstance(command, r.RenewSession) and command.resume and not silent:
             session.overdue = False
         try:
-            reply = _change(stored, partition, session, head.session, command)
-        except (OSError, Occupied) as error:
-            reply, partition = ended_by(command, error), Partition(stored, head.filesystem, head.partition)
+            reply = _execute_mount_command(stored, partition, session, header.session, command)
+        except (OSError, LeaseConflictError) as error:
+            reply, partition = error_reply(command, error), Partition(stored, header.filesystem, header.partition)
             partition.tick(wall)
         result = encode(reply)
         if reply.leased is not None:
-            session.put_off(head, result)
-        elif reply.errno not in _ASK_AGAIN or not head.unique:
-            session.keep(head, result)
-    sessions.store(partition, head.session, session)
-    return Outcome(result, partition.changes())
+            session.cache_conflict(header, result)
+        elif reply.errno not in _CONTINUATION_ERRNOS or not header.request_id:
+            session.cache_reply(header, result)
+    sessions.store(partition, header.session, session)
+    return CommandOutcome(result, partition.changes())
 
 
-def _administer(partition: Partition, command: r.Command) -> Reply:
+def _execute_admin_command(partition: Partition, command: r.Command) -> Reply:
     """Execute an administrator's command. Raises OSError or LeaseConflictError."""
     match command:
-        case r.Format():
+        case r.FormatPartition():
             return r.UsageReply(usage=partition.state.usage)
         case r.SetQuota():
             return quotas.set_quota(partition, command)
-        case r.MakeTree():
-            return quotas.make(partition, command)
-        case r.DeleteTree():
+        case r.CreateQuotaDirectory():
+            return quotas.create(partition, command)
+        case r.DeleteQuotaDirectory():
             return quotas.delete(partition, command)
-        case r.Evict():
+        case r.EvictSession():
             session = sessions.load(partition, command.session)
             reply = _end_session(partition, session, command.session)
             sessions.store(partition, command.session, session)
             return reply
-        case r.Sweep():
-            return gc.sweep(partition, command)
-    refuse(errno.EINVAL)
+        case r.CollectGarbage():
+            return gc.collect(partition, command)
+    fail(errno.EINVAL)
 
 
-def _end_session(partition: Partition, session: sessions.Session, number: int) -> Reply:
-    session.left, session.answers = True, {}
-    reservations.release_all(partition, number)
-    return leases.give_back(partition, session)
+def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:
+    session.ended, session.replies = True, {}
+    reservations.release_all(partition, session_id)
+    return leases.release_leases(partition, session)
 
 
-def _change(stored: Keys, partition: Partition, session: sessions.Session, number: int, command: r.Command) -> Reply:
+def _execute_mount_command(
+    stored: KeyReader, partition: Partition, session: sessions.MountSession, session_id: int, command: r.Command
+) -> Reply:
     """Execute a mount's command. Raises OSError or LeaseConflictError."""
     # Make the command wait for the mount's own outstanding journals. If it overtook the journal of an expired lease,
     # that journal would be rejected.
-    if not isinstance(command, r.Disown):
-        partition.unreturned = dict.fromkeys(session.journals, Lease(number, 0))
+    if not isinstance(command, r.InvalidateInodes):
+        partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))
     if session.overdue and isinstance(command, (r.Write, r.LateWrite)):
-        refuse(errno.ETIME)
-    if journaled.of_content(command):
-        locks.refuse_loser(partition, command.node, number)  # type: ignore[union-attr]
+        fail(errno.ETIME)
+    if journaled.changes_content(command):
+        locks.check_not_revoked(partition, command.ino, session_id)  # type: ignore[union-attr]
     if isinstance(command, r.Write) and command.reserved:
-        partition.spender = number
+        partition.reserving_session = session_id
     match command:
         case (
-            r.Make() | r.Write() | r.Remove() | r.SetAttributes() | r.Rename() | r.Link() | r.Allocate() | r.SetXattr()
+            r.CreateInode()
+            | r.Write()
+            | r.Remove()
+            | r.SetAttributes()
+            | r.Rename()
+            | r.Link()
+            | r.Allocate()
+            | r.SetXattr()
         ):
-            return journaled.change(partition, command)
+            return journaled.apply(partition, command)
         case r.Append():
             return slices.append(partition, command)
         case r.LateWrite():
-            locks.refuse_late(partition, command.write.node, number)
+            locks.check_late_write(partition, command.write.ino, session_id)
             return slices.late_write(partition, command)
-        case r.Reserve():
-            return reservations.reserve(partition, number, command)
+        case r.ReserveQuota():
+            return reservations.reserve(partition, session_id, command)
         case r.RecallReservations():
             return reservations.recall(partition, command)
         case r.SetWriteError():
             # If the mount has lost its lock, the file belongs to the new lock holder, who must not get this error.
             if command.errno:
-                locks.refuse_loser(partition, command.node, number)
+                locks.check_not_revoked(partition, command.ino, session_id)
             return slices.set_write_error(partition, command)
-        case r.Replay():
-            return leases.replay(stored, partition, session, command)
-        case r.Acquire():
-            return leases.acquire(partition, session, number, command)
-        case r.GiveBack():
-            return leases.give_back(partition, session)
-        case r.Disown():
-            return leases.disown(partition, command)
+        case r.ReplayJournal():
+            return leases.replay_journal(stored, partition, session, command)
+        case r.AcquireLease():
+            return leases.acquire_lease(partition, session, session_id, command)
+        case r.ReleaseLeases():
+            return leases.release_leases(partition, session)
+        case r.InvalidateInodes():
+            return leases.invalidate_inodes(partition, command)
         case r.SetLock():
-            return locks.set_lock(partition, command, number)
+            return locks.set_lock(partition, command, session_id)
         case r.CloseLocks():
-            return locks.close_locks(partition, command, number)
-        case r.Sweep():
-            return gc.sweep(partition, command)
-        case r.Renew():
-            for node in command.held:
-                if (inode := partition.peek(node)) is not None and not inode.links:
-                    gc.hold_open(partition, partition.inode(node))
+            return locks.close_locks(partition, command, session_id)
+        case r.CollectGarbage():
+            return gc.collect(partition, command)
+        case r.RenewSession():
+            for ino in command.open_inos:
+                if (inode := partition.peek(ino)) is not None and not inode.links:
+                    gc.retain_open(partition, partition.inode(ino))
             return r.RenewReply(overdue=session.overdue)
         case r.OpenUnlinked():
-            if (inode := partition.peek(command.node)) is not None and not inode.links:
-                gc.hold_open(partition, partition.inode(command.node))
+            if (inode := partition.peek(command.ino)) is not None and not inode.links:
+                gc.retain_open(partition, partition.inode(command.ino))
             return Reply()
         case r.CloseUnlinked():
-            if (inode := partition.peek(command.node)) is not None and inode.open_unlinked:
-                slices.uncharge_unlinked(partition, partition.inode(command.node))
+            if (inode := partition.peek(command.ino)) is not None and inode.open_unlinked:
+                slices.uncharge_unlinked(partition, partition.inode(command.ino))
             return Reply()
-        case r.Leave():
-            return _end_session(partition, session, number)
-        case r.Format() | r.Drop() | r.SetQuota() | r.MakeTree() | r.DeleteTree() | r.Load() | r.Evict():
-            refuse(errno.EINVAL)
+        case r.EndSession():
+            return _end_session(partition, session, session_id)
+        case (
+            r.FormatPartition()
+            | r.DropPartition()
+            | r.SetQuota()
+            | r.CreateQuotaDirectory()
+            | r.DeleteQuotaDirectory()
+            | r.ImportPage()
+            | r.EvictSession()
+        ):
+            fail(errno.EINVAL)
         case _:
             assert_never(command)

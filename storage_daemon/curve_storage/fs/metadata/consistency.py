@@ -16,102 +16,102 @@ import msgspec
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import attributes, directories, slices
-from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_tree
+from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import CHUNK, NODE_BITS, ROOT, Inode, Record, Usage
+from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inode, QuotaUsage, Slice
 
-_PAGE: Final = 1000
-_DEEPEST_SHOWN: Final = 100
+_SCAN_BATCH_SIZE: Final = 1000
+_MAX_PATH_DEPTH: Final = 100
 
 Problem = tuple[int, str]
 """The number of the affected inode, and a description of the inconsistency."""
 
 
-def pairs(partition: Partition, kind: bytes) -> Iterator[Pair]:
+def iter_pairs(partition: Partition, kind: bytes) -> Iterator[Pair]:
     """Yield all keys that start with `kind`, with their values."""
     start = kind
-    while page := partition.scan(start, keys.behind(kind), _PAGE):
+    while page := partition.scan(start, keys.prefix_end(kind), _SCAN_BATCH_SIZE):
         yield from page
         start = page[-1][0] + b"\0"
 
 
-def records(partition: Partition, kind: bytes = keys.RECORD) -> Iterator[tuple[int, int, Record]]:
+def iter_slices(partition: Partition, kind: bytes = keys.SLICE) -> Iterator[tuple[int, int, Slice]]:
     """Yield the inode number, sequence number and slice for every readable slice that has objects.
 
     Pass `keys.GARBAGE` as `kind` to get the removed slices instead of the live ones.
     """
-    for key, value in pairs(partition, kind):
+    for key, value in iter_pairs(partition, kind):
         try:
-            numbers, record = keys.numbers(key, 3), slices.decode_record(value)
+            numbers, file_slice = keys.unpack(key, 3), slices.decode_slice(value)
         except (struct.error, msgspec.DecodeError):
             continue
-        if record.objects is not None:
-            yield numbers[0 if kind == keys.RECORD else 1], numbers[2], record
+        if file_slice.objects is not None:
+            yield numbers[0 if kind == keys.SLICE else 1], numbers[2], file_slice
 
 
-def paths(partition: Partition, nodes: set[int]) -> dict[int, bytes]:
+def find_paths(partition: Partition, inos: set[int]) -> dict[int, bytes]:
     """Return one path for each of these inodes that is reachable from the root. Scans all entries twice."""
     places: dict[int, tuple[int, bytes]] = {}
 
-    def find(wanted: set[int]) -> None:
-        for key, value in pairs(partition, keys.POSITION) if wanted else ():
-            if (node := int.from_bytes(value[:8])) in wanted:
-                places[node] = int.from_bytes(key[1:9]), value[8:]
+    def find(targets: set[int]) -> None:
+        for key, value in iter_pairs(partition, keys.POSITION) if targets else ():
+            if (ino := int.from_bytes(value[:8])) in targets:
+                places[ino] = int.from_bytes(key[1:9]), value[8:]
 
-    find(nodes)
+    find(inos)
     above: set[int] = set()
-    for node, _ in places.values():
-        while node not in above and (inode := _readable(partition, node)) is not None:
-            above.add(node)
-            node = inode.parent
+    for ino, _ in places.values():
+        while ino not in above and (inode := _read_inode(partition, ino)) is not None:
+            above.add(ino)
+            ino = inode.parent
     find(above)
     found = {}
-    for node in nodes:
-        at, parts = node, list[bytes]()
-        while at != ROOT and at in places and len(parts) < _DEEPEST_SHOWN:
+    for ino in inos:
+        at, parts = ino, list[bytes]()
+        while at != ROOT_INO and at in places and len(parts) < _MAX_PATH_DEPTH:
             at, name = places[at]
             parts.append(name)
-        if at == ROOT:
-            found[node] = b"/" + b"/".join(reversed(parts))
+        if at == ROOT_INO:
+            found[ino] = b"/" + b"/".join(reversed(parts))
     return found
 
 
-def problems(partition: Partition) -> Iterator[Problem]:
+def find_problems(partition: Partition) -> Iterator[Problem]:
     """Yield every inconsistency in the partition. Errors of the underlying store are propagated."""
-    return _Check(partition).run()
+    return _ConsistencyCheck(partition).run()
 
 
-def _readable(partition: Partition, node: int) -> Inode | None:
+def _read_inode(partition: Partition, ino: int) -> Inode | None:
     """Return an inode, or None if it is missing or corrupt. Unlike `Partition.find`, this does not cache it."""
     try:
-        return decode_inode(partition.get(keys.key(keys.INODE, node)) or b"")
+        return decode_inode(partition.get(keys.key(keys.INODE, ino)) or b"")
     except (struct.error, msgspec.DecodeError):
         return None
 
 
-class _Check:
+class _ConsistencyCheck:
     """One pass over a partition that recomputes all counters and compares them with the stored ones."""
 
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
-        self._nodes = array("Q", (int.from_bytes(key[1:9]) for key, _ in pairs(partition, keys.INODE)))
-        self._names, self._entries, self._directories = (array("I", [0]) * len(self._nodes) for _ in range(3))
+        self._inos = array("Q", (int.from_bytes(key[1:9]) for key, _ in iter_pairs(partition, keys.INODE)))
+        self._names, self._entries, self._directories = (array("I", [0]) * len(self._inos) for _ in range(3))
         """For each inode, in sorted order: the names that refer to it, its entries and its subdirectories."""
-        self._nameless: set[int] = set()
-        self._rooted = {ROOT}
-        self._used: defaultdict[int, Usage] = defaultdict(Usage)
+        self._unlinked: set[int] = set()
+        self._rooted = {ROOT_INO}
+        self._used: defaultdict[int, QuotaUsage] = defaultdict(QuotaUsage)
         """The recomputed usage of each quota directory."""
 
     def run(self) -> Iterator[Problem]:
         steps: tuple[tuple[bytes, Callable[[bytes, bytes], Iterator[Problem]]], ...] = (
-            (keys.ENTRY, self._entry), (keys.POSITION, self._position), (keys.NAMELESS, self._without_name),
-            (keys.RECORD, self._owned), (keys.XATTR, self._owned), (keys.DOOMED, self._owned),
-            (keys.INODE, self._inode), (keys.TREE, self._tree),
+            (keys.ENTRY, self._check_entry), (keys.POSITION, self._check_position), (keys.UNLINKED, self._check_unlinked),
+            (keys.SLICE, self._check_inode_exists), (keys.XATTR, self._check_inode_exists), (keys.DELETED_DIR, self._check_inode_exists),
+            (keys.INODE, self._check_inode), (keys.QUOTA_DIR, self._check_quota_dir),
         )  # fmt: skip
-        if self._place(ROOT) is None and not self._partition.number:
-            yield ROOT, "the root directory is missing"
+        if self._index_of(ROOT_INO) is None and not self._partition.number:
+            yield ROOT_INO, "the root directory is missing"
         for kind, step in steps:
-            for key, value in pairs(self._partition, kind):
+            for key, value in iter_pairs(self._partition, kind):
                 try:
                     yield from step(key, value)
                 except (struct.error, msgspec.DecodeError) as error:
@@ -119,118 +119,125 @@ class _Check:
                         int.from_bytes(key[1:9]),
                         f"the key {key.hex()}, or a key that it refers to, is unreadable: {error}",
                     )
-        found = Usage(sum(one.bytes for one in self._used.values()), sum(one.files for one in self._used.values()))
-        yield from _usage(ROOT, "the file system", self._partition.state.usage, found)
+        found = QuotaUsage(sum(one.bytes for one in self._used.values()), sum(one.files for one in self._used.values()))
+        yield from _check_usage(ROOT_INO, "the file system", self._partition.state.usage, found)
 
-    def _place(self, node: int) -> int | None:
-        at = bisect_left(self._nodes, node)
-        return at if at < len(self._nodes) and self._nodes[at] == node else None
+    def _index_of(self, ino: int) -> int | None:
+        at = bisect_left(self._inos, ino)
+        return at if at < len(self._inos) and self._inos[at] == ino else None
 
-    def _entry(self, key: bytes, value: bytes) -> Iterator[Problem]:
-        (node,), name, entry = keys.numbers(key, 1), key[9:], directories.decode_entry(value)
-        if self._partition.get(keys.key(keys.POSITION, node, entry.position)) != entry.node.to_bytes(8) + name:
-            yield node, f"the directory entry {name!r} is missing from the listing index"
-        parent, child = _readable(self._partition, node), _readable(self._partition, entry.node)
-        if (above := self._place(node)) is not None:
+    def _check_entry(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        (ino,), name, entry = keys.unpack(key, 1), key[9:], directories.decode_entry(value)
+        if self._partition.get(keys.key(keys.POSITION, ino, entry.position)) != entry.ino.to_bytes(8) + name:
+            yield ino, f"the directory entry {name!r} is missing from the listing index"
+        parent, child = _read_inode(self._partition, ino), _read_inode(self._partition, entry.ino)
+        if (above := self._index_of(ino)) is not None:
             self._entries[above] += 1
             self._directories[above] += child is not None and child.is_directory
-        if (below := self._place(entry.node)) is not None:
+        if (below := self._index_of(entry.ino)) is not None:
             self._names[below] += 1
         if parent is None or not parent.is_directory or not parent.links:
-            yield node, f"the inode has the entry {name!r} but is not an existing directory"
+            yield ino, f"the inode has the entry {name!r} but is not an existing directory"
         elif child is None:
-            yield node, f"the directory entry {name!r} refers to inode {entry.node}, which is missing"
-        elif child.is_directory and child.parent != node:
+            yield ino, f"the directory entry {name!r} refers to inode {entry.ino}, which is missing"
+        elif child.is_directory and child.parent != ino:
             yield (
-                child.node,
-                f"the directory is an entry of inode {node}, but records inode {child.parent} as its parent",
+                child.ino,
+                f"the directory is an entry of inode {ino}, but records inode {child.parent} as its parent",
             )
-        elif child.tree != parent.tree and (node, child.tree) != (ROOT, child.node):
-            yield child.node, f"the inode is charged to quota directory {child.tree} but is located in {parent.tree}"
-        elif self._partition.doomed(child) and node == ROOT:
-            yield child.node, "the record of the quota directory is missing"
-        elif entry.position <= parent.position:
-            yield node, f"the listing position of the entry {name!r} will be assigned again"
+        elif child.quota_dir != parent.quota_dir and (ino, child.quota_dir) != (ROOT_INO, child.ino):
+            yield (
+                child.ino,
+                f"the inode is charged to quota directory {child.quota_dir} but is located in {parent.quota_dir}",
+            )
+        elif self._partition.is_in_deleted_quota_dir(child) and ino == ROOT_INO:
+            yield child.ino, "the record of the quota directory is missing"
+        elif entry.position <= parent.next_position:
+            yield ino, f"the listing position of the entry {name!r} will be assigned again"
 
-    def _position(self, key: bytes, value: bytes) -> Iterator[Problem]:
-        node, position = keys.numbers(key, 2)
-        found = self._partition.get(keys.key(keys.ENTRY, node) + value[8:])
+    def _check_position(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        ino, position = keys.unpack(key, 2)
+        found = self._partition.get(keys.key(keys.ENTRY, ino) + value[8:])
         if found is None or directories.decode_entry(found).position != position:
-            yield node, f"the listing index contains {value[8:]!r}, which is not an entry of the directory"
+            yield ino, f"the listing index contains {value[8:]!r}, which is not an entry of the directory"
 
-    def _without_name(self, key: bytes, _: bytes) -> Iterator[Problem]:
-        node = keys.numbers(key, 2)[1]
-        self._nameless.add(node)
-        if (inode := _readable(self._partition, node)) is None or inode.links:
-            yield node, "the inode is queued for removal, but is missing or still has links"
+    def _check_unlinked(self, key: bytes, _: bytes) -> Iterator[Problem]:
+        ino = keys.unpack(key, 2)[1]
+        self._unlinked.add(ino)
+        if (inode := _read_inode(self._partition, ino)) is None or inode.links:
+            yield ino, "the inode is queued for removal, but is missing or still has links"
 
-    def _owned(self, key: bytes, _: bytes) -> Iterator[Problem]:
-        if self._place(node := keys.numbers(key, 1)[0]) is None:
-            yield node, f"the inode is missing, but its key {key.hex()} still exists"
+    def _check_inode_exists(self, key: bytes, _: bytes) -> Iterator[Problem]:
+        if self._index_of(ino := keys.unpack(key, 1)[0]) is None:
+            yield ino, f"the inode is missing, but its key {key.hex()} still exists"
 
-    def _inode(self, key: bytes, value: bytes) -> Iterator[Problem]:
+    def _check_inode(self, key: bytes, value: bytes) -> Iterator[Problem]:
         inode, partition = decode_inode(value), self._partition
-        node, at = inode.node, self._place(inode.node)
-        if at is None or key != keys.key(keys.INODE, node) or node % (1 << NODE_BITS) > partition.state.nodes:
-            yield keys.numbers(key, 1)[0], f"the inode number {node} belongs to another inode or will be assigned again"
+        ino, at = inode.ino, self._index_of(inode.ino)
+        if at is None or key != keys.key(keys.INODE, ino) or ino % (1 << INO_BITS) > partition.state.ino_counter:
+            yield keys.unpack(key, 1)[0], f"the inode number {ino} belongs to another inode or will be assigned again"
             return
-        if not inode.links and node not in self._nameless:
-            yield node, "the inode has no links but is not queued for removal"
+        if not inode.links and ino not in self._unlinked:
+            yield ino, "the inode has no links but is not queued for removal"
         # The counters of an inode are not maintained while its deleted quota directory is being removed.
-        if partition.doomed(inode):
-            if inode.links and not self._names[at] and partition.get(keys.key(keys.DOOMED, node)) is None:
-                yield node, "the inode's quota directory was deleted, but the inode is not queued for removal"
+        if partition.is_in_deleted_quota_dir(inode):
+            if inode.links and not self._names[at] and partition.get(keys.key(keys.DELETED_DIR, ino)) is None:
+                yield ino, "the inode's quota directory was deleted, but the inode is not queued for removal"
             return
         if inode.links or inode.open_unlinked:
-            self._used[inode.tree].bytes += inode.charged_bytes
-            self._used[inode.tree].files += inode.charged_files
-        links = self._names[at] + (node == ROOT)
+            self._used[inode.quota_dir].bytes += inode.charged_bytes
+            self._used[inode.quota_dir].files += inode.charged_files
+        links = self._names[at] + (ino == ROOT_INO)
         if inode.is_directory and links:
             links += 1 + self._directories[at]
             if not self._is_rooted(inode):
-                yield node, "the directory's chain of parents does not lead to the root"
+                yield ino, "the directory's chain of parents does not lead to the root"
         counts = [("links", inode.links, links), ("entries", inode.entries, self._entries[at])]
         name_bytes = xattr_bytes = 0
-        for name, content in pairs(partition, keys.key(keys.XATTR, node)):
+        for name, content in iter_pairs(partition, keys.key(keys.XATTR, ino)):
             name_bytes += len(name) - 8
             xattr_bytes += attributes.xattr_size(name[9:], content)
-        counts.append(("bytes in extended attribute names", inode.xattr_names, name_bytes))
+        counts.append(("bytes in extended attribute names", inode.xattr_list_size, name_bytes))
         counts.append(("bytes in extended attributes", inode.xattr_bytes, xattr_bytes))
         stored = 0
-        for place, encoded in pairs(partition, keys.key(keys.RECORD, node)):
-            (_, chunk, order), record = keys.numbers(place, 3), slices.decode_record(encoded)
-            stored += 0 if record.is_hole else record.length
-            if order > inode.records or record.offset // CHUNK != chunk or not (record.is_hole or slices.fits(record)):
-                yield node, f"slice {order} of chunk {chunk} is invalid"
-        for what, said, found in (*counts, ("bytes in slices", inode.stored, stored)):
-            if said != found:
-                yield node, f"the inode records {said} {what}, but has {found}"
+        for place, encoded in iter_pairs(partition, keys.key(keys.SLICE, ino)):
+            (_, chunk, seq), file_slice = keys.unpack(place, 3), slices.decode_slice(encoded)
+            stored += 0 if file_slice.is_hole else file_slice.length
+            if (
+                seq > inode.last_slice_seq
+                or file_slice.offset // CHUNK_SIZE != chunk
+                or not (file_slice.is_hole or slices.is_valid_slice(file_slice))
+            ):
+                yield ino, f"slice {seq} of chunk {chunk} is invalid"
+        for what, recorded, found in (*counts, ("bytes in slices", inode.stored_bytes, stored)):
+            if recorded != found:
+                yield ino, f"the inode records {recorded} {what}, but has {found}"
 
     def _is_rooted(self, directory: Inode) -> bool:
         way: set[int] = set()
         at: Inode | None = directory
-        while at is not None and at.node not in self._rooted and at.node not in way:
-            way.add(at.node)
-            at = _readable(self._partition, at.parent)
-        if at is None or at.node in way:
+        while at is not None and at.ino not in self._rooted and at.ino not in way:
+            way.add(at.ino)
+            at = _read_inode(self._partition, at.parent)
+        if at is None or at.ino in way:
             return False
         self._rooted |= way
         return True
 
-    def _tree(self, key: bytes, value: bytes) -> Iterator[Problem]:
-        tree = decode_tree(value)
-        entry = self._partition.get(keys.key(keys.ENTRY, ROOT) + tree.name)
-        if entry is None or directories.decode_entry(entry).node != tree.node:
-            yield tree.node, f"the quota directory {tree.name!r} has no entry in the root directory"
-        yield from _usage(tree.node, "the quota directory", tree.usage, self._used[tree.node])
+    def _check_quota_dir(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        quota_dir = decode_quota_dir(value)
+        entry = self._partition.get(keys.key(keys.ENTRY, ROOT_INO) + quota_dir.name)
+        if entry is None or directories.decode_entry(entry).ino != quota_dir.ino:
+            yield quota_dir.ino, f"the quota directory {quota_dir.name!r} has no entry in the root directory"
+        yield from _check_usage(quota_dir.ino, "the quota directory", quota_dir.usage, self._used[quota_dir.ino])
 
 
-def _usage(node: int, whose: str, said: Usage, found: Usage) -> Iterator[Problem]:
-    if (said.bytes, said.files) != (found.bytes, found.files):
+def _check_usage(ino: int, whose: str, recorded: QuotaUsage, found: QuotaUsage) -> Iterator[Problem]:
+    if (recorded.bytes, recorded.files) != (found.bytes, found.files):
         yield (
-            node,
+            ino,
             (
-                f"{whose} records {said.bytes} bytes in {said.files} files, but has {found.bytes} bytes in "
+                f"{whose} records {recorded.bytes} bytes in {recorded.files} files, but has {found.bytes} bytes in "
                 f"{found.files} files"
             ),
         )

@@ -10,13 +10,13 @@ import msgspec
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import directories, slices
-from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_state, decode_tree
-from curve_storage.fs.protocol.requests import Load, encode
+from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_state
+from curve_storage.fs.protocol.requests import ImportPage, encode
 
-KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
+IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.STATE: decode_state, keys.INODE: decode_inode, keys.ENTRY: directories.decode_entry, keys.POSITION: bytes,
-    keys.RECORD: slices.decode_record, keys.XATTR: bytes, keys.NAMELESS: bytes, keys.TREE: decode_tree,
-    keys.DOOMED: bytes,
+    keys.SLICE: slices.decode_slice, keys.XATTR: bytes, keys.UNLINKED: bytes, keys.QUOTA_DIR: decode_quota_dir,
+    keys.DELETED_DIR: bytes,
 }  # fmt: skip
 """The kinds of keys that are imported, each with a decoder that validates its values.
 
@@ -24,19 +24,19 @@ The other kinds describe the mounts and garbage objects of the dumped file syste
 """
 
 
-def load(partition: Partition, wanted: Load) -> int:
+def import_page(partition: Partition, request: ImportPage) -> int:
     """Import one page and return 0 or an errno. The sender has already checked the dump with `consistency`."""
-    attempt, begun = wanted.attempt.to_bytes(8), partition.get(keys.LOADING)
+    attempt, begun = request.attempt.to_bytes(8), partition.get(keys.IMPORT)
     if begun != attempt and (begun is not None or partition.exists):
         return errno.EEXIST
     try:
-        for key, value in wanted.pairs:
-            KINDS[key[:1]](value)
+        for key, value in request.pairs:
+            IMPORTED_KINDS[key[:1]](value)
     except (KeyError, msgspec.DecodeError):
         return errno.EINVAL
     # If the partition is complete, this command is a delayed duplicate and is ignored.
     if not partition.exists:
-        for key, value in (*wanted.pairs, (keys.LOADING, attempt)):
+        for key, value in (*request.pairs, (keys.IMPORT, attempt)):
             partition.put(key, _without_leases(value) if key == keys.STATE else value)
     return 0
 

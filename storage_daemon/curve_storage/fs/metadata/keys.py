@@ -24,7 +24,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
-Range = tuple[bytes, bytes]
+KeyRange = tuple[bytes, bytes]
 """A key range that includes its start and excludes its end."""
 
 APPLIED: Final = bytes(8) + b"applied"
@@ -37,15 +37,15 @@ STATE: Final = b"p"
 INODE: Final = b"i"
 ENTRY: Final = b"e"
 POSITION: Final = b"c"
-RECORD: Final = b"r"
+SLICE: Final = b"r"
 XATTR: Final = b"x"
 LOCKS: Final = b"k"
 SESSION: Final = b"s"
-NAMELESS: Final = b"u"
+UNLINKED: Final = b"u"
 GARBAGE: Final = b"g"
-TREE: Final = b"q"
-DOOMED: Final = b"z"
-LOADING: Final = b"b"
+QUOTA_DIR: Final = b"q"
+DELETED_DIR: Final = b"z"
+IMPORT: Final = b"b"
 
 
 def prefix(filesystem: int, partition: int) -> bytes:
@@ -58,12 +58,12 @@ def key(kind: bytes, *numbers: int) -> bytes:
     return kind + _NUMBERS[len(numbers)].pack(*numbers)
 
 
-def numbers(found: bytes, count: int) -> tuple[int, ...]:
+def unpack(found: bytes, count: int) -> tuple[int, ...]:
     """Return the first `count` numeric arguments of a key that has no partition prefix."""
     return _NUMBERS[count].unpack_from(found, 1)
 
 
-def behind(start: bytes) -> bytes:
+def prefix_end(start: bytes) -> bytes:
     """Return the smallest key that is greater than all keys that begin with `start`."""
     start = start.rstrip(b"\xff")
     return start[:-1] + bytes((start[-1] + 1,))

@@ -11,28 +11,28 @@ import msgspec
 
 from curve_storage.errors import InvalidArgument
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.state import Lease, Reservation, State
+from curve_storage.fs.metadata.state import InodeLease, PartitionState, Reservation
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import LARGEST, NODE_BITS, Inode, Tree, Usage
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, QuotaDirectory, QuotaUsage
 from curve_storage.fs.protocol.requests import (
     LEASE_TTL,
-    Head,
-    Leased,
+    LeaseConflict,
     Reply,
     Request,
+    RequestHeader,
     encode,
     reply_type,
 )
 
-LONGEST_TICK: Final = 5000
+MAX_TICK_MS: Final = 5000
 """The most milliseconds by which one command can advance the partition's clock."""
-ANYBODY: Final = None
+BYPASS_ALL_LEASES: Final = None
 """The value of `bypass_session` that ignores all leases."""
-NOBODY: Final = 0
+BYPASS_NO_LEASES: Final = 0
 """The value of `bypass_session` with which every live lease causes a conflict."""
 
 
-class Keys(Protocol):
+class KeyReader(Protocol):
     """Read access to an ordered key-value store. Methods may raise Corruption or DiskFailed."""
 
     def get(self, key: bytes) -> bytes | None: ...
@@ -43,34 +43,34 @@ class Keys(Protocol):
 
 
 # This is control flow rather than a failure: the client retries the request.
-class Occupied(Exception):
+class LeaseConflictError(Exception):
     """The request is blocked by a lease or a quota reservation, and has changed nothing."""
 
-    def __init__(self, number: int, lease: Lease, node: int = 0) -> None:
-        self.leased = Leased(number, lease.session, node)
+    def __init__(self, number: int, lease: InodeLease, ino: int = 0) -> None:
+        self.leased = LeaseConflict(number, lease.session, ino)
 
 
-decode_state: Final = msgspec.msgpack.Decoder(State).decode
+decode_state: Final = msgspec.msgpack.Decoder(PartitionState).decode
 decode_inode: Final = msgspec.msgpack.Decoder(Inode).decode
-decode_tree: Final = msgspec.msgpack.Decoder(Tree).decode
+decode_quota_dir: Final = msgspec.msgpack.Decoder(QuotaDirectory).decode
 
 
-def refuse(number: int) -> NoReturn:
+def fail(error_number: int) -> NoReturn:
     """Abort the request with an errno. Its changes are discarded."""
-    raise OSError(number, os.strerror(number))
+    raise OSError(error_number, os.strerror(error_number))
 
 
-def ended_by(request: Request[Any], error: OSError | Occupied) -> Reply:
+def error_reply(request: Request[Any], error: OSError | LeaseConflictError) -> Reply:
     """Return the reply for a request that was aborted by an errno or a lease conflict."""
     reply: type[Reply] = reply_type(request)
-    return reply(leased=error.leased) if isinstance(error, Occupied) else reply(error.errno or errno.EIO)
+    return reply(leased=error.leased) if isinstance(error, LeaseConflictError) else reply(error.errno or errno.EIO)
 
 
-def missing(head: Head) -> InvalidArgument:
+def missing_partition_error(header: RequestHeader) -> InvalidArgument:
     """Return the error for an unknown partition. NotFound would make the client try other replicas forever."""
     return InvalidArgument(
-        f"partition {head.partition} is not in this copyset; it was deleted or never created",
-        where=f"file system {head.filesystem}",
+        f"partition {header.partition} is not in this copyset; it was deleted or never created",
+        where=f"file system {header.filesystem}",
         todo="See `curve fs list`",
     )
 
@@ -94,33 +94,39 @@ class Partition:
     """
 
     def __init__(
-        self, stored: Keys, filesystem: int, number: int, *, passes: int | None = ANYBODY, state: State | None = None
+        self,
+        stored: KeyReader,
+        filesystem: int,
+        number: int,
+        *,
+        bypass_session: int | None = BYPASS_ALL_LEASES,
+        state: PartitionState | None = None,
     ) -> None:
         self.filesystem = filesystem
         self.number = number
         self.lease = 0
-        self.spender = 0
-        self.unreturned: Mapping[int, Lease] = {}
+        self.reserving_session = 0
+        self.unreturned: Mapping[int, InodeLease] = {}
         self.prefix = keys.prefix(filesystem, number)
         self.keys: dict[bytes, bytes | None] = {}
         self.inodes: dict[int, Inode] = {}
         self._stored = stored
-        self._passes = passes
+        self._bypass_session = bypass_session
         self._inodes: dict[int, Inode] = {}
         if state is None and (found := self.get(keys.STATE)) is not None:
             state = decode_state(found)
         self.exists = state is not None
-        self.state = state or State()
+        self.state = state or PartitionState()
 
     def tick(self, wall: int) -> None:
         """Advance the clock to the leader's wall time in milliseconds, and expire leases and reservations."""
-        self.state.clock += max(0, min(wall - self.state.wall, LONGEST_TICK))
+        self.state.clock += max(0, min(wall - self.state.wall, MAX_TICK_MS))
         self.state.wall = wall
         oldest = self.state.clock - LEASE_TTL * 1000
         if self.state.reservations:
-            self.state.reservations = [each for each in self.state.reservations if each.seen >= oldest]
+            self.state.reservations = [each for each in self.state.reservations if each.last_seen >= oldest]
         if self.state.leases:
-            self.state.leases = {number: each for number, each in self.state.leases.items() if each.seen >= oldest}
+            self.state.leases = {number: each for number, each in self.state.leases.items() if each.last_seen >= oldest}
 
     def get(self, key: bytes) -> bytes | None:
         key = self.prefix + key
@@ -132,168 +138,172 @@ class Partition:
     def delete(self, key: bytes) -> None:
         self.keys[self.prefix + key] = None
 
-    def scan(self, start: bytes, end: bytes, limit: int = LARGEST, *, backwards: bool = False) -> list[Pair]:
+    def scan(self, start: bytes, end: bytes, limit: int = MAX_INT64, *, backwards: bool = False) -> list[Pair]:
         if start >= end:
             return []
         found = self._stored.scan(self.prefix + start, self.prefix + end, limit, backwards=backwards)
         return [(key[len(self.prefix) :], value) for key, value in found]
 
-    def below(self, start: bytes, limit: int = LARGEST, *, backwards: bool = False) -> list[Pair]:
+    def scan_prefix(self, start: bytes, limit: int = MAX_INT64, *, backwards: bool = False) -> list[Pair]:
         """Return the stored pairs whose keys begin with `start`."""
-        return self.scan(start, keys.behind(start), limit, backwards=backwards)
+        return self.scan(start, keys.prefix_end(start), limit, backwards=backwards)
 
     # ---- Inodes
 
-    def find(self, node: int) -> Inode | None:
+    def find(self, ino: int) -> Inode | None:
         """Return an inode, or None if it does not exist. Raises LeaseConflictError if it is leased."""
-        inode = self._inodes.get(node)
-        if inode is None and (inode := self.peek(node)) is not None:
+        inode = self._inodes.get(ino)
+        if inode is None and (inode := self.peek(ino)) is not None:
             if inode.lease != self.lease:
-                self._under_another(inode)
-            self._inodes[node] = inode
+                self._check_lease(inode)
+            self._inodes[ino] = inode
         return inode
 
-    def peek(self, node: int) -> Inode | None:
+    def peek(self, ino: int) -> Inode | None:
         """Return a copy of an inode, or None, regardless of any lease on it."""
-        found = self.get(keys.key(keys.INODE, node))
+        found = self.get(keys.key(keys.INODE, ino))
         return None if found is None else decode_inode(found)
 
-    def _under_another(self, inode: Inode) -> None:
-        if self._passes is ANYBODY:
+    def _check_lease(self, inode: Inode) -> None:
+        if self._bypass_session is BYPASS_ALL_LEASES:
             return
         if (lease := self.state.leases.get(inode.lease) or self.unreturned.get(inode.lease)) is None:
             inode.lease = 0
             # Store the cleared lease ID, so that a late journal of the expired lease can no longer change the inode.
-            self.put(keys.key(keys.INODE, inode.node), encode(inode))
-        elif lease.session != self._passes:
-            raise Occupied(inode.lease, lease, inode.node)
+            self.put(keys.key(keys.INODE, inode.ino), encode(inode))
+        elif lease.session != self._bypass_session:
+            raise LeaseConflictError(inode.lease, lease, inode.ino)
 
-    def leases_in(self, tree: int) -> dict[int, Lease]:
+    def leases_in(self, quota_dir: int) -> dict[int, InodeLease]:
         """Return the live leases in a quota directory, or with 0 those in the whole file system."""
-        return {number: each for number, each in self.state.leases.items() if tree in (0, each.tree)}
+        return {number: each for number, each in self.state.leases.items() if quota_dir in (0, each.quota_dir)}
 
-    def without_leases(self, tree: int) -> None:
+    def require_no_leases(self, quota_dir: int) -> None:
         """Raise LeaseConflictError if there is a live lease in the quota directory, or with 0 anywhere."""
-        for number, lease in self.leases_in(tree).items():
-            raise Occupied(number, lease)
+        for number, lease in self.leases_in(quota_dir).items():
+            raise LeaseConflictError(number, lease)
 
-    def new_node(self, chosen: int) -> int:
+    def allocate_ino(self, chosen: int) -> int:
         """Allocate an inode number. `chosen` is `CreateInode.ino`, which is used only under a lease."""
-        self.state.nodes += 1
-        if self.state.nodes >> NODE_BITS:
-            refuse(errno.ENOSPC)
-        return self.number << NODE_BITS | self.state.nodes
+        self.state.ino_counter += 1
+        if self.state.ino_counter >> INO_BITS:
+            fail(errno.ENOSPC)
+        return self.number << INO_BITS | self.state.ino_counter
 
-    def inode(self, node: int) -> Inode:
+    def inode(self, ino: int) -> Inode:
         """Return an inode, as the same object on every call. Fails with ESTALE if it does not exist."""
-        return self.find(node) or refuse(errno.ESTALE)
+        return self.find(ino) or fail(errno.ESTALE)
 
-    def changed(self, inode: Inode, time: int | None = None) -> None:
+    def mark_changed(self, inode: Inode, time: int | None = None) -> None:
         """Mark an inode to be stored at the end of the request, and set its ctime to `time` if that is given."""
-        if inode.node not in self.inodes:
+        if inode.ino not in self.inodes:
             inode.change += 1
-            self.inodes[inode.node] = self._inodes[inode.node] = inode
+            self.inodes[inode.ino] = self._inodes[inode.ino] = inode
         if time is not None:
             inode.ctime = time
 
-    def forget(self, inode: Inode) -> None:
+    def delete_inode(self, inode: Inode) -> None:
         self._count_deleted(inode, None)
-        self.inodes.pop(inode.node, None)
-        self._inodes.pop(inode.node, None)
-        self.delete(keys.key(keys.INODE, inode.node))
+        self.inodes.pop(inode.ino, None)
+        self._inodes.pop(inode.ino, None)
+        self.delete(keys.key(keys.INODE, inode.ino))
 
     # ---- Quotas
 
-    def tree(self, node: int) -> Tree | None:
+    def get_quota_dir(self, ino: int) -> QuotaDirectory | None:
         """Return a copy of a quota directory's record, or None if it does not exist or was deleted."""
-        found = self.get(keys.key(keys.TREE, node)) if node else None
-        return None if found is None else decode_tree(found)
+        found = self.get(keys.key(keys.QUOTA_DIR, ino)) if ino else None
+        return None if found is None else decode_quota_dir(found)
 
-    def store_tree(self, tree: Tree) -> None:
-        self.put(keys.key(keys.TREE, tree.node), encode(tree))
+    def store_quota_dir(self, quota_dir: QuotaDirectory) -> None:
+        self.put(keys.key(keys.QUOTA_DIR, quota_dir.ino), encode(quota_dir))
 
-    def doomed(self, inode: Inode) -> bool:
+    def is_in_deleted_quota_dir(self, inode: Inode) -> bool:
         """Return whether the inode belongs to a quota directory that has been deleted."""
-        return bool(inode.tree) and self.get(keys.key(keys.TREE, inode.tree)) is None
+        return bool(inode.quota_dir) and self.get(keys.key(keys.QUOTA_DIR, inode.quota_dir)) is None
 
-    def reservations_in(self, tree: int) -> list[Reservation]:
+    def reservations_in(self, quota_dir: int) -> list[Reservation]:
         """Return the reservations that count against a quota directory, or with 0 against the file system."""
-        return [each for each in self.state.reservations if tree in (0, each.tree)]
+        return [each for each in self.state.reservations if quota_dir in (0, each.quota_dir)]
 
-    def reservation(self, session: int, tree: int) -> Reservation | None:
+    def reservation(self, session: int, quota_dir: int) -> Reservation | None:
         """Return the reservation of a session in exactly this quota directory."""
         for each in self.state.reservations:
-            if each.session == session and each.tree == tree:
+            if each.session == session and each.quota_dir == quota_dir:
                 return each
         return None
 
-    def unpromised_bytes(self, node: int) -> int:
+    def unpromised_bytes(self, ino: int) -> int:
         """Return a quota directory's free bytes minus lease shares and reservations, or MAX_INT64 without a quota."""
-        free, tree = LARGEST, self.tree(node)
-        if node and (tree is None or tree.has_too_much_deleted):
+        free, quota_dir = MAX_INT64, self.get_quota_dir(ino)
+        if ino and (quota_dir is None or quota_dir.has_too_much_deleted):
             return 0
-        for usage, within in [(self.state.usage, 0), *([(tree.usage, node)] if tree else [])]:
-            if usage.most_bytes:
+        for usage, within in [(self.state.usage, 0), *([(quota_dir.usage, ino)] if quota_dir else [])]:
+            if usage.max_bytes:
                 promised = sum([each.bytes - each.used_bytes for each in self.leases_in(within).values()])
                 promised += sum([each.bytes for each in self.reservations_in(within)])
-                free = min(free, usage.most_bytes - usage.bytes - promised)
+                free = min(free, usage.max_bytes - usage.bytes - promised)
         return free
 
-    def count(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
+    def charge_quota(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
         """Add bytes and files, which may be negative, to the quotas that apply to an inode.
 
         Raises:
             OSError: ENOSPC if `checked` and a quota is exceeded; ESTALE for growth in a deleted quota directory.
             LeaseConflictError: The change needs space that is promised to a lease or a reservation.
         """
-        if size > 0 and self.spender and (reserved := self.reservation(self.spender, inode.tree)) is not None:
+        if (
+            size > 0
+            and self.reserving_session
+            and (reserved := self.reservation(self.reserving_session, inode.quota_dir)) is not None
+        ):
             checked = checked and size > reserved.bytes
             reserved.bytes = max(0, reserved.bytes - size)
-        if inode.tree:
-            tree = self.tree(inode.tree)
-            if tree is None:
+        if inode.quota_dir:
+            quota_dir = self.get_quota_dir(inode.quota_dir)
+            if quota_dir is None:
                 if size > 0 or files > 0:
-                    refuse(errno.ESTALE)
+                    fail(errno.ESTALE)
                 return
-            if checked and (size > 0 or files > 0) and tree.has_too_much_deleted:
-                refuse(errno.ENOSPC)
-            self._charge(tree.usage, tree.node, size, files, checked)
-            self.store_tree(tree)
+            if checked and (size > 0 or files > 0) and quota_dir.has_too_much_deleted:
+                fail(errno.ENOSPC)
+            self._charge(quota_dir.usage, quota_dir.ino, size, files, checked)
+            self.store_quota_dir(quota_dir)
         self._charge(self.state.usage, 0, size, files, checked)
 
-    def _charge(self, usage: Usage, tree: int, size: int, files: int, checked: bool) -> None:
+    def _charge(self, usage: QuotaUsage, quota_dir: int, size: int, files: int, checked: bool) -> None:
         usage.bytes += size
         usage.files += files
-        free_bytes = usage.most_bytes - usage.bytes if size > 0 and usage.most_bytes else LARGEST
-        free_files = usage.most_files - usage.files if files > 0 and usage.most_files else LARGEST
-        if not checked or free_bytes == free_files == LARGEST:
+        free_bytes = usage.max_bytes - usage.bytes if size > 0 and usage.max_bytes else MAX_INT64
+        free_files = usage.max_files - usage.files if files > 0 and usage.max_files else MAX_INT64
+        if not checked or free_bytes == free_files == MAX_INT64:
             return
-        shares = self.leases_in(tree).values()
+        shares = self.leases_in(quota_dir).values()
         free_bytes -= sum(each.bytes - each.used_bytes for each in shares)
         free_files -= sum(each.files - each.used_files for each in shares)
         if free_bytes < 0 or free_files < 0:
-            self.without_leases(tree)
-            refuse(errno.ENOSPC)
-        if free_bytes < sum([each.bytes for each in self.reservations_in(tree)]):
-            raise Occupied(0, Lease(0, tree), tree)
+            self.require_no_leases(quota_dir)
+            fail(errno.ENOSPC)
+        if free_bytes < sum([each.bytes for each in self.reservations_in(quota_dir)]):
+            raise LeaseConflictError(0, InodeLease(0, quota_dir), quota_dir)
 
     def _count_deleted(self, inode: Inode, size: int | None) -> None:
         """Count an inode with `size` bytes among the deleted ones of its quota directory, or with None not at all."""
         before, inode.deleted_bytes = inode.deleted_bytes, size
-        if size != before and (tree := self.tree(inode.tree)) is not None:
-            tree.deleted.bytes += (size or 0) - (before or 0)
-            tree.deleted.files += (size is not None) - (before is not None)
-            self.store_tree(tree)
+        if size != before and (quota_dir := self.get_quota_dir(inode.quota_dir)) is not None:
+            quota_dir.deleted.bytes += (size or 0) - (before or 0)
+            quota_dir.deleted.files += (size is not None) - (before is not None)
+            self.store_quota_dir(quota_dir)
 
     def has_too_much_deleted(self, ino: int) -> bool:
         """Return whether this quota directory cannot grow until its deleted files have been collected."""
-        tree = self.tree(ino)
-        return tree is not None and tree.has_too_much_deleted
+        quota_dir = self.get_quota_dir(ino)
+        return quota_dir is not None and quota_dir.has_too_much_deleted
 
     def store_inodes(self) -> None:
-        for node, inode in self.inodes.items():
+        for ino, inode in self.inodes.items():
             self._count_deleted(inode, None if inode.links or inode.open_unlinked else inode.charged_bytes)
-            self.put(keys.key(keys.INODE, node), encode(inode))
+            self.put(keys.key(keys.INODE, ino), encode(inode))
 
     def changes(self) -> dict[bytes, bytes | None]:
         """Return all keys that the request has changed, with their prefix, including the partition's state."""

@@ -18,11 +18,11 @@ import msgspec
 from curve_storage.errors import Aborted, CurveError, Fenced
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.metadata.state import State
-from curve_storage.fs.protocol.requests import SESSION_TTL, Command, Head, Renew, encode
+from curve_storage.fs.metadata.state import PartitionState
+from curve_storage.fs.protocol.requests import SESSION_TTL, Command, RenewSession, RequestHeader, encode
 
 
-class Answer(msgspec.Struct, array_like=True):
+class CachedReply(msgspec.Struct, array_like=True):
     """An encoded reply, with the process generation and sequence number of the command that produced it."""
 
     generation: int
@@ -30,7 +30,7 @@ class Answer(msgspec.Struct, array_like=True):
     reply: bytes
 
 
-class Session(msgspec.Struct, array_like=True):
+class MountSession(msgspec.Struct, array_like=True):
     """The state that a partition keeps for one mount.
 
     Attributes:
@@ -43,9 +43,9 @@ class Session(msgspec.Struct, array_like=True):
 
     generation: int = 0
     low: int = 0
-    seen: int = 0
-    answers: dict[int, Answer] = {}
-    left: bool = False
+    last_seen: int = 0
+    replies: dict[int, CachedReply] = {}
+    ended: bool = False
     journals: dict[int, int] = {}
     limit: int = 0
     """Milliseconds without contact after which the mount is overdue; 0 means never."""
@@ -54,76 +54,78 @@ class Session(msgspec.Struct, array_like=True):
     last_late_lease: int = 0
     """The journals of leases with IDs up to this one are too old, and are always rejected."""
 
-    def check_silence(self, state: State, command: Command) -> bool:
+    def check_silence(self, state: PartitionState, command: Command) -> bool:
         """Mark the mount as overdue if it has been out of contact for too long, and return whether it has.
 
         Call this before `on_command`. The partition's clock advances only while commands arrive, so an outage of the
         whole cluster does not count.
         """
         known = self.limit > 0
-        if isinstance(command, Renew) and command.limit:
+        if isinstance(command, RenewSession) and command.limit:
             self.limit = command.limit
-        silent = known and state.clock - self.seen > self.limit
+        silent = known and state.clock - self.last_seen > self.limit
         if silent:
-            self.overdue, self.last_late_lease = True, state.leased
+            self.overdue, self.last_late_lease = True, state.last_lease_id
         return silent
 
-    def refusal(self, head: Head) -> CurveError | None:
+    def rejection(self, header: RequestHeader) -> CurveError | None:
         """Return an error if the command is from a fenced process or is a delayed duplicate, otherwise None."""
-        where = f"mount {head.session:x}"
-        if head.generation < self.generation or self.left:
+        where = f"mount {header.session:x}"
+        if header.generation < self.generation or self.ended:
             return Fenced("the mount has ended, or a newer data process has taken it over", where=where)
-        if head.generation == self.generation and head.number < self.low:
+        if header.generation == self.generation and header.number < self.low:
             return Aborted("rejected a delayed duplicate of a command that was already answered", where=where)
         return None
 
-    def hear(self, head: Head, clock: int) -> bytes | None:
+    def on_command(self, header: RequestHeader, clock: int) -> bytes | None:
         """Record a command's arrival, prune the reply cache, and return the cached reply if it is a duplicate."""
-        self.low = max(self.low, head.low) if head.generation == self.generation else head.low
-        self.generation, self.seen = head.generation, clock
-        known, put_off = self.answers.get(_name(head)), self.answers.get(-head.number)
-        self.answers = {
+        self.low = max(self.low, header.low) if header.generation == self.generation else header.low
+        self.generation, self.last_seen = header.generation, clock
+        known, put_off = self.replies.get(_cache_key(header)), self.replies.get(-header.number)
+        self.replies = {
             name: answer
-            for name, answer in self.answers.items()
-            if (answer.number >= self.low if answer.generation == head.generation else name > 0 and not head.settled)
+            for name, answer in self.replies.items()
+            if (
+                answer.number >= self.low if answer.generation == header.generation else name > 0 and not header.settled
+            )
         }
-        if put_off is not None and put_off.generation == head.generation:
+        if put_off is not None and put_off.generation == header.generation:
             return put_off.reply
-        if known is None or (not head.unique and known.generation != head.generation):
+        if known is None or (not header.request_id and known.generation != header.generation):
             return None
-        self.keep(head, known.reply)
+        self.cache_reply(header, known.reply)
         return known.reply
 
-    def keep(self, head: Head, reply: bytes) -> None:
-        self.answers[_name(head)] = Answer(head.generation, head.number, reply)
+    def cache_reply(self, header: RequestHeader, reply: bytes) -> None:
+        self.replies[_cache_key(header)] = CachedReply(header.generation, header.number, reply)
 
-    def put_off(self, head: Head, reply: bytes) -> None:
+    def cache_conflict(self, header: RequestHeader, reply: bytes) -> None:
         """Cache a lease conflict under the command's sequence number only.
 
         The client retries with a new number and the same request ID. The retry must run, but a duplicate of this
         attempt must not.
         """
-        self.keep(head._replace(unique=0), reply)
+        self.cache_reply(header._replace(request_id=0), reply)
 
 
-_decode: Final = msgspec.msgpack.Decoder(Session).decode
+_decode: Final = msgspec.msgpack.Decoder(MountSession).decode
 
 
-def _name(head: Head) -> int:
-    return head.unique or -head.number
+def _cache_key(header: RequestHeader) -> int:
+    return header.request_id or -header.number
 
 
-def load(partition: Partition, session: int) -> Session:
+def load(partition: Partition, session: int) -> MountSession:
     """Return the stored session, or a new one if the mount is unknown."""
     found = partition.get(keys.key(keys.SESSION, session))
-    return Session() if found is None else _decode(found)
+    return MountSession() if found is None else _decode(found)
 
 
-def store(partition: Partition, number: int, session: Session) -> None:
-    partition.put(keys.key(keys.SESSION, number), encode(session))
+def store(partition: Partition, session_id: int, session: MountSession) -> None:
+    partition.put(keys.key(keys.SESSION, session_id), encode(session))
 
 
-def alive(partition: Partition, number: int) -> bool:
+def is_alive(partition: Partition, session_id: int) -> bool:
     """Return whether a session has not ended and has sent a command within SESSION_TTL."""
-    session = load(partition, number)
-    return not session.left and partition.state.clock - session.seen <= SESSION_TTL * 1000
+    session = load(partition, session_id)
+    return not session.ended and partition.state.clock - session.last_seen <= SESSION_TTL * 1000

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from curve_storage.fs.protocol.model import Usage
+from curve_storage.fs.protocol.model import QuotaUsage
 
 
-class Lease(msgspec.Struct, array_like=True):
+class InodeLease(msgspec.Struct, array_like=True):
     """A mount's lease on inodes of one quota directory.
 
     Attributes:
@@ -17,8 +17,8 @@ class Lease(msgspec.Struct, array_like=True):
     """
 
     session: int
-    tree: int
-    seen: int = 0
+    quota_dir: int
+    last_seen: int = 0
     bytes: int = 0
     files: int = 0
     used_bytes: int = 0
@@ -29,13 +29,13 @@ class Reservation(msgspec.Struct, array_like=True):
     """Quota that a session has reserved in a quota directory. `last_seen` is its last renewal, in partition time."""
 
     session: int
-    tree: int
+    quota_dir: int
     bytes: int
-    seen: int
+    last_seen: int
     recalled: bool = False
 
 
-class State(msgspec.Struct, array_like=True):
+class PartitionState(msgspec.Struct, array_like=True):
     """The state of a partition, which every command reads and updates.
 
     Attributes:
@@ -48,12 +48,12 @@ class State(msgspec.Struct, array_like=True):
         last_lease_id: The ID of the newest lease.
     """
 
-    keep: int = 0
-    nodes: int = 1
+    retention_ms: int = 0
+    ino_counter: int = 1
     clock: int = 0
     wall: int = 0
-    usage: Usage = msgspec.field(default_factory=Usage)
+    usage: QuotaUsage = msgspec.field(default_factory=QuotaUsage)
     dropped: bool = False
-    leased: int = 0
-    leases: dict[int, Lease] = {}
+    last_lease_id: int = 0
+    leases: dict[int, InodeLease] = {}
     reservations: list[Reservation] = []

@@ -12,13 +12,13 @@ from curve_storage.fs.metaserver import disk_full, inventory
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.metaserver.kv_store import shared_cache
 from curve_storage.fs.metaserver.metrics import DeletionBacklogCollector
-from curve_storage.fs.metaserver.replica_store import Machines, MetaStore
+from curve_storage.fs.metaserver.replica_store import MetadataReplicaFactory, MetaStore
 from curve_storage.fs.metaserver.service import MetaService
-from curve_storage.fs.metaserver.state_machine import Surroundings
+from curve_storage.fs.metaserver.state_machine import ReplicaContext
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.copysets import Copysets
-from curve_storage.replica_server.daemon import Daemon
-from curve_storage.replica_server.disk.health import DiskState
+from curve_storage.replica_server.daemon import ReplicaDaemon
+from curve_storage.replica_server.disk.health import DiskHealth
 from curve_storage.replica_server.inventory import InventoryService
 from curve_storage.telemetry import logs
 
@@ -36,7 +36,7 @@ class MetaServer:
         on_failed: Callable[[CurveError], None] | None = None,
     ) -> None:
         self.config = config
-        self.daemon = Daemon(
+        self.daemon = ReplicaDaemon(
             config, "metaserver", mds_pb2.POOL_KIND_META, missing=lambda: None, clock=clock, on_failed=on_failed
         )
 
@@ -48,31 +48,31 @@ class MetaServer:
         """
         config, daemon = self.config, self.daemon
         await daemon.open()
-        machines = Machines(Surroundings(shared_cache(config.cache_size), daemon.io))
+        machines = MetadataReplicaFactory(ReplicaContext(shared_cache(config.cache_size), daemon.io))
         daemon.closing.callback(machines.close)
         # Callbacks run in reverse order. Stop the I/O threads before closing the databases, because one may be
         # flushing.
         daemon.closing.callback(daemon.io.shutdown, cancel_futures=True)
         self.copysets = Copysets(config.data, machines, trash_retention=config.trash_retention)
-        disk = DiskState(config.data, daemon.failed)
+        disk = DiskHealth(config.data, daemon.failed)
         store = MetaStore(config.data, self.copysets, disk, config.reserve, daemon.clock)
         await daemon.connect()
         if not daemon.identity.registered:
-            await self._await_level()
+            await self._wait_for_feature_level()
         await daemon.join(lambda: store.capacity)
-        host = daemon.make_host(disk.failed)
+        host = daemon.create_host(disk.failed)
         service = MetaService(host, self.copysets.by_group, store, daemon.cluster_clock)
         service.register(daemon.server)
-        InventoryService(daemon, self.copysets.by_group, inventory.take).register()
+        InventoryService(daemon, self.copysets.by_group, inventory.take_inventory).register()
         daemon.serve()
         await daemon.replay(self.copysets)
         service.loading = False
         daemon.publish(DeletionBacklogCollector(host, self.copysets.by_group))
         daemon.start(disk_full.watch(host, self.copysets.by_group, disk.failed))
-        daemon.beat(self.copysets, store)
+        daemon.start_heartbeats(self.copysets, store)
         daemon.started(self.copysets)
 
-    async def _await_level(self) -> None:
+    async def _wait_for_feature_level(self) -> None:
         """Wait until the cluster's feature level allows file systems.
 
         The MDS refuses metaservers before that, because they would make a rollback to the previous release impossible.

@@ -4,42 +4,42 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from curve_storage.fs.metadata.keys import Range
-from curve_storage.fs.metaserver.kv_store import Changes, Engine
+from curve_storage.fs.metadata.keys import KeyRange
+from curve_storage.fs.metaserver.kv_store import Changes, KvStore
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import LARGEST
+from curve_storage.fs.protocol.model import MAX_INT64
 
 
-class Backlog:
+class DeferredWrites:
     """A `KeyReader` that overlays unwritten changes on the database, until the Raft group has been paused."""
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(self, kv_store: KvStore) -> None:
+        self._kv_store = kv_store
         self._changes: dict[bytes, bytes | None] = {}
-        self._ranges: list[Range] = []
+        self._ranges: list[KeyRange] = []
 
     def get(self, key: bytes) -> bytes | None:
         if key in self._changes:
             return self._changes[key]
-        return None if _within(key, self._ranges) else self._engine.get(key)
+        return None if _within(key, self._ranges) else self._kv_store.get(key)
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
-        mine = {key: value for key, value in self._changes.items() if start <= key < end}
+        deferred = {key: value for key, value in self._changes.items() if start <= key < end}
         cut = any(first < end and start < last for first, last in self._ranges)
-        stored = self._engine.scan(start, end, LARGEST if cut else limit + len(mine), backwards=backwards)
-        found = {key: value for key, value in stored if not _within(key, self._ranges)} | mine
+        stored = self._kv_store.scan(start, end, MAX_INT64 if cut else limit + len(deferred), backwards=backwards)
+        found = {key: value for key, value in stored if not _within(key, self._ranges)} | deferred
         return sorted(((key, value) for key, value in found.items() if value is not None), reverse=backwards)[:limit]
 
-    def write(self, changes: Changes, ranges: Sequence[Range] = ()) -> None:
+    def write(self, changes: Changes, ranges: Sequence[KeyRange] = ()) -> None:
         if ranges:
             self._changes = {key: value for key, value in self._changes.items() if not _within(key, ranges)}
             self._ranges += ranges
         self._changes.update(changes)
 
-    def store(self) -> None:
+    def flush(self) -> None:
         """Write all buffered changes to the database atomically. Its errors are propagated."""
-        self._engine.write(self._changes, self._ranges)
+        self._kv_store.write(self._changes, self._ranges)
 
 
-def _within(key: bytes, ranges: Sequence[Range]) -> bool:
+def _within(key: bytes, ranges: Sequence[KeyRange]) -> bool:
     return any(start <= key < end for start, end in ranges)

@@ -9,19 +9,21 @@ from contextlib import suppress
 from typing import Final
 
 from curve_storage.consensus.api import Role
-from curve_storage.consensus.host.raft_host import Host
+from curve_storage.consensus.host.raft_host import RaftHost
 from curve_storage.errors import CurveError, StoreReadOnly
-from curve_storage.fs.metaserver.state_machine import Machine
+from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
 from curve_storage.telemetry import logs
 
 _INTERVAL: Final = 0.5
-_PASS_ON_EVERY: Final = 5
+_POLLS_PER_TRANSFER: Final = 5
 """The number of polls between attempts to transfer leadership. The other members may be full too."""
 
 log = logs.get("metaserver")
 
 
-async def watch(host: Host, machines: Mapping[int, Machine], on_failed: Callable[[CurveError], None]) -> None:
+async def watch(
+    host: RaftHost, machines: Mapping[int, MetadataStateMachine], on_failed: Callable[[CurveError], None]
+) -> None:
     """Poll all replicas until cancelled, pausing and resuming them as their disk fills and empties."""
     paused: set[int] = set()
     for number in itertools.count():
@@ -29,7 +31,7 @@ async def watch(host: Host, machines: Mapping[int, Machine], on_failed: Callable
         waiting = set()
         for group, machine in machines.items():
             try:
-                machine.catch_up()
+                machine.write_deferred()
             except StoreReadOnly:
                 waiting.add(group)
             except CurveError as error:
@@ -40,15 +42,15 @@ async def watch(host: Host, machines: Mapping[int, Machine], on_failed: Callable
             log.info("disk space is available again; resuming the replica", group=group)
         for group in waiting | paused:
             host.set_apply_paused(group, group in waiting)
-        for group in waiting if number % _PASS_ON_EVERY == 0 else waiting - paused:
+        for group in waiting if number % _POLLS_PER_TRANSFER == 0 else waiting - paused:
             with suppress(CurveError):
-                _pass_on(host, group, number // _PASS_ON_EVERY)
+                _transfer_leadership(host, group, number // _POLLS_PER_TRANSFER)
         paused = waiting
 
 
-def _pass_on(host: Host, group: int, attempt: int) -> None:
+def _transfer_leadership(host: RaftHost, group: int, attempt: int) -> None:
     status = host.status(group)
-    others = [node for node in status.membership.voters if node != host.node_id]
+    others = [member_id for member_id in status.membership.voters if member_id != host.member_id]
     if status.role is Role.LEADER and others:
         host.transfer_leader(group, others[attempt % len(others)])
         log.info("transferring leadership because the disk is full", group=group)

@@ -28,14 +28,14 @@ from rocksdict import (
 )
 
 from curve_storage.errors import Aborted, Corruption, CurveError, StoreReadOnly
-from curve_storage.fs.metadata.keys import Range
+from curve_storage.fs.metadata.keys import KeyRange
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import KiB, MiB
 
 Changes = Mapping[bytes, bytes | None]
 """New values by key. None deletes the key."""
-_ROOM_TO_OPEN: Final = MiB
+_MIN_FREE_BYTES_TO_OPEN: Final = MiB
 """The free disk space, in bytes, below which no attempt is made to reopen a database for writing."""
 
 
@@ -44,7 +44,7 @@ def shared_cache(size: int) -> Cache:
     return Cache(size)
 
 
-class Engine:
+class KvStore:
     """One RocksDB database. Implements `KeyReader`. Methods raise Corruption, StoreReadOnly or DiskFailed.
 
     Opening a database for writing creates files. On a full disk it is opened read-only until `make_writable` succeeds.
@@ -55,7 +55,7 @@ class Engine:
         self._write = WriteOptions()
         # The library's type stubs are wrong.
         self._write.disable_wal = True  # type: ignore[method-assign, assignment]
-        self._frozen: set[Frozen] = set()
+        self._views: set[FrozenView] = set()
         if not create and not (path / "CURRENT").exists():
             raise Corruption("the replica's database is missing", where=str(path), todo="The replica must be rebuilt")
         self._options = _options(cache, create)
@@ -66,7 +66,7 @@ class Engine:
         except StoreReadOnly:
             if create:
                 raise
-            with _errors(path):
+            with _translate_errors(path):
                 self._db = self._database(AccessType.read_only())
 
     def _database(self, access: AccessType) -> Any:
@@ -74,7 +74,7 @@ class Engine:
         return Rdict(str(self.path), self._options, {"default": self._options}, access)
 
     def _open_for_writing(self) -> None:
-        with _errors(self.path):
+        with _translate_errors(self.path):
             opened = self._database(AccessType.read_write())
         self.close()
         self._db, self._writable = opened, True
@@ -83,17 +83,17 @@ class Engine:
         """Reopen a read-only database for writing. Raises StoreReadOnly if the disk is still full."""
         if self._writable or self._db is None:
             return
-        with _errors(self.path):
+        with _translate_errors(self.path):
             # Check the free space first, because every failed attempt to open would leave files behind.
-            if shutil.disk_usage(self.path).free < _ROOM_TO_OPEN:
+            if shutil.disk_usage(self.path).free < _MIN_FREE_BYTES_TO_OPEN:
                 raise disk_failed(OSError(errno.ENOSPC, "full"), self.path)
         self._open_for_writing()
 
     def get(self, key: bytes) -> bytes | None:
         try:
-            found: bytes | None = self._open().get(key)
+            found: bytes | None = self._require_open().get(key)
         except Exception as error:
-            raise _translated(error, self.path) from error
+            raise _to_curve_error(error, self.path) from error
         return found
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
@@ -105,8 +105,8 @@ class Engine:
         bounds = ReadOptions()
         bounds.set_iterate_upper_bound(end)
         found: list[Pair] = []
-        with _errors(self.path):
-            cursor = self._open().iter(bounds)
+        with _translate_errors(self.path):
+            cursor = self._require_open().iter(bounds)
             cursor.seek(start)
             first = cursor.key() if backwards and cursor.valid() else None
             if first is not None:
@@ -119,7 +119,7 @@ class Engine:
             cursor.status()
         return found
 
-    def write(self, changes: Changes, ranges: Sequence[Range] = ()) -> None:
+    def write(self, changes: Changes, ranges: Sequence[KeyRange] = ()) -> None:
         """Delete `ranges` and then apply `changes`, in one atomic batch."""
         if not self._writable:
             self.make_writable()
@@ -132,30 +132,30 @@ class Engine:
             else:
                 batch.put(key, value)
         try:
-            self._open().write(batch, self._write)
+            self._require_open().write(batch, self._write)
         except Exception as error:
-            raise _translated(error, self.path) from error
+            raise _to_curve_error(error, self.path) from error
 
     def flush(self) -> None:
         """Make all earlier writes durable. This blocks, so call it from a worker thread."""
-        with _errors(self.path):
-            self._open().flush()
+        with _translate_errors(self.path):
+            self._require_open().flush()
 
     def size(self) -> int:
         """Return the bytes that the database uses on the disk, or 0 if it is closed."""
         return 0 if self._db is None else int(self._db.property_int_value("rocksdb.total-sst-files-size") or 0)
 
-    def freeze(self) -> Frozen:
+    def create_view(self) -> FrozenView:
         """Return a point-in-time view of all pairs, which later writes do not affect."""
         options = ReadOptions()
         options.fill_cache(False)  # type: ignore[call-arg]
-        frozen = Frozen(self._open().iter(options), self.path, self._frozen)
-        self._frozen.add(frozen)
+        frozen = FrozenView(self._require_open().iter(options), self.path, self._views)
+        self._views.add(frozen)
         return frozen
 
     def close(self) -> None:
         """Close the database and its views. Safe to repeat, but must not be called while `flush` runs."""
-        for frozen in list(self._frozen):
+        for frozen in list(self._views):
             # An open iterator would keep the database open.
             frozen.close()
         db, self._db = self._db, None
@@ -166,19 +166,19 @@ class Engine:
             except Exception:
                 return
 
-    def _open(self) -> Any:
+    def _require_open(self) -> Any:
         if self._db is None:
             raise Aborted("the replica is being replaced or removed", where=str(self.path), todo="Retry")
         return self._db
 
 
-class Frozen:
+class FrozenView:
     """A point-in-time iterator over a database."""
 
-    def __init__(self, cursor: Any, path: Path, among: set[Frozen]) -> None:
+    def __init__(self, cursor: Any, path: Path, open_views: set[FrozenView]) -> None:
         self._cursor = cursor
         self._path = path
-        self._among = among
+        self._open_views = open_views
         cursor.seek_to_first()
 
     def seek(self, key: bytes) -> None:
@@ -186,7 +186,7 @@ class Frozen:
         if self._cursor is not None:
             self._cursor.seek(key)
 
-    def take(self, size: int) -> list[Pair]:
+    def next_batch(self, size: int) -> list[Pair]:
         """Return the next pairs, about `size` bytes in total. At the end, return an empty list and rewind.
 
         Raises Aborted if the database has been closed.
@@ -195,7 +195,7 @@ class Frozen:
         if cursor is None:
             raise Aborted("the replica was replaced or removed", where=str(self._path))
         found = []
-        with _errors(self._path):
+        with _translate_errors(self._path):
             while size > 0 and cursor.valid():
                 pair = (cursor.key(), cursor.value())
                 found.append(pair)
@@ -208,7 +208,7 @@ class Frozen:
 
     def close(self) -> None:
         self._cursor = None
-        self._among.discard(self)
+        self._open_views.discard(self)
 
 
 def _options(cache: Cache, create: bool) -> Options:
@@ -236,22 +236,22 @@ def _options(cache: Cache, create: bool) -> Options:
 
 
 @contextmanager
-def _errors(path: Path) -> Iterator[None]:
+def _translate_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        raise _translated(error, path) from error
+        raise _to_curve_error(error, path) from error
 
 
-def _translated(error: Exception, path: Path) -> CurveError:
+def _to_curve_error(error: Exception, path: Path) -> CurveError:
     """Convert a RocksDB error to a CurveError. The library has one exception class, so its text decides."""
-    said = str(error)
+    message = str(error)
     if isinstance(error, CurveError):
         return error
-    if "No space left" in said or "quota exceeded" in said:
-        return disk_failed(OSError(errno.ENOSPC, said), path)
-    if "Corruption" in said or "No such file" in said:
+    if "No space left" in message or "quota exceeded" in message:
+        return disk_failed(OSError(errno.ENOSPC, message), path)
+    if "Corruption" in message or "No such file" in message:
         return Corruption(
-            f"the replica's database is corrupt: {said}", where=str(path), todo="The replica must be rebuilt"
+            f"the replica's database is corrupt: {message}", where=str(path), todo="The replica must be rebuilt"
         )
-    return disk_failed(OSError(errno.EMFILE if "Too many open" in said else errno.EIO, said), path)
+    return disk_failed(OSError(errno.EMFILE if "Too many open" in message else errno.EIO, message), path)

@@ -9,38 +9,38 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-WATCH: Final = 0.25
+POLL_TIMEOUT: Final = 0.25
 """Seconds for which a `WatchLease` query is held open. Short enough that clients do not consider it slow."""
-Name = tuple[int, int, int]
+LeaseKey = tuple[int, int, int]
 """The file system ID, the partition number and the lease ID."""
-Tell = Callable[[int | None], None]
+RecallCallback = Callable[[int | None], None]
 """Called with the inode number that another client needs, or with None if the poll ends without a recall."""
 
 
-class Recalls:
+class LeaseRecalls:
     """Matches recalls with the long polls of lease holders."""
 
     def __init__(self) -> None:
-        self._watching: dict[Name, tuple[Tell, asyncio.TimerHandle]] = {}
-        self._wanted: dict[Name, int] = {}
+        self._watching: dict[LeaseKey, tuple[RecallCallback, asyncio.TimerHandle]] = {}
+        self._pending: dict[LeaseKey, int] = {}
 
-    def want(self, name: Name, node: int) -> None:
+    def recall(self, key: LeaseKey, ino: int) -> None:
         """Notify the holder if it is polling, or else keep the recall briefly for its next poll."""
-        if name in self._watching:
-            self._tell(name, node)
-        elif name not in self._wanted:
-            self._wanted[name] = node
-            asyncio.get_running_loop().call_later(WATCH, self._wanted.pop, name, None)
+        if key in self._watching:
+            self._notify(key, ino)
+        elif key not in self._pending:
+            self._pending[key] = ino
+            asyncio.get_running_loop().call_later(POLL_TIMEOUT, self._pending.pop, key, None)
 
-    def watch(self, name: Name, tell: Tell) -> None:
+    def watch(self, key: LeaseKey, notify: RecallCallback) -> None:
         """Register a holder's poll, and end its previous one. `notify` is called exactly once."""
-        self._tell(name, None)
-        if name in self._wanted:
-            tell(self._wanted[name])
+        self._notify(key, None)
+        if key in self._pending:
+            notify(self._pending[key])
         else:
-            self._watching[name] = tell, asyncio.get_running_loop().call_later(WATCH, self._tell, name, None)
+            self._watching[key] = notify, asyncio.get_running_loop().call_later(POLL_TIMEOUT, self._notify, key, None)
 
-    def _tell(self, name: Name, node: int | None) -> None:
-        if (watching := self._watching.pop(name, None)) is not None:
+    def _notify(self, key: LeaseKey, ino: int | None) -> None:
+        if (watching := self._watching.pop(key, None)) is not None:
             watching[1].cancel()
-            watching[0](node)
+            watching[0](ino)

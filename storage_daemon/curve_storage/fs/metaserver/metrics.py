@@ -12,7 +12,7 @@ from curve_storage.consensus.api import ConsensusHost, Role
 from curve_storage.errors import CurveError
 from curve_storage.fs.metadata.ops import gc
 from curve_storage.fs.metaserver.inventory import iter_partitions
-from curve_storage.fs.metaserver.state_machine import Machine
+from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
 
 _GAUGES = {
     "objects": "Objects that the object store has refused to delete",
@@ -24,7 +24,7 @@ _GAUGES = {
 class DeletionBacklogCollector(Collector):
     """Reports the partitions that this metaserver leads, so that a sum over all metaservers counts each one once."""
 
-    def __init__(self, host: ConsensusHost, replicas: Mapping[int, Machine]) -> None:
+    def __init__(self, host: ConsensusHost, replicas: Mapping[int, MetadataStateMachine]) -> None:
         self._host = host
         self._replicas = replicas
 
@@ -40,7 +40,7 @@ class DeletionBacklogCollector(Collector):
             with suppress(CurveError):  # A replica that is starting or damaged must not fail the whole scrape.
                 if self._host.status(group).role is not Role.LEADER:
                     continue
-                for partition in iter_partitions(replica.engine):
+                for partition in iter_partitions(replica.kv_store):
                     backlog = gc.backlog(partition)
                     for gauge, value in zip(gauges, (backlog.objects, backlog.size, backlog.age_seconds), strict=True):
                         gauge.add_metric((str(partition.filesystem), str(partition.number)), value)

@@ -16,10 +16,10 @@ from typing import Final
 
 from rocksdict import Cache
 
-from curve_storage.consensus.api import Piece
+from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.errors import Aborted, Corruption, FailedPrecondition
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metaserver.kv_store import Engine, Frozen
+from curve_storage.fs.metaserver.kv_store import FrozenView, KvStore
 from curve_storage.fs.protocol import dump_format
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.replica_server.snapshot_install import INCOMING, OLD, READY
@@ -28,7 +28,7 @@ from curve_storage.units import KiB
 
 DATABASE: Final = "db"
 _NAME: Final = "curvefs.dump"
-_TURN: Final = 128 * KiB
+_BATCH_BYTES: Final = 128 * KiB
 """The bytes of keys and values to read in one iteration of the event loop, which takes a few milliseconds."""
 
 
@@ -46,17 +46,17 @@ def make_ready(incoming: Path, target: Path) -> None:
     fsync_directory(target.parent)
 
 
-def gone(path: Path) -> Aborted:
+def aborted_error(path: Path) -> Aborted:
     return Aborted("the Raft snapshot is no longer needed", where=str(path))
 
 
-class Source:
+class DumpSnapshotSource:
     """Reads a Raft snapshot. Implements `consensus.api.SnapshotSource` and reports corruption to `on_corruption`."""
 
-    def __init__(self, frozen: Frozen, index: int, on_damage: Callable[[Corruption], None]) -> None:
+    def __init__(self, frozen: FrozenView, index: int, on_corruption: Callable[[Corruption], None]) -> None:
         self.index = index
         self._frozen = frozen
-        self._on_damage = on_damage
+        self._on_corruption = on_corruption
         self._count = 0
 
     async def count(self) -> None:
@@ -69,30 +69,30 @@ class Source:
             self.close()
             raise
 
-    def leave_out(self, held: bytes) -> None:
+    def exclude_existing(self, held: bytes) -> None:
         """Ignore what the receiver already has, because the whole dump is always sent."""
 
-    async def pieces(self) -> AsyncIterator[Piece]:
-        writer, offset = dump_format.Writer(), 0
+    async def pieces(self) -> AsyncIterator[SnapshotPiece]:
+        writer, offset = dump_format.DumpWriter(), 0
         data = writer.begin(self._count)
         while pairs := self._take():
             data += writer.pairs(pairs)
-            yield Piece(_NAME, offset, data)
+            yield SnapshotPiece(_NAME, offset, data)
             offset, data = offset + len(data), b""
-        yield Piece(_NAME, offset, data + writer.end())
+        yield SnapshotPiece(_NAME, offset, data + writer.end())
 
     def _take(self) -> list[dump_format.Pair]:
         try:
-            return self._frozen.take(_TURN)
+            return self._frozen.next_batch(_BATCH_BYTES)
         except Corruption as error:
-            self._on_damage(error)
+            self._on_corruption(error)
             raise
 
     def close(self) -> None:
         self._frozen.close()
 
 
-class Sink:
+class DumpSnapshotSink:
     """Receives a Raft snapshot. Implements `consensus.api.SnapshotSink`.
 
     `install` is called with the directory of the complete snapshot.
@@ -104,7 +104,7 @@ class Sink:
         self._path = target.with_name(target.name + INCOMING)
         self._io = io
         self._install = install
-        self._reader = dump_format.Reader(str(self._path))
+        self._reader = dump_format.DumpReader(str(self._path))
         self._offset = 0
         self._aborted = False
         try:
@@ -112,32 +112,32 @@ class Sink:
             self._path.mkdir()
         except OSError as error:
             raise disk_failed(error, self._path) from error
-        self._engine = Engine(self._path / DATABASE, cache, create=True)
+        self._kv_store = KvStore(self._path / DATABASE, cache, create=True)
 
-    async def piece(self, piece: Piece) -> None:
+    async def piece(self, piece: SnapshotPiece) -> None:
         """Store the next piece. After a failure all further pieces are refused, so that the transfer restarts."""
         if self._aborted or (piece.name, piece.offset) != (_NAME, self._offset):
             raise FailedPrecondition(
                 f"Raft snapshot piece {piece.name} at offset {piece.offset} is out of order", where=str(self._path)
             )
         self._offset = -1
-        self._engine.write(dict(self._reader.feed(bytes(piece.data))))
+        self._kv_store.write(dict(self._reader.feed(bytes(piece.data))))
         self._offset = piece.offset + len(piece.data)
 
     async def commit(self, index: int) -> None:
         if self._aborted or self._offset < 0:
-            raise gone(self._path)
+            raise aborted_error(self._path)
         self._reader.finish()
-        if self._engine.get(keys.APPLIED) != index.to_bytes(8):
+        if self._kv_store.get(keys.APPLIED) != index.to_bytes(8):
             raise Corruption(
                 f"the received Raft snapshot does not have the expected index {index}", where=str(self._path)
             )
-        await asyncio.get_running_loop().run_in_executor(self._io, self._engine.flush)
-        self._engine.close()
+        await asyncio.get_running_loop().run_in_executor(self._io, self._kv_store.flush)
+        self._kv_store.close()
         await self._install(self._path)
 
     def abort(self) -> None:
         if not self._aborted:
             self._aborted = True
-            self._engine.close()
+            self._kv_store.close()
             shutil.rmtree(self._path, ignore_errors=True)

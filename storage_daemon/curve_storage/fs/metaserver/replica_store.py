@@ -11,38 +11,38 @@ from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
 from curve_storage.fs.metaserver import raft_snapshot
 from curve_storage.fs.metaserver import state_machine as machine
-from curve_storage.fs.metaserver.state_machine import Machine, Surroundings
+from curve_storage.fs.metaserver.state_machine import MetadataStateMachine, ReplicaContext
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.copysets import Copysets
 from curve_storage.replica_server.disk.errors import disk_failed
-from curve_storage.replica_server.disk.health import DiskState
-from curve_storage.replica_server.store import Usage
+from curve_storage.replica_server.disk.health import DiskHealth
+from curve_storage.replica_server.store import DiskUsage
 from curve_storage.system.atomic_file import TEMPORARY, fsync_directory
 
 
-class Machines:
+class MetadataReplicaFactory:
     """Creates, opens and removes metadata replicas on behalf of `replica_server.copysets`."""
 
-    def __init__(self, around: Surroundings) -> None:
-        self._around = around
-        self._open: dict[Path, Machine] = {}
+    def __init__(self, context: ReplicaContext) -> None:
+        self._context = context
+        self._open: dict[Path, MetadataStateMachine] = {}
 
     def create(self, path: Path, group: int) -> None:
         path.mkdir()
         fresh = path / (raft_snapshot.DATABASE + TEMPORARY)
-        machine.create(fresh, self._around.cache)
+        machine.create(fresh, self._context.cache)
         os.rename(fresh, path / raft_snapshot.DATABASE)
         fsync_directory(path)
         fsync_directory(path.parent)
 
-    def load(self, path: Path, group: int) -> Machine:
-        self._open[path] = loaded = Machine(path, self._around)
+    def load(self, path: Path, group: int) -> MetadataStateMachine:
+        self._open[path] = loaded = MetadataStateMachine(path, self._context)
         return loaded
 
-    async def end(self, machine: Machine, take_away: Callable[[], None]) -> None:
+    async def end(self, machine: MetadataStateMachine, move_directory: Callable[[], None]) -> None:
         async with machine.busy:
             self._close(machine.path)
-            take_away()
+            move_directory()
 
     def discard(self, path: Path) -> None:
         self._close(path)
@@ -64,7 +64,9 @@ class MetaStore:
     The disk counts as full when fewer than `reserve` bytes are free.
     """
 
-    def __init__(self, data: Path, copysets: Copysets[Machine], disk: DiskState, reserve: int, clock: Clock) -> None:
+    def __init__(
+        self, data: Path, copysets: Copysets[MetadataStateMachine], disk: DiskHealth, reserve: int, clock: Clock
+    ) -> None:
         self._data = data
         self._copysets = copysets
         self._disk = disk
@@ -79,10 +81,10 @@ class MetaStore:
         except OSError as error:
             raise disk_failed(error, self._data) from error
         self.full = free < self._reserve
-        self._used = sum(each.engine.size() for each in self._copysets.by_group.values())
+        self._used = sum(each.kv_store.size() for each in self._copysets.by_group.values())
         self.capacity = self._used + max(0, free - self._reserve)
 
-    def usage(self) -> Usage:
+    def usage(self) -> DiskUsage:
         state, message = self._disk.state()
         if self.full and state == mds_pb2.DISK_STATE_NORMAL:
             state, message = (
@@ -91,7 +93,7 @@ class MetaStore:
             )
         # Round the capacity to 64 MiB, so that small fluctuations do not prevent unchanged heartbeats from being
         # skipped.
-        return Usage(state, message, self.capacity >> 26 << 26, self._used)
+        return DiskUsage(state, message, self.capacity >> 26 << 26, self._used)
 
     async def housekeeping(self) -> None:
         self._measure()

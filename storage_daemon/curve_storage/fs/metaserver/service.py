@@ -22,19 +22,29 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.fs.metaserver import state_machine
-from curve_storage.fs.metaserver.lease_recall import Name, Recalls
+from curve_storage.fs.metaserver.lease_recall import LeaseKey, LeaseRecalls
 from curve_storage.fs.metaserver.replica_store import MetaStore
-from curve_storage.fs.metaserver.state_machine import Machine
+from curve_storage.fs.metaserver.state_machine import MetadataStateMachine
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import LARGEST, NODE_BITS
-from curve_storage.fs.protocol.requests import HEAD, META_OP, META_READ, SCOPE, Head, encode
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64
+from curve_storage.fs.protocol.requests import META_OP, META_READ, REQUEST_HEADER, SCOPE, RequestHeader, encode
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
-_GROWING = (r.Format, r.Load, r.MakeTree, r.Make, r.Link, r.Write, r.LateWrite, r.Append, r.SetXattr)
+_GROWING_COMMANDS = (
+    r.FormatPartition,
+    r.ImportPage,
+    r.CreateQuotaDirectory,
+    r.CreateInode,
+    r.Link,
+    r.Write,
+    r.LateWrite,
+    r.Append,
+    r.SetXattr,
+)
 """The commands that add metadata, and are refused while the disk is full."""
-_READERS_TOO = (r.Renew, r.Leave, r.GiveBack, r.SetLock, r.CloseLocks, r.CloseUnlinked)
+_READ_ONLY_MOUNT_COMMANDS = (r.RenewSession, r.EndSession, r.ReleaseLeases, r.SetLock, r.CloseLocks, r.CloseUnlinked)
 """The commands that read-only mounts may send too."""
 
 log = logs.get("metaserver")
@@ -50,68 +60,74 @@ class MetaService:
     `clock` is the cluster's clock. While `loading` is set, a missing replica may still be about to load.
     """
 
-    def __init__(self, host: ConsensusHost, groups: Mapping[int, Machine], store: MetaStore, clock: Clock) -> None:
+    def __init__(
+        self, host: ConsensusHost, groups: Mapping[int, MetadataStateMachine], store: MetaStore, clock: Clock
+    ) -> None:
         self._host = host
         self._groups = groups
         self._store = store
         self._clock = clock
-        self._recalls = Recalls()
+        self._recalls = LeaseRecalls()
         self.loading = True
 
     def register(self, server: Server) -> None:
-        server.handle(META_OP, self._command, scope=SCOPE)
-        server.handle(META_READ, self._query, scope=SCOPE)
+        server.handle(META_OP, self._handle_command, scope=SCOPE)
+        server.handle(META_READ, self._handle_query, scope=SCOPE)
         server.handle(MessageType.GET_LEADER, self._get_leader, scope="any")
 
-    def _command(self, request: Request) -> None:
+    def _handle_command(self, request: Request) -> None:
         payload = bytes(request.payload)
         command = r.decode_command(payload)
-        head = self._head(request, write=not isinstance(command, _READERS_TOO))
-        if isinstance(command, r.Administration) == bool(head.session) and not isinstance(command, r.Sweep):
+        header = self._authorize(request, write=not isinstance(command, _READ_ONLY_MOUNT_COMMANDS))
+        if isinstance(command, r.AdminCommand) == bool(header.session) and not isinstance(command, r.CollectGarbage):
             raise InvalidArgument(
                 "a mount sent an administrator's command, or an administrator sent a mount's command",
                 todo="Upgrade the client",
             )
-        if self._store.full and isinstance(command, _GROWING) and self._host.lease_valid(head.group):
+        if self._store.full and isinstance(command, _GROWING_COMMANDS) and self._host.lease_valid(header.group):
             raise StoreReadOnly(
                 "the metaserver's disk is full", todo="Free space on the disk; deleting files still works"
             )
-        if self._store.full and isinstance(command, r.Acquire):
+        if self._store.full and isinstance(command, r.AcquireLease):
             request.reply(b"", encode(r.AcquireReply()))
             return
 
-        def ended(result: Any, error: CurveError | None) -> None:
+        def on_done(result: Any, error: CurveError | None) -> None:
             if error is None:
                 request.reply(b"", result)
             else:
                 request.fail(error)
 
-        self._host.submit(head.group, state_machine.header(bytes(request.meta), self._clock.wall()), payload, ended)
+        self._host.submit(
+            header.group, state_machine.encode_header(bytes(request.meta), self._clock.wall()), payload, on_done
+        )
 
-    def _query(self, request: Request) -> None:
-        head, query = self._head(request, write=False), r.decode_query(request.payload)
-        if head.session and isinstance(query, r.Export):
+    def _handle_query(self, request: Request) -> None:
+        header, query = self._authorize(request, write=False), r.decode_query(request.payload)
+        if header.session and isinstance(query, r.ExportPage):
             raise PermissionDenied("a mount's token does not allow an export", todo="Use `curve fs dump`")
-        if self._host.lease_valid(head.group):
-            self._answer(request, head, query)
+        if self._host.lease_valid(header.group):
+            self._reply_to_query(request, header, query)
             return
-        barrier = asyncio.ensure_future(self._host.read_barrier(head.group))
-        barrier.add_done_callback(lambda _: self._answer(request, head, query, barrier.result))
+        barrier = asyncio.ensure_future(self._host.read_barrier(header.group))
+        barrier.add_done_callback(lambda _: self._reply_to_query(request, header, query, barrier.result))
 
-    def _answer(self, request: Request, head: Head, query: r.Query, allowed: Callable[[], None] = lambda: None) -> None:
+    def _reply_to_query(
+        self, request: Request, header: RequestHeader, query: r.Query, allowed: Callable[[], None] = lambda: None
+    ) -> None:
         """Answer a query. `allowed` raises if the read barrier has failed."""
         try:
             allowed()
-            reply = self._machine(head.group).answer(head, query)
-            if isinstance(query, r.Watch):
-                self._watch(request, (head.filesystem, head.partition, query.lease))
+            reply = self._machine(header.group).query(header, query)
+            if isinstance(query, r.WatchLease):
+                self._watch(request, (header.filesystem, header.partition, query.lease))
                 return
-            if isinstance(query, r.Recall) and isinstance(reply, r.RecallReply) and reply.still_held:
-                self._recalls.want((head.filesystem, head.partition, query.lease), query.node)
+            if isinstance(query, r.RecallLease) and isinstance(reply, r.RecallReply) and reply.still_held:
+                self._recalls.recall((header.filesystem, header.partition, query.lease), query.ino)
             request.reply(b"", encode(reply))
         except Corruption as error:
             log.error(
-                "a query found a corrupt replica; it will be taken out of service", group=head.group, error=str(error)
+                "a query found a corrupt replica; it will be taken out of service", group=header.group, error=str(error)
             )
             request.fail(
                 Unavailable(f"this replica is corrupt: {error.what}", todo="Retry; another replica will take over")
@@ -121,14 +137,14 @@ class MetaService:
             if isinstance(error, DiskFailed):
                 self._store.failed(error)
         except Exception as error:
-            log.exception("a metadata query failed with an unexpected error", group=head.group)
+            log.exception("a metadata query failed with an unexpected error", group=header.group)
             request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this daemon's log"))
 
-    def _watch(self, request: Request, name: Name) -> None:
+    def _watch(self, request: Request, name: LeaseKey) -> None:
         # A journal cannot be rejected for lack of space, so recall the lease to keep it from growing further.
         if self._store.full:
-            self._recalls.want(name, 0)
-        self._recalls.watch(name, lambda node: request.reply(b"", encode(r.WatchReply(recalled_ino=node))))
+            self._recalls.recall(name, 0)
+        self._recalls.watch(name, lambda ino: request.reply(b"", encode(r.WatchReply(recalled_ino=ino))))
 
     def _get_leader(self, request: Request) -> None:
         group = msgspec.msgpack.decode(request.meta, type=_Group).group
@@ -136,21 +152,21 @@ class MetaService:
         status = self._host.status(group)
         request.reply(encode({"leader": status.leader, "term": status.term}))
 
-    def _head(self, request: Request, *, write: bool) -> Head:
+    def _authorize(self, request: Request, *, write: bool) -> RequestHeader:
         """Decode and validate a request's header, and check that its token allows the access."""
-        head = Head._make(HEAD.unpack(request.meta))
-        if not head.filesystem or head.partition > LARGEST >> NODE_BITS or max(head[3:]) > LARGEST:
+        header = RequestHeader._make(REQUEST_HEADER.unpack(request.meta))
+        if not header.filesystem or header.partition > MAX_INT64 >> INO_BITS or max(header[3:]) > MAX_INT64:
             raise InvalidArgument("a number in the request is out of range", todo="Upgrade the client")
         if request.identity is not None:
-            request.identity.check(SCOPE, head.filesystem, write=write)
-            if not request.identity.cluster and request.identity.epoch != head.session:
+            request.identity.check(SCOPE, header.filesystem, write=write)
+            if not request.identity.cluster and request.identity.epoch != header.session:
                 raise PermissionDenied(
                     "the token belongs to another mount", todo="Use the token that the MDS issued for this mount"
                 )
-        self._machine(head.group)
-        return head
+        self._machine(header.group)
+        return header
 
-    def _machine(self, group: int) -> Machine:
+    def _machine(self, group: int) -> MetadataStateMachine:
         found = self._groups.get(group)
         if found is None:
             where = "copyset {}/{}".format(*split_group(group))

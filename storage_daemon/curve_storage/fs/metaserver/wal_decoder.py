@@ -14,16 +14,16 @@ from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import Corruption, NotFound
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metaserver import raft_snapshot, state_machine
-from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
-from curve_storage.fs.protocol.model import LARGEST
+from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
+from curve_storage.fs.protocol.model import MAX_INT64
 from curve_storage.fs.protocol.wal_format import Change
 from curve_storage.units import MiB
 from curve_storage.wire.messages import split_group
 
-_AGAIN = "If the metaserver is running, retry, or stop it first"
+_RETRY_HINT = "If the metaserver is running, retry, or stop it first"
 
 
-def changes(data: Path, group: int, scratch: Path) -> Iterator[tuple[int, list[Change]]]:
+def decode_changes(data: Path, group: int, scratch: Path) -> Iterator[tuple[int, list[Change]]]:
     """Yield the log index and the key changes of each command of a copyset.
 
     The replay starts at the first command if the log still has it, and otherwise at the replica's last checkpoint. The
@@ -52,22 +52,22 @@ def changes(data: Path, group: int, scratch: Path) -> Iterator[tuple[int, list[C
         if (log := shared.groups.get(group)) is None:
             raise missing
         if log.corrupt:
-            raise Corruption(f"the replica's Raft log is corrupt: {log.corrupt}", where=where, todo=_AGAIN)
+            raise Corruption(f"the replica's Raft log is corrupt: {log.corrupt}", where=where, todo=_RETRY_HINT)
         cache = shared_cache(32 * MiB)
         if not log.base_index:
             shutil.rmtree(database)
             state_machine.create(database, cache)
-        engine = Engine(database, cache)
-        closing.callback(engine.close)
-        applied = int.from_bytes(engine.get(keys.APPLIED) or b"")
+        kv_store = KvStore(database, cache)
+        closing.callback(kv_store.close)
+        applied = int.from_bytes(kv_store.get(keys.APPLIED) or b"")
         if applied < log.base_index:
             raise Corruption(
-                "the Raft log does not continue where the replica's database ends", where=where, todo=_AGAIN
+                "the Raft log does not continue where the replica's database ends", where=where, todo=_RETRY_HINT
             )
         for index in range(applied + 1, log.last_index + 1):
             (entry,) = log.read(index, index, 0)
             if entry.kind == COMMAND and entry.header:
-                outcome = state_machine.execute(engine, entry.header, memoryview(entry.payload), where)
-                gone = dict.fromkeys(key for each in outcome.ranges for key, _ in engine.scan(*each, LARGEST))
-                engine.write(outcome.changes, outcome.ranges)
+                outcome = state_machine.execute(kv_store, entry.header, memoryview(entry.payload), where)
+                gone = dict.fromkeys(key for each in outcome.ranges for key, _ in kv_store.scan(*each, MAX_INT64))
+                kv_store.write(outcome.changes, outcome.ranges)
                 yield index, list((gone | outcome.changes).items())

@@ -15,14 +15,14 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from curve_storage.fs.client.filesystem import Filesystem, bypasses_cache, may_write
-from curve_storage.fs.client.locks import Locking, to_its_end
+from curve_storage.fs.client.locks import LockManager, run_uninterrupted
 from curve_storage.fs.mount import privileges, replies
-from curve_storage.fs.mount.kernel_cache import KernelCache, Timeouts
-from curve_storage.fs.mount.passthrough import Passthrough
-from curve_storage.fs.mount.size_cache import Sizes
-from curve_storage.fs.mount.xattr_cache import Listed
+from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
+from curve_storage.fs.mount.passthrough import PassthroughManager
+from curve_storage.fs.mount.size_cache import KernelSizeCache
+from curve_storage.fs.mount.xattr_cache import NegativeXattrCache
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import LARGEST, Inode, Lock
+from curve_storage.fs.protocol.model import MAX_INT64, FileLock, Inode
 from curve_storage.fuse import abi, handshake
 from curve_storage.fuse.abi import Init, Opcode, SetAttr
 from curve_storage.fuse.ops import Buffer, Operations
@@ -31,12 +31,12 @@ from curve_storage.fuse.request import Request
 _DOT, _DOT_DOT = 1, 2
 """The positions of "." and ".." in a directory listing."""
 _SHORT_ENTRY: Final = abi.DIRENT.size + 16
-_MOST_SENT_BACK: Final = 1024
+_MAX_STALE_LOOKUPS: Final = 1024
 _CLEARING: Final = abi.Fallocate.PUNCH_HOLE | abi.Fallocate.ZERO_RANGE
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 _SECOND_COMMAND: Final = 1 << 61
 """Set in the request ID of a request's second command. Above the kernel's IDs, and below those of staging files."""
-_LABEL: Final = b"security.selinux"
+_SELINUX_LABEL: Final = b"security.selinux"
 """Not supported, because a FUSE mount has one label for all files. `ls -l` then stops requesting it per file."""
 _MISSING: Final = (errno.ENOENT, errno.ESTALE)
 # Use plain integers, because every operation on an enum flag creates a new object.
@@ -64,55 +64,55 @@ def _names(body: memoryview, start: int = 0) -> list[bytes]:
 
 
 def _time(seconds: int, nanoseconds: int) -> int:
-    return max(-LARGEST, min(seconds * 10**9 + nanoseconds, LARGEST))
+    return max(-MAX_INT64, min(seconds * 10**9 + nanoseconds, MAX_INT64))
 
 
-class FileRequests(Operations):
+class FilesystemOperations(Operations):
     """The FUSE request handlers of a file system mount. `granted` holds the flags that FUSE_INIT has negotiated."""
 
-    wanted = (handshake.WANTED & ~Init.EXPLICIT_INVAL_DATA) | (
+    init_flags = (handshake.DEFAULT_INIT_FLAGS & ~Init.EXPLICIT_INVAL_DATA) | (
         Init.AUTO_INVAL_DATA | Init.POSIX_LOCKS | Init.FLOCK_LOCKS | Init.POSIX_ACL | Init.DONT_MASK | Init.SETXATTR_EXT
         | Init.DO_READDIRPLUS | Init.CACHE_SYMLINKS | Init.DIRECT_IO_ALLOW_MMAP | Init.PASSTHROUGH
         | Init.HANDLE_KILLPRIV_V2 | Init.NO_EXPORT_SUPPORT | Init.HAS_EXPIRE_ONLY
     )  # fmt: skip
-    errands = True
-    ordinary = frozenset(errno.errorcode) - {errno.EIO}
+    run_eagerly = True
+    expected_errnos = frozenset(errno.errorcode) - {errno.EIO}
     # No request waits longer than this while the cluster is healthy.
-    patience = r.LEASE_TTL + 5
+    interrupt_delay = r.LEASE_TTL + 5
 
     def __init__(
-        self, filesystem: Filesystem, passthrough: Passthrough | None = None, cache: KernelCache | None = None
+        self, filesystem: Filesystem, passthrough: PassthroughManager | None = None, cache: KernelCache | None = None
     ) -> None:
-        self._cache = cache or KernelCache(filesystem, Timeouts(), inherited=False)
+        self._cache = cache or KernelCache(filesystem, CacheTimeouts(), inherited=False)
         self.handlers = HANDLERS
         self.granted = 0
         self._passthrough = passthrough
         self._files = filesystem
-        self._partitions = filesystem.partitions
-        self._locking = Locking(filesystem)
-        self._sizes = Sizes(filesystem.clock)
-        self._sent_back: deque[tuple[int, int]] = deque(maxlen=_MOST_SENT_BACK)
+        self._metadata = filesystem.metadata
+        self._locks = LockManager(filesystem)
+        self._sizes = KernelSizeCache(filesystem.clock)
+        self._stale_lookups: deque[tuple[int, int]] = deque(maxlen=_MAX_STALE_LOOKUPS)
         """The (thread, directory) pairs whose lookup in a removed directory has already failed with ESTALE."""
-        self._listed = Listed(filesystem.clock, self._cache.timeouts.attributes)
+        self._xattr_cache = NegativeXattrCache(filesystem.clock, self._cache.timeouts.attributes)
 
-    def _told(self, inode: Inode) -> Inode:
+    def _on_attributes_sent(self, inode: Inode) -> Inode:
         """Record that the kernel is about to receive this inode's attributes, and return the inode."""
-        self._listed.seen(inode)
-        return self._sizes.told(inode)
+        self._xattr_cache.on_inode(inode)
+        return self._sizes.on_sent(inode)
 
     def _attribute_timeout(self, inode: Inode, since: int) -> float:
-        return self._cache.cache_attributes(inode.node, since) if self._sizes.valid(inode) else 0.0
+        return self._cache.cache_attributes(inode.ino, since) if self._sizes.attribute_timeout(inode) else 0.0
 
     def _entry(self, parent: int, name: bytes, inode: Inode, since: int) -> bytes:
         """Encode an entry. `since` is the cache's epoch at the start of the request."""
         name_timeout = self._cache.cache_name(parent, name, inode, since)
         return replies.entry(inode, name_timeout, self._attribute_timeout(inode, since))
 
-    async def _is_stale(self, node: int, names: list[tuple[int, bytes]]) -> bool:
+    async def _is_stale(self, ino: int, names: list[tuple[int, bytes]]) -> bool:
         """Return whether one of these cached names no longer leads to the inode."""
         for parent, name in names:
-            reply = await self._partitions.ask(parent, r.Lookup(parent, name), expected=_MISSING)
-            if reply.inode is None or reply.inode.node != node:
+            reply = await self._metadata.query(parent, r.Lookup(parent, name), expected=_MISSING)
+            if reply.inode is None or reply.inode.ino != ino:
                 return True
         return False
 
@@ -122,65 +122,65 @@ class FileRequests(Operations):
         Removing or moving a name changes the inode, so names of an unchanged inode need no lookup. An open through
         /proc/PID/fd succeeds on the retry, which is not checked.
         """
-        if not inode.links or await self._is_stale(inode.node, self._cache.names_of(inode.node, inode)):
+        if not inode.links or await self._is_stale(inode.ino, self._cache.names_of(inode.ino, inode)):
             raise _error(errno.ESTALE)
 
-    async def _check_path(self, request: Request, node: int) -> None:
+    async def _check_path(self, request: Request, ino: int) -> None:
         """Like `_check_opened`, for a change by path. The retry of a thread without a pid could not be recognized."""
-        if not request.pid or self._sizes.tries_again(request.pid, node) or request.repeated:
+        if not request.pid or self._sizes.consume_retry(request.pid, ino) or request.resent:
             return
-        if await self._is_stale(node, self._cache.names_of(node)):
-            self._sizes.refused(request.pid, node)
+        if await self._is_stale(ino, self._cache.names_of(ino)):
+            self._sizes.on_refused(request.pid, ino)
             raise _error(errno.ESTALE)
 
     # ---- Names
 
-    async def _lookup(self, request: Request, node: int, body: memoryview) -> bytes | int:
+    async def _lookup(self, request: Request, ino: int, body: memoryview) -> bytes | int:
         """Look up a name in a directory.
 
         If another mount has removed the directory, ESTALE makes the kernel resolve the path again. A thread that
         returns to the same directory holds it by descriptor or as its working directory, and gets ENOENT.
         """
         name, since = _names(body)[0], self._cache.epoch
-        reply = await self._partitions.ask(node, r.Lookup(node, name), expected=_MISSING)
-        if reply.errno == errno.ESTALE and (request.pid, node) not in self._sent_back:
-            self._sent_back.append((request.pid, node))
+        reply = await self._metadata.query(ino, r.Lookup(ino, name), expected=_MISSING)
+        if reply.errno == errno.ESTALE and (request.pid, ino) not in self._stale_lookups:
+            self._stale_lookups.append((request.pid, ino))
             return errno.ESTALE
         if reply.errno:
-            self._cache.forget((node, name))
+            self._cache.forget((ino, name))
             # A retry ends with this ENOENT, so the thread's next request is a new system call.
-            self._sizes.tries_again(request.pid, node)
+            self._sizes.consume_retry(request.pid, ino)
             return errno.ENOENT
-        inode = self._files.view(reply.inode)
+        inode = self._files.local_view(reply.inode)
         await self._files.invalidate_before_growth(inode)
-        return self._entry(node, name, self._told(inode), since)
+        return self._entry(ino, name, self._on_attributes_sent(inode), since)
 
-    async def _make(
+    async def _create_inode(
         self, request: Request, parent: int, name: bytes | None, mode: int, umask: int,
         *, device: int = 0, target: bytes = b"", or_open: bool = False,
     ) -> Inode:  # fmt: skip
         now = self._files.now()
-        command = r.Make(parent, name, mode, umask, request.uid, request.gid, now, device, target, or_open)
-        return self._told(await self._files.change(parent, command, request.unique))
+        command = r.CreateInode(parent, name, mode, umask, request.uid, request.gid, now, device, target, or_open)
+        return self._on_attributes_sent(await self._files.change_inode(parent, command, request.fuse_request_id))
 
-    async def _mknod(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _mknod(self, request: Request, ino: int, body: memoryview) -> bytes:
         mode, device, umask, _ = abi.MKNOD_IN.unpack_from(body)
         name, since = _names(body, abi.MKNOD_IN.size)[0], self._cache.epoch
-        return self._entry(node, name, await self._make(request, node, name, mode, umask, device=device), since)
+        return self._entry(ino, name, await self._create_inode(request, ino, name, mode, umask, device=device), since)
 
-    async def _mkdir(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _mkdir(self, request: Request, ino: int, body: memoryview) -> bytes:
         mode, umask = abi.MKDIR_IN.unpack_from(body)
         name, since = _names(body, abi.MKDIR_IN.size)[0], self._cache.epoch
-        inode = await self._make(request, node, name, stat.S_IFDIR | stat.S_IMODE(mode), umask)
-        return self._entry(node, name, inode, since)
+        inode = await self._create_inode(request, ino, name, stat.S_IFDIR | stat.S_IMODE(mode), umask)
+        return self._entry(ino, name, inode, since)
 
-    async def _symlink(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _symlink(self, request: Request, ino: int, body: memoryview) -> bytes:
         name, target = _names(body)[:2]
         since = self._cache.epoch
-        inode = await self._make(request, node, name, stat.S_IFLNK | 0o777, 0, target=target)
-        return self._entry(node, name, inode, since)
+        inode = await self._create_inode(request, ino, name, stat.S_IFLNK | 0o777, 0, target=target)
+        return self._entry(ino, name, inode, since)
 
-    async def _create(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _create(self, request: Request, ino: int, body: memoryview) -> bytes:
         """Create and open a file.
 
         Another mount may have created it since the kernel's lookup. Unless it can be opened directly, ESTALE makes the
@@ -190,113 +190,117 @@ class FileRequests(Operations):
         name, or_open = _names(body, abi.CREATE_IN.size)[0], not flags & os.O_EXCL
         since = self._cache.epoch
         try:
-            inode = await self._make(request, node, name, mode, umask, or_open=or_open)
+            inode = await self._create_inode(request, ino, name, mode, umask, or_open=or_open)
         except FileExistsError:
             if not or_open:
                 raise
-            self._sizes.refused(request.pid)
+            self._sizes.on_refused(request.pid)
             raise _error(errno.ESTALE) from None
         if inode.size and flags & os.O_TRUNC:
-            await privileges.before_write(self._files, inode.node, keeps_setid=not how & abi.OPEN_KILL_SUIDGID)
-            cut = r.SetAttributes(inode.node, self._files.now(), size=0)
-            inode = await self._files.alter(request.unique | _SECOND_COMMAND, cut)
-            await self._follow(inode.node)
+            await privileges.before_write(self._files, inode.ino, keeps_setid=not how & abi.OPEN_KILL_SUIDGID)
+            cut = r.SetAttributes(inode.ino, self._files.now(), size=0)
+            inode = await self._files.flush_and_execute(request.fuse_request_id | _SECOND_COMMAND, cut)
+            await self._refresh_passthrough(inode.ino)
         opened = await self._open_new(request, inode, flags)
-        return self._entry(node, name, inode, since) + opened
+        return self._entry(ino, name, inode, since) + opened
 
-    async def _tmpfile(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _tmpfile(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags, mode, umask, _ = abi.CREATE_IN.unpack_from(body)
-        inode = await self._make(request, node, None, mode, umask)
+        inode = await self._create_inode(request, ino, None, mode, umask)
         opened = await self._open_new(request, inode, flags)
         # Report one link, because the kernel decrements the link count of a temporary file.
         return replies.entry(inode, 0.0, 0.0, links=1) + opened
 
     async def _open_new(self, request: Request, inode: Inode, flags: int) -> bytes:
-        handle = self._files.opened(request.unique, inode, flags)
-        return await self._answer_open(inode.node, handle, flags, keep=False)
+        handle = self._files.add_handle(request.fuse_request_id, inode, flags)
+        return await self._open_reply(inode.ino, handle, flags, keep=False)
 
-    async def _link(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _link(self, request: Request, ino: int, body: memoryview) -> bytes:
         linked, name, since = abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size)[0], self._cache.epoch
         await self._check_path(request, linked)
-        inode = await self._files.change(node, r.Link(linked, node, name, self._files.now()), request.unique)
-        return self._entry(node, name, self._told(inode), since)
+        inode = await self._files.change_inode(
+            ino, r.Link(linked, ino, name, self._files.now()), request.fuse_request_id
+        )
+        return self._entry(ino, name, self._on_attributes_sent(inode), since)
 
-    async def _unlink(self, request: Request, node: int, body: memoryview, directory: bool = False) -> bytes:
-        command = r.Remove(node, _names(body)[0], directory, self._files.now())
-        reply = await self._partitions.change(node, command, request.unique)
-        self._cache.forget((node, command.name))
+    async def _unlink(self, request: Request, ino: int, body: memoryview, directory: bool = False) -> bytes:
+        command = r.Remove(ino, _names(body)[0], directory, self._files.now())
+        reply = await self._metadata.execute(ino, command, request.fuse_request_id)
+        self._cache.forget((ino, command.name))
         await self._files.charge_if_open(reply.unlinked)
         return b""
 
-    async def _rmdir(self, request: Request, node: int, body: memoryview) -> bytes:
-        return await self._unlink(request, node, body, directory=True)
+    async def _rmdir(self, request: Request, ino: int, body: memoryview) -> bytes:
+        return await self._unlink(request, ino, body, directory=True)
 
-    async def _rename(self, request: Request, node: int, body: memoryview) -> bytes:
-        return await self._move(request, node, abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size), 0)
+    async def _rename(self, request: Request, ino: int, body: memoryview) -> bytes:
+        return await self._move(request, ino, abi.LINK_IN.unpack_from(body)[0], _names(body, abi.LINK_IN.size), 0)
 
-    async def _rename2(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _rename2(self, request: Request, ino: int, body: memoryview) -> bytes:
         target, flags, _ = abi.RENAME2_IN.unpack_from(body)
-        return await self._move(request, node, target, _names(body, abi.RENAME2_IN.size), flags)
+        return await self._move(request, ino, target, _names(body, abi.RENAME2_IN.size), flags)
 
     async def _move(self, request: Request, source: int, target: int, names: list[bytes], flags: int) -> bytes:
         if flags & ~(abi.RENAME_NOREPLACE | abi.RENAME_EXCHANGE):
             raise _error(errno.EINVAL)
         how = bool(flags & abi.RENAME_NOREPLACE), bool(flags & abi.RENAME_EXCHANGE)
         command = r.Rename(source, names[0], target, names[1], self._files.now(), *how)
-        self._cache.renaming((source, names[0]), (target, names[1]))
-        reply = await self._partitions.change(source, command, request.unique)
-        self._cache.renamed((source, names[0]), (target, names[1]), exchange=how[1])
+        self._cache.on_rename_started((source, names[0]), (target, names[1]))
+        reply = await self._metadata.execute(source, command, request.fuse_request_id)
+        self._cache.on_renamed((source, names[0]), (target, names[1]), exchange=how[1])
         await self._files.charge_if_open(reply.unlinked)
         return b""
 
-    async def _readlink(self, request: Request, node: int, body: memoryview) -> bytes:
-        return (await self._files.ask(node, r.GetInode(node))).target
+    async def _readlink(self, request: Request, ino: int, body: memoryview) -> bytes:
+        return (await self._files.query_inode(ino, r.GetInode(ino))).target
 
-    async def _readdir(self, request: Request, node: int, body: memoryview, plus: bool = False) -> bytes:
+    async def _readdir(self, request: Request, ino: int, body: memoryview, plus: bool = False) -> bytes:
         _, after, size = abi.IO_IN_START.unpack_from(body)
-        limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), r.PAGE))
-        asked, since = self._files.clock.monotonic(), self._cache.epoch
-        reply = await self._partitions.ask(node, r.List(node, min(after, LARGEST - 1), limit))
+        limit = max(1, min(size // (_SHORT_ENTRY + plus * replies.ENTRY_SIZE), r.MAX_PAGE_ITEMS))
+        requested_at, since = self._files.clock.monotonic(), self._cache.epoch
+        reply = await self._metadata.query(ino, r.ListDirectory(ino, min(after, MAX_INT64 - 1), limit))
         assert reply.inode is not None
-        dots = [(b".", _DOT, node, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
-        found = [(each.name, each.position, each.inode.node, self._files.view(each.inode)) for each in reply.entries]
+        dots = [(b".", _DOT, ino, None), (b"..", _DOT_DOT, reply.inode.parent, None)][after:]
+        found = [
+            (each.name, each.position, each.inode.ino, self._files.local_view(each.inode)) for each in reply.entries
+        ]
         for *_, inode in found if plus else ():
-            if inode.node in self._files.files:
+            if inode.ino in self._files.files:
                 await self._files.invalidate_before_growth(inode)
-            self._sizes.told(inode)
+            self._sizes.on_sent(inode)
         if since == self._cache.epoch:
-            self._listed.learn((inode for *_, inode in found), asked)
+            self._xattr_cache.on_listing((inode for *_, inode in found), requested_at)
         return replies.listing(
-            [*dots, *found], size, plus=plus, encode=lambda name, inode: self._entry(node, name, inode, since)
+            [*dots, *found], size, plus=plus, encode=lambda name, inode: self._entry(ino, name, inode, since)
         )
 
-    async def _readdirplus(self, request: Request, node: int, body: memoryview) -> bytes:
-        return await self._readdir(request, node, body, plus=True)
+    async def _readdirplus(self, request: Request, ino: int, body: memoryview) -> bytes:
+        return await self._readdir(request, ino, body, plus=True)
 
     # ---- Attributes
 
-    async def _getattr(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _getattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         since = self._cache.epoch
-        inode = await self._files.ask(node, r.GetInode(node))
+        inode = await self._files.query_inode(ino, r.GetInode(ino))
         await self._files.invalidate_before_growth(inode)
         # Any lock expires all cached attributes, and if that overtakes this reply, the kernel discards it and reads on
         # with its old size and pages. A reply that reports a change is therefore not cached, so no lock expires it.
         timeout = 0.0 if self._files.announce_version(inode) else self._attribute_timeout(inode, since)
-        return replies.attributes(self._told(inode), timeout)
+        return replies.attributes(self._on_attributes_sent(inode), timeout)
 
-    async def _setattr(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _setattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         valid, _, _, size, _, atime, mtime, _, ans, mns, _, mode, _, uid, gid, _ = abi.SETATTR_IN.unpack_from(body)
         since = self._cache.epoch
         # The kernel does not retry fchmod(2) and the like after ESTALE, and they look like changes by path. So only
         # truncate(2) and changes of regular files that are not open here can be checked.
-        is_closed_file = node not in self._files.handles.of and self._sizes.believed(node) is not None
+        is_closed_file = ino not in self._files.handles.by_inode and self._sizes.cached_size(ino) is not None
         if not valid & _BY_HANDLE and (valid & _SIZE or is_closed_file):
-            await self._check_path(request, node)
+            await self._check_path(request, ino)
         if self.granted & _KILLPRIV:
-            await privileges.before_setattr(self._files, node, valid, request.uid)
+            await privileges.before_setattr(self._files, ino, valid, request.uid)
         now = self._files.now()
         command = r.SetAttributes(
-            node,
+            ino,
             now,
             mode if valid & _MODE else None,
             uid if valid & _UID else None,
@@ -305,65 +309,67 @@ class FileRequests(Operations):
             now if valid & _ATIME_NOW else _time(atime, ans) if valid & _ATIME else None,
             now if valid & _MTIME_NOW else _time(mtime, mns) if valid & _MTIME else None,
         )
-        inode = await self._files.alter(request.unique, command)
-        self._files.refuse_replaced(inode)
+        inode = await self._files.flush_and_execute(request.fuse_request_id, command)
+        self._files.check_not_replaced(inode)
         if command.size is not None:
-            await self._follow(node)
-        return replies.attributes(self._told(inode), self._attribute_timeout(inode, since))
+            await self._refresh_passthrough(ino)
+        return replies.attributes(self._on_attributes_sent(inode), self._attribute_timeout(inode, since))
 
-    async def _getxattr(self, request: Request, node: int, body: memoryview) -> bytes | int:
+    async def _getxattr(self, request: Request, ino: int, body: memoryview) -> bytes | int:
         name = _xattr_name(body, abi.XATTR_SIZE.size)
-        value = None if self._listed.has_none(node) else await self._files.xattr(node, name)
-        return errno.ENODATA if value is None else _sized(value, body)
+        value = None if self._xattr_cache.has_none(ino) else await self._files.get_xattr(ino, name)
+        return errno.ENODATA if value is None else _xattr_reply(value, body)
 
-    async def _listxattr(self, request: Request, node: int, body: memoryview) -> bytes:
-        names = [] if self._listed.has_none(node) else (await self._files.xattr(node, None) or b"").split(b"\0")[:-1]
-        return _sized(b"".join(n + b"\0" for n in names if not (request.uid and n.startswith(b"trusted."))), body)
+    async def _listxattr(self, request: Request, ino: int, body: memoryview) -> bytes:
+        names = (
+            [] if self._xattr_cache.has_none(ino) else (await self._files.get_xattr(ino, None) or b"").split(b"\0")[:-1]
+        )
+        return _xattr_reply(b"".join(n + b"\0" for n in names if not (request.uid and n.startswith(b"trusted."))), body)
 
-    async def _setxattr(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _setxattr(self, request: Request, ino: int, body: memoryview) -> bytes:
         (size, flags), start, more = abi.SETXATTR_IN.unpack_from(body), abi.SETXATTR_IN.size, 0
         if self.granted & Init.SETXATTR_EXT:
             more, start = abi.SETXATTR_IN_EXT.unpack_from(body, start)[0], start + abi.SETXATTR_IN_EXT.size
         value, drop = bytes(body[len(body) - size :]), bool(more & abi.SETXATTR_ACL_KILL_SGID)
-        command = r.SetXattr(node, _xattr_name(body, start), value, self._files.now(), flags, drop)
-        with self._listed.changing(node):
-            self._files.refuse_replaced(await self._files.change(node, command, request.unique))
+        command = r.SetXattr(ino, _xattr_name(body, start), value, self._files.now(), flags, drop)
+        with self._xattr_cache.changing(ino):
+            self._files.check_not_replaced(await self._files.change_inode(ino, command, request.fuse_request_id))
         return b""
 
-    async def _removexattr(self, request: Request, node: int, body: memoryview) -> bytes:
-        command = r.SetXattr(node, _xattr_name(body, 0), None, self._files.now())
-        self._files.refuse_replaced(await self._files.change(node, command, request.unique))
+    async def _removexattr(self, request: Request, ino: int, body: memoryview) -> bytes:
+        command = r.SetXattr(ino, _xattr_name(body, 0), None, self._files.now())
+        self._files.check_not_replaced(await self._files.change_inode(ino, command, request.fuse_request_id))
         return b""
 
-    async def _statfs(self, request: Request, node: int, body: memoryview) -> bytes:
-        usage = (await self._partitions.ask(node, r.GetUsage(node))).usage
+    async def _statfs(self, request: Request, ino: int, body: memoryview) -> bytes:
+        usage = (await self._metadata.query(ino, r.GetUsage(ino))).usage
         assert usage is not None
-        return replies.space(usage)
+        return replies.statfs(usage)
 
     # ---- File content
 
-    async def _open(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _open(self, request: Request, ino: int, body: memoryview) -> bytes:
         flags = abi.OPEN_IN.unpack_from(body)[0]
         # Close-to-open consistency also applies to extended attributes.
-        self._listed.forget(node)
-        again = self._sizes.tries_again(request.pid, node) or request.repeated
-        believed = None if again else self._sizes.believed(node)
-        check = None if again else self._check_opened
+        self._xattr_cache.forget(ino)
+        is_retry = self._sizes.consume_retry(request.pid, ino) or request.resent
+        kernel_size = None if is_retry else self._sizes.cached_size(ino)
+        check = None if is_retry else self._check_opened
         try:
-            handle, keep = await self._files.open(request.unique, node, flags, believed, check=check)
+            handle, keep = await self._files.open(request.fuse_request_id, ino, flags, kernel_size, check=check)
         except OSError as error:
-            if error.errno == errno.ESTALE and not again:
-                self._sizes.refused(request.pid, node)
+            if error.errno == errno.ESTALE and not is_retry:
+                self._sizes.on_refused(request.pid, ino)
             raise
-        return await self._answer_open(node, handle, flags, keep=keep)
+        return await self._open_reply(ino, handle, flags, keep=keep)
 
-    async def _answer_open(self, node: int, handle: int, flags: int, *, keep: bool) -> bytes:
-        passed = self._passthrough and await self._passthrough.opened(node, handle, flags, granted=self.granted)
-        return passed or _opened(handle, flags, keep=keep)
+    async def _open_reply(self, ino: int, handle: int, flags: int, *, keep: bool) -> bytes:
+        passed = self._passthrough and await self._passthrough.on_open(ino, handle, flags, granted=self.granted)
+        return passed or _encode_open_reply(handle, flags, keep=keep)
 
-    async def _follow(self, node: int) -> None:
+    async def _refresh_passthrough(self, ino: int) -> None:
         if self._passthrough is not None:
-            await self._passthrough.follow(node)
+            await self._passthrough.refresh(ino)
 
     async def read(self, request: Request, inode: int, handle: int, offset: int, size: int) -> Buffer:
         return await self._files.read(inode, offset, size, request.flags)
@@ -373,32 +379,32 @@ class FileRequests(Operations):
         # Commit synchronously, because passthrough readers cannot see staged writes.
         flags = request.flags | os.O_DIRECT if passed else request.flags
         if request.write_flags & abi.WRITE_CACHE:
-            await self._files.write_back(request.unique, inode, offset, data, flags)
+            await self._files.write_back(request.fuse_request_id, inode, offset, data, flags)
         else:
             keeps_setid = not request.write_flags & abi.WRITE_KILL_SUIDGID
             await privileges.before_write(self._files, inode, keeps_setid=keeps_setid)
             try:
-                await self._files.write(request.unique, inode, offset, data, flags, handle)
+                await self._files.write(request.fuse_request_id, inode, offset, data, flags, handle)
             except Exception:
                 # The kernel has already copied the rejected data into its cached pages.
-                self._files.forget_pages(inode)
+                self._files.discard_pages(inode)
                 raise
         if passed:
-            await self._follow(inode)
+            await self._refresh_passthrough(inode)
         if not request.write_flags & abi.WRITE_CACHE:
             await self._files.invalidate_after_write(inode, handle, offset + len(data))
-        self._sizes.written(inode, offset + len(data))
+        self._sizes.on_write(inode, offset + len(data))
         return len(data)
 
-    async def _flush(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _flush(self, request: Request, ino: int, body: memoryview) -> bytes:
         handle, _, _, owner = abi.FLUSH_IN.unpack_from(body)
         failure: Exception | None = None
         try:
             if may_write(handle):
-                await self._files.close(node, handle)
+                await self._files.close(ino, handle)
         except Exception as error:
             failure = error
-        await self._locking.closed(node, owner)
+        await self._locks.on_close(ino, owner)
         if failure is not None:
             raise failure
         return b""
@@ -406,17 +412,17 @@ class FileRequests(Operations):
     async def fsync(self, request: Request, inode: int, handle: int, data_only: bool) -> None:
         await self._files.sync(inode, handle)
 
-    async def _fsyncdir(self, request: Request, node: int, body: memoryview) -> bytes:
-        await self._files.sync(node)
+    async def _fsyncdir(self, request: Request, ino: int, body: memoryview) -> bytes:
+        await self._files.sync(ino)
         return b""
 
     async def release(self, request: Request, inode: int, handle: int) -> None:
         with self._files.using(inode) as file:
             async with file.releasing:
-                await self._locking.released(inode, handle)
+                await self._locks.on_release(inode, handle)
                 await self._files.release(inode, handle)
                 if self._passthrough is not None:
-                    self._passthrough.released(inode)
+                    self._passthrough.on_release(inode)
 
     async def fallocate(
         self, request: Request, inode: int, handle: int, offset: int, length: int, mode: abi.Fallocate
@@ -425,82 +431,84 @@ class FileRequests(Operations):
             raise _error(errno.EOPNOTSUPP)
         how = bool(mode & _CLEARING), bool(mode & abi.Fallocate.KEEP_SIZE)
         await privileges.before_write(self._files, inode, keeps_setid=not request.uid)
-        await self._files.alter(request.unique, r.Allocate(inode, offset, length, *how, self._files.now()))
-        await self._follow(inode)
+        await self._files.flush_and_execute(
+            request.fuse_request_id, r.Allocate(inode, offset, length, *how, self._files.now())
+        )
+        await self._refresh_passthrough(inode)
 
-    async def _lseek(self, request: Request, node: int, body: memoryview) -> bytes:
+    async def _lseek(self, request: Request, ino: int, body: memoryview) -> bytes:
         _, offset, whence, _ = abi.LSEEK_IN.unpack_from(body)
-        return abi.LSEEK_OUT.pack(await self._files.seek(node, offset, data=whence == os.SEEK_DATA))
+        return abi.LSEEK_OUT.pack(await self._files.seek(ino, offset, data=whence == os.SEEK_DATA))
 
     # ---- Locks
 
-    def _lock(self, body: memoryview) -> tuple[int, int, Lock]:
+    def _decode_lock(self, body: memoryview) -> tuple[int, int, FileLock]:
         """Decode a lock request into the handle, the lock type and the lock."""
         handle, owner, start, last, kind, pid, flags, _ = abi.LK_IN.unpack_from(body)
         whole = bool(flags & abi.LK_FLOCK)
-        return handle, kind, Lock(self._locking.session, owner, start, last, kind == fcntl.F_WRLCK, whole, pid)
+        return handle, kind, FileLock(self._locks.session, owner, start, last, kind == fcntl.F_WRLCK, whole, pid)
 
-    async def _getlk(self, request: Request, node: int, body: memoryview) -> bytes:
-        found = await self._locking.in_the_way(node, self._lock(body)[2])
+    async def _getlk(self, request: Request, ino: int, body: memoryview) -> bytes:
+        found = await self._locks.find_conflict(ino, self._decode_lock(body)[2])
         if found is None:
             return abi.LK_OUT.pack(0, 0, fcntl.F_UNLCK, 0)
-        pid = found.pid if found.session == self._locking.session else 0
+        pid = found.pid if found.session == self._locks.session else 0
         return abi.LK_OUT.pack(found.start, found.last, fcntl.F_WRLCK if found.exclusive else fcntl.F_RDLCK, pid)
 
-    async def _setlk(self, request: Request, node: int, body: memoryview, wait: bool = False) -> bytes:
-        handle, kind, lock = self._lock(body)
+    async def _setlk(self, request: Request, ino: int, body: memoryview, wait: bool = False) -> bytes:
+        handle, kind, lock = self._decode_lock(body)
         if kind == fcntl.F_UNLCK:
-            await to_its_end(self._locking.give_up(node, lock))
+            await run_uninterrupted(self._locks.unlock(ino, lock))
         else:
-            await (self._locking.wait_for if wait else self._locking.take_soon)(node, handle, lock)
+            await (self._locks.acquire_blocking if wait else self._locks.acquire_nonblocking)(ino, handle, lock)
             # Do not let a signal interrupt this, because EINTR would tell the application that it has no lock.
-            await to_its_end(self._refresh_after_lock(node))
+            await run_uninterrupted(self._refresh_after_lock(ino))
         return b""
 
-    async def _refresh_after_lock(self, node: int) -> None:
+    async def _refresh_after_lock(self, ino: int) -> None:
         """Expire all cached names and attributes, because a lock on one file may protect any other."""
-        self._listed.clear()
-        self._files.kernel.invalidate_attributes(node)
+        self._xattr_cache.clear()
+        self._files.kernel.invalidate_attributes(ino)
         await self._cache.expire(can_expire_names=bool(self.granted & _EXPIRE_ONLY))
-        await self._follow(node)
+        await self._refresh_passthrough(ino)
 
-    async def _setlkw(self, request: Request, node: int, body: memoryview) -> bytes:
-        return await self._setlk(request, node, body, wait=True)
+    async def _setlkw(self, request: Request, ino: int, body: memoryview) -> bytes:
+        return await self._setlk(request, ino, body, wait=True)
 
 
 HANDLERS: Final[dict[int, Callable[[Any, Request, int, memoryview], Awaitable[bytes | int]]]] = {
-    Opcode.LOOKUP: FileRequests._lookup,
-    Opcode.MKNOD: FileRequests._mknod,
-    Opcode.MKDIR: FileRequests._mkdir,
-    Opcode.SYMLINK: FileRequests._symlink,
-    Opcode.CREATE: FileRequests._create,
-    Opcode.TMPFILE: FileRequests._tmpfile,
-    Opcode.LINK: FileRequests._link,
-    Opcode.UNLINK: FileRequests._unlink,
-    Opcode.RMDIR: FileRequests._rmdir,
-    Opcode.RENAME: FileRequests._rename,
-    Opcode.RENAME2: FileRequests._rename2,
-    Opcode.READLINK: FileRequests._readlink,
-    Opcode.READDIR: FileRequests._readdir,
-    Opcode.READDIRPLUS: FileRequests._readdirplus,
-    Opcode.GETATTR: FileRequests._getattr,
-    Opcode.SETATTR: FileRequests._setattr,
-    Opcode.GETXATTR: FileRequests._getxattr,
-    Opcode.LISTXATTR: FileRequests._listxattr,
-    Opcode.SETXATTR: FileRequests._setxattr,
-    Opcode.REMOVEXATTR: FileRequests._removexattr,
-    Opcode.STATFS: FileRequests._statfs,
-    Opcode.OPEN: FileRequests._open,
-    Opcode.FLUSH: FileRequests._flush,
-    Opcode.LSEEK: FileRequests._lseek,
-    Opcode.GETLK: FileRequests._getlk,
-    Opcode.SETLK: FileRequests._setlk,
-    Opcode.SETLKW: FileRequests._setlkw,
-    Opcode.FSYNCDIR: FileRequests._fsyncdir,
+    Opcode.LOOKUP: FilesystemOperations._lookup,
+    Opcode.MKNOD: FilesystemOperations._mknod,
+    Opcode.MKDIR: FilesystemOperations._mkdir,
+    Opcode.SYMLINK: FilesystemOperations._symlink,
+    Opcode.CREATE: FilesystemOperations._create,
+    Opcode.TMPFILE: FilesystemOperations._tmpfile,
+    Opcode.LINK: FilesystemOperations._link,
+    Opcode.UNLINK: FilesystemOperations._unlink,
+    Opcode.RMDIR: FilesystemOperations._rmdir,
+    Opcode.RENAME: FilesystemOperations._rename,
+    Opcode.RENAME2: FilesystemOperations._rename2,
+    Opcode.READLINK: FilesystemOperations._readlink,
+    Opcode.READDIR: FilesystemOperations._readdir,
+    Opcode.READDIRPLUS: FilesystemOperations._readdirplus,
+    Opcode.GETATTR: FilesystemOperations._getattr,
+    Opcode.SETATTR: FilesystemOperations._setattr,
+    Opcode.GETXATTR: FilesystemOperations._getxattr,
+    Opcode.LISTXATTR: FilesystemOperations._listxattr,
+    Opcode.SETXATTR: FilesystemOperations._setxattr,
+    Opcode.REMOVEXATTR: FilesystemOperations._removexattr,
+    Opcode.STATFS: FilesystemOperations._statfs,
+    Opcode.OPEN: FilesystemOperations._open,
+    Opcode.FLUSH: FilesystemOperations._flush,
+    Opcode.LSEEK: FilesystemOperations._lseek,
+    Opcode.GETLK: FilesystemOperations._getlk,
+    Opcode.SETLK: FilesystemOperations._setlk,
+    Opcode.SETLKW: FilesystemOperations._setlkw,
+    Opcode.FSYNCDIR: FilesystemOperations._fsyncdir,
 }
 
 
-def _opened(handle: int, flags: int, *, keep: bool) -> bytes:
+def _encode_open_reply(handle: int, flags: int, *, keep: bool) -> bytes:
     """Build the reply to an open, which tells the kernel whether the handle bypasses the page cache.
 
     Appends bypass it because only the metaserver knows where they land. O_DIRECT handles are marked too: otherwise,
@@ -513,16 +521,16 @@ def _opened(handle: int, flags: int, *, keep: bool) -> bytes:
 def _xattr_name(body: memoryview, start: int) -> bytes:
     """Decode an attribute name. Other namespaces are refused, because the kernel checks no permissions for them."""
     name = bytes(body[start : start + 256]).partition(b"\0")[0]
-    if not name.startswith(_NAMESPACES) or name == _LABEL:
+    if not name.startswith(_NAMESPACES) or name == _SELINUX_LABEL:
         raise _error(errno.EOPNOTSUPP)
     return name
 
 
-def _sized(value: bytes, body: memoryview) -> bytes:
+def _xattr_reply(value: bytes, body: memoryview) -> bytes:
     """Return the value, or only its size if the caller's buffer size is 0, as getxattr(2) specifies."""
-    room = abi.XATTR_SIZE.unpack_from(body)[0]
-    if not room:
+    buffer_size = abi.XATTR_SIZE.unpack_from(body)[0]
+    if not buffer_size:
         return abi.XATTR_SIZE.pack(len(value), 0)
-    if len(value) > room:
+    if len(value) > buffer_size:
         raise _error(errno.ERANGE)
     return value

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.mount.replies import VALID
+from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
 from curve_storage.fs.protocol.model import Inode
 
 _MARGIN: Final = 0.1
@@ -24,18 +24,18 @@ _UNCACHED_AFTER_LOCK: Final = 30.0
 
 
 @dataclass(frozen=True)
-class Timeouts:
+class CacheTimeouts:
     """The seconds for which the kernel may cache names and attributes. Neither may exceed MAX_CACHE_SECONDS."""
 
-    entry: float = float(VALID)
-    attributes: float = float(VALID)
+    entry: float = float(MAX_CACHE_SECONDS)
+    attributes: float = float(MAX_CACHE_SECONDS)
 
 
-class _Name:
+class _CachedName:
     """A name that the kernel has cached, with the state of its inode at the time of the lookup."""
 
-    def __init__(self, node: int, change: int, ctime: int, expires: float) -> None:
-        self.node = node
+    def __init__(self, ino: int, change: int, ctime: int, expires: float) -> None:
+        self.ino = ino
         self.change = change
         self.ctime = ctime
         self.expires = expires
@@ -48,25 +48,25 @@ class KernelCache:
     between, the reply may be older than the lock, and the kernel may not cache it.
     """
 
-    def __init__(self, filesystem: Filesystem, timeouts: Timeouts, *, inherited: bool) -> None:
+    def __init__(self, filesystem: Filesystem, timeouts: CacheTimeouts, *, inherited: bool) -> None:
         self.epoch = 0
         self._files = filesystem
         self._now = filesystem.clock.monotonic
         self.timeouts = timeouts
-        self._names: OrderedDict[tuple[int, bytes], _Name] = OrderedDict()
+        self._names: OrderedDict[tuple[int, bytes], _CachedName] = OrderedDict()
         self._names_of: dict[int, set[tuple[int, bytes]]] = {}
         self._attributes: OrderedDict[int, float] = OrderedDict()
-        self._wait_until = self._now() + VALID + _MARGIN if inherited else float("-inf")
+        self._wait_until = self._now() + MAX_CACHE_SECONDS + _MARGIN if inherited else float("-inf")
         self._uncached_until = float("-inf")
         self._expiring = asyncio.Lock()
 
-    def cache_attributes(self, node: int, since: int) -> float:
+    def cache_attributes(self, ino: int, since: int) -> float:
         """Record that the kernel receives these attributes, and return their timeout in seconds."""
         if since != self.epoch or not self.timeouts.attributes:
             return 0.0
         now = self._now()
-        self._attributes[node] = now + self.timeouts.attributes + _MARGIN
-        self._attributes.move_to_end(node)
+        self._attributes[ino] = now + self.timeouts.attributes + _MARGIN
+        self._attributes.move_to_end(ino)
         while next(iter(self._attributes.values())) < now:
             self._attributes.popitem(last=False)
         return self.timeouts.attributes
@@ -76,30 +76,32 @@ class KernelCache:
         now = self._now()
         if since != self.epoch or not self.timeouts.entry or now < self._uncached_until:
             return 0.0
-        self._add((parent, name), _Name(inode.node, inode.change, inode.ctime, now + self.timeouts.entry + _MARGIN))
+        self._add(
+            (parent, name), _CachedName(inode.ino, inode.change, inode.ctime, now + self.timeouts.entry + _MARGIN)
+        )
         while next(iter(self._names.values())).expires < now:
             self.forget(next(iter(self._names)))
         return self.timeouts.entry
 
-    def _add(self, key: tuple[int, bytes], name: _Name) -> None:
+    def _add(self, key: tuple[int, bytes], name: _CachedName) -> None:
         self.forget(key)
         self._names[key] = name
-        self._names_of.setdefault(name.node, set()).add(key)
+        self._names_of.setdefault(name.ino, set()).add(key)
 
     def forget(self, key: tuple[int, bytes]) -> None:
         """Record that the kernel drops this name, given as its directory and its last component."""
         if (name := self._names.pop(key, None)) is not None:
-            self._names_of[name.node].remove(key)
-            if not self._names_of[name.node]:
-                del self._names_of[name.node]
+            self._names_of[name.ino].remove(key)
+            if not self._names_of[name.ino]:
+                del self._names_of[name.ino]
 
-    def renaming(self, source: tuple[int, bytes], target: tuple[int, bytes]) -> None:
+    def on_rename_started(self, source: tuple[int, bytes], target: tuple[int, bytes]) -> None:
         """Record the start of a rename, so that a lock that is granted during it expires both names."""
         for known, other in ((source, target), (target, source)):
             if known in self._names and other not in self._names:
                 self._add(other, self._names[known])
 
-    def renamed(self, source: tuple[int, bytes], target: tuple[int, bytes], *, exchange: bool) -> None:
+    def on_renamed(self, source: tuple[int, bytes], target: tuple[int, bytes], *, exchange: bool) -> None:
         """Record a rename in this mount. The kernel moves the cached name and keeps its timeout."""
         moved, replaced = self._names.get(source), self._names.get(target)
         self.forget(source)
@@ -109,10 +111,10 @@ class KernelCache:
         if exchange and replaced is not None:
             self._add(source, replaced)
 
-    def names_of(self, node: int, current: Inode | None = None) -> list[tuple[int, bytes]]:
+    def names_of(self, ino: int, current: Inode | None = None) -> list[tuple[int, bytes]]:
         """Return the cached names of an inode, except those that were resolved when it was already `current`."""
         now, found = self._now(), []
-        for key in sorted(self._names_of.get(node, ())):
+        for key in sorted(self._names_of.get(ino, ())):
             name = self._names[key]
             if name.expires > now and (current is None or (name.change, name.ctime) != (current.change, current.ctime)):
                 found.append(key)
@@ -121,9 +123,9 @@ class KernelCache:
     async def expire(self, *, can_expire_names: bool) -> None:
         """Return when the kernel no longer uses any name or attribute that it had cached before the call."""
         self.epoch += 1
-        nodes, self._attributes = self._attributes, OrderedDict()
-        for node in nodes:
-            self._files.kernel.invalidate_attributes(node)
+        inos, self._attributes = self._attributes, OrderedDict()
+        for ino in inos:
+            self._files.kernel.invalidate_attributes(ino)
         if can_expire_names:
             # Wait for earlier calls, because the names that they have taken may not have expired yet.
             async with self._expiring:

@@ -26,31 +26,31 @@ from typing import Final, Literal
 
 from curve_storage.aio import eager
 from curve_storage.errors import CurveError
-from curve_storage.fs.client.cache.cached_file import Stamp
-from curve_storage.fs.client.cache.disk_cache import Cache
-from curve_storage.fs.client.cache.passthrough_refresh import Mirror
+from curve_storage.fs.client.cache.cached_file import ContentStamp
+from curve_storage.fs.client.cache.disk_cache import DiskCache
+from curve_storage.fs.client.cache.passthrough_refresh import BackingFileUpdater
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fuse import abi
 from curve_storage.fuse import passthrough as backing
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 
-Policy = Literal["never", "unwritable", "always"]
-LEAST: Final = MiB
+PassthroughPolicy = Literal["never", "unwritable", "always"]
+MIN_FILE_SIZE: Final = MiB
 """The minimum file size in bytes. Reading a smaller file is faster than registering a backing file."""
-BUSY_AFTER: Final = 2.0
+BUSY_TIMEOUT: Final = 2.0
 """Seconds that an O_RDWR open waits for passthrough to end before it fails with ETXTBSY."""
 _PASSTHROUGH: Final = int(abi.Init.PASSTHROUGH)
-_LOOK_EVERY: Final = 2.0
-_NEVER: Final = (errno.EPERM, errno.ELOOP, errno.ENOTTY, errno.EOPNOTSUPP)
+_POLL_INTERVAL: Final = 2.0
+_UNSUPPORTED_ERRNOS: Final = (errno.EPERM, errno.ELOOP, errno.ENOTTY, errno.EOPNOTSUPP)
 """The errors which show that passthrough cannot work on this connection at all."""
-_NOT_PLAIN: Final = os.O_ACCMODE | os.O_DIRECT | os.O_APPEND
+_NON_READ_FLAGS: Final = os.O_ACCMODE | os.O_DIRECT | os.O_APPEND
 
 _log = logs.get("passthrough")
 
 
 @dataclass
-class _Passed:
+class _PassthroughFile:
     """A file that is currently in passthrough mode.
 
     Attributes:
@@ -60,137 +60,144 @@ class _Passed:
     """
 
     backing: int
-    mirror: Mirror | None
+    updater: BackingFileUpdater | None
     waiting: set[int] = field(default_factory=set)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class Passthrough:
+class PassthroughManager:
     """Manages the passthrough files of one mount. Methods raise OSError or CurveError.
 
     `device` is the descriptor of the FUSE connection. Files that an earlier data process has put into passthrough mode
     stay in it regardless of the policy.
     """
 
-    def __init__(self, filesystem: Filesystem, cache: Cache, folder: Path, device: int, policy: Policy) -> None:
+    def __init__(
+        self, filesystem: Filesystem, cache: DiskCache, directory: Path, device: int, policy: PassthroughPolicy
+    ) -> None:
         self._files = filesystem
         self._cache = cache
-        self._folder = folder
+        self._directory = directory
         self._device = device
         self._policy = policy
-        self._passed: dict[int, _Passed] = {}
-        folder.mkdir(mode=0o700, exist_ok=True)
-        for node in map(int, filter(str.isdigit, os.listdir(folder))):
-            file = cache.pin(node, None)
-            mirror = None if file is None else Mirror(cache, file)
-            self._passed[node] = _Passed(int(os.readlink(folder / str(node))), mirror)
-            self.released(node)
+        self._passed: dict[int, _PassthroughFile] = {}
+        directory.mkdir(mode=0o700, exist_ok=True)
+        for ino in map(int, filter(str.isdigit, os.listdir(directory))):
+            file = cache.pin(ino, None)
+            updater = None if file is None else BackingFileUpdater(cache, file)
+            self._passed[ino] = _PassthroughFile(int(os.readlink(directory / str(ino))), updater)
+            self.on_release(ino)
 
-    def __contains__(self, node: int) -> bool:
-        return node in self._passed
+    def __contains__(self, ino: int) -> bool:
+        return ino in self._passed
 
-    async def opened(self, node: int, handle: int, flags: int, *, granted: int) -> bytes | None:
+    async def on_open(self, ino: int, handle: int, flags: int, *, granted: int) -> bytes | None:
         """Return the passthrough reply for a newly recorded handle, or None for an ordinary open.
 
         `granted` holds the flags that FUSE_INIT has negotiated. If this method raises, it has released the handle.
         """
         try:
-            while (passed := self._passed.get(node)) is not None and flags & os.O_ACCMODE == os.O_RDWR:
-                await self._wait_out(node, handle, passed)
-            if passed is None and granted & _PASSTHROUGH and not flags & _NOT_PLAIN:
-                passed = self._begin(node)
+            while (passed := self._passed.get(ino)) is not None and flags & os.O_ACCMODE == os.O_RDWR:
+                await self._wait_until_ended(ino, handle, passed)
+            if passed is None and granted & _PASSTHROUGH and not flags & _NON_READ_FLAGS:
+                passed = self._try_start(ino)
             if passed is None:
                 return None
             if flags & os.O_ACCMODE == os.O_RDONLY:
-                await self.follow(node)
-            how = abi.Open.PASSTHROUGH | (abi.Open.DIRECT_IO if flags & _NOT_PLAIN else 0)
-            return abi.OPEN_OUT.pack(handle, how, passed.backing)
+                await self.refresh(ino)
+            open_flags = abi.Open.PASSTHROUGH | (abi.Open.DIRECT_IO if flags & _NON_READ_FLAGS else 0)
+            return abi.OPEN_OUT.pack(handle, open_flags, passed.backing)
         except Exception as error:
             failure = error
         # The kernel drops no pages for a failed open, so this handle says nothing about their version.
-        self._files.files[node].kernel_has.pop(handle, None)
-        await self._files.release(node, handle)
-        self.released(node)
+        self._files.files[ino].page_versions.pop(handle, None)
+        await self._files.release(ino, handle)
+        self.on_release(ino)
         raise failure
 
-    def _begin(self, node: int) -> _Passed | None:
-        open_file = self._files.files[node]
+    def _try_start(self, ino: int) -> _PassthroughFile | None:
+        open_file = self._files.files[ino]
         inode = open_file.content.inode
-        if inode is None or inode.size < LEAST or open_file.stages or len(self._files.handles.of[node]) > 1:
+        if (
+            inode is None
+            or inode.size < MIN_FILE_SIZE
+            or open_file.staging_files
+            or len(self._files.handles.by_inode[ino]) > 1
+        ):
             return None
         if self._policy == "never" or (self._policy == "unwritable" and inode.mode & 0o222):
             return None
-        if (file := self._cache.pin(node, Stamp.of(inode))) is None:
+        if (file := self._cache.pin(ino, ContentStamp.of(inode))) is None:
             return None
-        number = 0
+        backing_id = 0
         try:
-            number = backing.register(self._device, file.descriptor)
-            os.symlink(str(number), self._folder / str(node))
+            backing_id = backing.register(self._device, file.descriptor)
+            os.symlink(str(backing_id), self._directory / str(ino))
         except OSError as error:
-            self._let_go(node, number)
-            if error.errno in _NEVER:
+            self._unregister(ino, backing_id)
+            if error.errno in _UNSUPPORTED_ERRNOS:
                 self._policy = "never"
                 _log.warning("the kernel refused FUSE passthrough; disabling it for this mount", reason=str(error))
             return None
-        passed = self._passed[node] = _Passed(number, Mirror(self._cache, file))
+        passed = self._passed[ino] = _PassthroughFile(backing_id, BackingFileUpdater(self._cache, file))
         return passed
 
-    async def _wait_out(self, node: int, handle: int, passed: _Passed) -> None:
+    async def _wait_until_ended(self, ino: int, handle: int, passed: _PassthroughFile) -> None:
         passed.waiting.add(handle)
         try:
-            self.released(node)
+            self.on_release(ino)
             # `asyncio.wait_for` must run inside a task from Python 3.12 on.
-            await eager.in_a_task()
+            await eager.ensure_task()
             with suppress(TimeoutError):
-                await asyncio.wait_for(passed.ended.wait(), BUSY_AFTER)
+                await asyncio.wait_for(passed.ended.wait(), BUSY_TIMEOUT)
             if not passed.ended.is_set():
                 raise _busy()
         finally:
             passed.waiting.discard(handle)
 
-    async def follow(self, node: int) -> None:
+    async def refresh(self, ino: int) -> None:
         """Update a passthrough file's backing file to the newest version that this mount knows."""
-        if (passed := self._passed.get(node)) is not None:
-            with self._files.using(node) as file:
-                if passed.mirror is None:
+        if (passed := self._passed.get(ino)) is not None:
+            with self._files.using(ino) as file:
+                if passed.updater is None:
                     raise _busy()
-                await passed.mirror.follow(file.content)
+                await passed.updater.update(file.content)
 
-    def released(self, node: int) -> None:
+    def on_release(self, ino: int) -> None:
         """End passthrough for a file if its last active handle has been released."""
-        passed = self._passed.get(node)
-        if passed is not None and self._files.handles.of.get(node, {}).keys() <= passed.waiting:
+        passed = self._passed.get(ino)
+        if passed is not None and self._files.handles.by_inode.get(ino, {}).keys() <= passed.waiting:
             # Remove the link first, because the kernel may reuse the backing ID once it is unregistered.
-            (self._folder / str(node)).unlink()
-            del self._passed[node]
-            if passed.mirror is not None:
-                passed.mirror.ended = True
-            self._let_go(node, passed.backing)
+            (self._directory / str(ino)).unlink()
+            del self._passed[ino]
+            if passed.updater is not None:
+                passed.updater.ended = True
+            self._unregister(ino, passed.backing)
             passed.ended.set()
 
-    def _let_go(self, node: int, number: int) -> None:
-        self._cache.unpin(node)
-        if number:
+    def _unregister(self, ino: int, backing_id: int) -> None:
+        self._cache.unpin(ino)
+        if backing_id:
             # The file system may already be unmounted.
             with suppress(OSError):
-                backing.unregister(self._device, number)
+                backing.unregister(self._device, backing_id)
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Poll for changes by other mounts until cancelled, because passthrough readers send no requests."""
-        said = ""
+        last_error = ""
         while True:
-            await asyncio.sleep(_LOOK_EVERY)
-            for node in list(self._passed):
+            await asyncio.sleep(_POLL_INTERVAL)
+            for ino in list(self._passed):
                 try:
-                    with self._files.using(node) as file:
+                    with self._files.using(ino) as file:
                         await file.content.refresh()
-                        await self.follow(node)
+                        await self.refresh(ino)
                 except (OSError, CurveError) as error:
-                    if node in self._passed and said != (said := str(error)):
+                    if ino in self._passed and last_error != (last_error := str(error)):
                         _log.warning(
                             "failed to refresh a passthrough file; its readers may see stale data",
-                            ino=node,
-                            reason=said,
+                            ino=ino,
+                            reason=last_error,
                         )
 
 

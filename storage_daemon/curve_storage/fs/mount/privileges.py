@@ -11,29 +11,29 @@ from typing import Final
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fuse.abi import SetAttr
 
-_ASKED: Final = int(SetAttr.KILL_SUIDGID)
+_KILL_SUIDGID: Final = int(SetAttr.KILL_SUIDGID)
 _SIZE: Final = int(SetAttr.SIZE)
 _NO_CHANGE: Final = int(SetAttr.FH | SetAttr.LOCKOWNER | SetAttr.CTIME)
 
 
-async def before_write(filesystem: Filesystem, node: int, *, keeps_setid: bool) -> None:
+async def before_write(filesystem: Filesystem, ino: int, *, keeps_setid: bool) -> None:
     """Drop capabilities, and unless `keeps_setid` also setuid and setgid, before a file's content changes."""
-    await filesystem.drop_capabilities(node)
+    await filesystem.drop_capabilities(ino)
     if not keeps_setid:
-        await filesystem.drop_privileges(node)
+        await filesystem.drop_privileges(ino)
 
 
-async def before_setattr(filesystem: Filesystem, node: int, valid: int, uid: int) -> None:
+async def before_setattr(filesystem: Filesystem, ino: int, valid: int, uid: int) -> None:
     """Drop setuid, setgid and capabilities where a SETATTR request calls for it.
 
     A request that sets nothing comes from chown(-1, -1), which anybody may call. It drops setuid and setgid only for
     root and for the owner. Raises as `Filesystem`.
     """
-    asked = valid & _ASKED
-    if asked or not valid & ~_NO_CHANGE:
-        with filesystem.using(node) as file:
+    requested = valid & _KILL_SUIDGID
+    if requested or not valid & ~_NO_CHANGE:
+        with filesystem.using(ino) as file:
             owner = (await file.content.refresh()).uid
-            if asked or uid in (0, owner):
-                await filesystem.drop_privileges(node)
+            if requested or uid in (0, owner):
+                await filesystem.drop_privileges(ino)
     if valid & _SIZE:
-        await filesystem.drop_capabilities(node)
+        await filesystem.drop_capabilities(ino)

@@ -6,13 +6,13 @@ import stat
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from curve_storage.fs.protocol.model import LONGEST_NAME, Inode, Usage
+from curve_storage.fs.protocol.model import MAX_NAME_LENGTH, Inode, QuotaUsage
 from curve_storage.fuse import abi
 from curve_storage.units import BLOCK_SIZE, KiB
 
-VALID: Final = 1
+MAX_CACHE_SECONDS: Final = 1
 """The default and maximum seconds for which the kernel caches names and attributes. Missing names are not cached."""
-_BEST_IO: Final = 128 * KiB
+_PREFERRED_IO_SIZE: Final = 128 * KiB
 _UNLIMITED_BYTES: Final = 1 << 50
 _UNLIMITED_FILES: Final = 1 << 32
 ENTRY_SIZE: Final = abi.ENTRY_OUT_HEAD.size + abi.ATTR.size
@@ -21,10 +21,10 @@ _SECOND: Final = 10**9
 
 def _attributes(inode: Inode, links: int = 0) -> bytes:
     atime, mtime, ctime = divmod(inode.atime, _SECOND), divmod(inode.mtime, _SECOND), divmod(inode.ctime, _SECOND)
-    blocks = -(-inode.used // BLOCK_SIZE) * (BLOCK_SIZE // 512)
+    blocks = -(-inode.used_bytes // BLOCK_SIZE) * (BLOCK_SIZE // 512)
     return abi.ATTR.pack(
-        inode.node, inode.size, blocks, atime[0], mtime[0], ctime[0], atime[1], mtime[1], ctime[1],
-        inode.mode, inode.links + links, inode.uid, inode.gid, inode.device, _BEST_IO, 0,
+        inode.ino, inode.size, blocks, atime[0], mtime[0], ctime[0], atime[1], mtime[1], ctime[1],
+        inode.mode, inode.links + links, inode.uid, inode.gid, inode.device, _PREFERRED_IO_SIZE, 0,
     )  # fmt: skip
 
 
@@ -36,7 +36,7 @@ def attributes(inode: Inode, timeout: float) -> bytes:
 def entry(inode: Inode, name_timeout: float, timeout: float, links: int = 0) -> bytes:
     """Encode a name and its attributes, each with its timeout in seconds. `links` is added to the link count."""
     head = abi.ENTRY_OUT_HEAD.pack(
-        inode.node, 0, int(name_timeout), int(timeout), int(name_timeout % 1 * _SECOND), int(timeout % 1 * _SECOND)
+        inode.ino, 0, int(name_timeout), int(timeout), int(name_timeout % 1 * _SECOND), int(timeout % 1 * _SECOND)
     )
     return head + _attributes(inode, links)
 
@@ -53,9 +53,9 @@ def listing(
     Each entry is a name, a position, an inode number and an inode. The inode is None for "." and "..".
     """
     out = bytearray()
-    for name, position, node, inode in entries:
+    for name, position, ino, inode in entries:
         kind = (stat.S_IFDIR if inode is None else inode.mode) >> 12
-        record = abi.DIRENT.pack(node, position, len(name), kind) + name + bytes(-len(name) % 8)
+        record = abi.DIRENT.pack(ino, position, len(name), kind) + name + bytes(-len(name) % 8)
         if len(out) + len(record) + plus * ENTRY_SIZE > limit:
             break
         if plus:
@@ -64,11 +64,11 @@ def listing(
     return bytes(out)
 
 
-def space(usage: Usage) -> bytes:
+def statfs(usage: QuotaUsage) -> bytes:
     """Encode a STATFS reply. Without a quota it shows ample free space, as the object store's is unknown."""
-    blocks = (usage.most_bytes or usage.bytes + _UNLIMITED_BYTES) // BLOCK_SIZE
+    blocks = (usage.max_bytes or usage.bytes + _UNLIMITED_BYTES) // BLOCK_SIZE
     free = max(0, blocks - -(-usage.bytes // BLOCK_SIZE))
-    files = usage.most_files or usage.files + _UNLIMITED_FILES
+    files = usage.max_files or usage.files + _UNLIMITED_FILES
     return abi.STATFS_OUT.pack(
-        blocks, free, free, files, max(0, files - usage.files), BLOCK_SIZE, LONGEST_NAME, BLOCK_SIZE, 0
+        blocks, free, free, files, max(0, files - usage.files), BLOCK_SIZE, MAX_NAME_LENGTH, BLOCK_SIZE, 0
     )

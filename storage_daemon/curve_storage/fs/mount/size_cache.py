@@ -15,71 +15,73 @@ from collections import OrderedDict
 from typing import Final
 
 from curve_storage.clock import Clock
-from curve_storage.fs.mount.replies import VALID
+from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
 from curve_storage.fs.protocol.model import Inode
 
-_BELIEVED: Final = 2 * VALID
+_TRACKING_SECONDS: Final = 2 * MAX_CACHE_SECONDS
 """Seconds after which the kernel certainly refreshes a file's attributes before opening it."""
-_MOST_THREADS: Final = 4096
-_RESTLESS: Final = 60.0
+_MAX_THREADS: Final = 4096
+_RETRY_WINDOW_SECONDS: Final = 60.0
 """Seconds within which a refused open has certainly been retried."""
 _ANY: Final = 0
 
 
-class Sizes:
+class KernelSizeCache:
     """The file sizes that the kernel has cached, and the threads whose request has failed with ESTALE."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._told: OrderedDict[int, tuple[float, int]] = OrderedDict()
+        self._sizes: OrderedDict[int, tuple[float, int]] = OrderedDict()
         """For each inode, when the kernel received its size, and that size. The oldest entry comes first."""
         self._refused: OrderedDict[int, None] = OrderedDict()
-        self._restless: dict[int, float] = {}
+        self._uncached_until: dict[int, float] = {}
         """For each inode, until when the kernel may not cache its attributes."""
 
-    def told(self, inode: Inode) -> Inode:
+    def on_sent(self, inode: Inode) -> Inode:
         """Record that the kernel receives this inode's size, and return the inode."""
         if inode.is_file:
-            self._forget_old()
-            self._told[inode.node] = self._clock.monotonic(), inode.size
-            self._told.move_to_end(inode.node)
+            self._expire()
+            self._sizes[inode.ino] = self._clock.monotonic(), inode.size
+            self._sizes.move_to_end(inode.ino)
         return inode
 
-    def written(self, node: int, end: int) -> None:
-        if (told := self._told.get(node)) is not None:
-            self._told[node] = told[0], max(told[1], end)
+    def on_write(self, ino: int, end: int) -> None:
+        if (cached := self._sizes.get(ino)) is not None:
+            self._sizes[ino] = cached[0], max(cached[1], end)
 
-    def believed(self, node: int) -> int | None:
+    def cached_size(self, ino: int) -> int | None:
         """Return the size that the kernel may have cached for a file, or None."""
-        self._forget_old()
-        return self._told[node][1] if node in self._told else None
+        self._expire()
+        return self._sizes[ino][1] if ino in self._sizes else None
 
-    def refused(self, thread: int, node: int = _ANY) -> None:
+    def on_refused(self, thread: int, ino: int = _ANY) -> None:
         """Record that a thread's request fails with ESTALE. Pass `ino` if the file is known."""
         if not thread:
             now = self._clock.monotonic()
-            self._restless = {each: end for each, end in self._restless.items() if end > now} | {node: now + _RESTLESS}
+            self._uncached_until = {each: end for each, end in self._uncached_until.items() if end > now} | {
+                ino: now + _RETRY_WINDOW_SECONDS
+            }
             return
         self._refused[thread] = None
-        if len(self._refused) > _MOST_THREADS:
+        if len(self._refused) > _MAX_THREADS:
             self._refused.popitem(last=False)
 
-    def valid(self, inode: Inode) -> int:
+    def attribute_timeout(self, inode: Inode) -> int:
         """Return the seconds for which the kernel may cache this inode's attributes."""
-        return 0 if self._restless and inode.is_file and self._is_restless(inode.node) else VALID
+        return 0 if self._uncached_until and inode.is_file and self._is_uncached(inode.ino) else MAX_CACHE_SECONDS
 
-    def _is_restless(self, node: int) -> bool:
-        return max(self._restless.get(node, 0.0), self._restless.get(_ANY, 0.0)) > self._clock.monotonic()
+    def _is_uncached(self, ino: int) -> bool:
+        return max(self._uncached_until.get(ino, 0.0), self._uncached_until.get(_ANY, 0.0)) > self._clock.monotonic()
 
-    def tries_again(self, thread: int, node: int) -> bool:
+    def consume_retry(self, thread: int, ino: int) -> bool:
         """Return whether a request may be the retry after an ESTALE, and forget that ESTALE for the thread."""
         if not thread:
-            return self._is_restless(node)
+            return self._is_uncached(ino)
         again = thread in self._refused
         self._refused.pop(thread, None)
         return again
 
-    def _forget_old(self) -> None:
-        oldest = self._clock.monotonic() - _BELIEVED
-        while self._told and next(iter(self._told.values()))[0] < oldest:
-            self._told.popitem(last=False)
+    def _expire(self) -> None:
+        oldest = self._clock.monotonic() - _TRACKING_SECONDS
+        while self._sizes and next(iter(self._sizes.values()))[0] < oldest:
+            self._sizes.popitem(last=False)

@@ -11,60 +11,60 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from curve_storage.clock import Clock
-from curve_storage.fs.mount.replies import VALID
+from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
 from curve_storage.fs.protocol.model import Inode
 
 
-class Listed:
+class NegativeXattrCache:
     """A short-lived negative cache for extended attributes."""
 
-    def __init__(self, clock: Clock, timeout: float = float(VALID)) -> None:
+    def __init__(self, clock: Clock, timeout: float = float(MAX_CACHE_SECONDS)) -> None:
         self._timeout = timeout
         self._now = clock.monotonic
         self._pages: deque[tuple[float, list[int]]] = deque()
-        self._bare: dict[int, float] = {}
+        self._without_xattrs: dict[int, float] = {}
         """For each inode without extended attributes, the time at which its listing was requested."""
         self._changing = 0
         self._changed = float("-inf")
 
-    def learn(self, inodes: Iterable[Inode], asked: float) -> None:
+    def on_listing(self, inodes: Iterable[Inode], requested_at: float) -> None:
         """Record the inodes of a listing that was requested at the monotonic time `requested_at`."""
-        while self._pages and self._pages[0][0] < asked - VALID:
-            time, nodes = self._pages.popleft()
-            for node in nodes:
-                if self._bare.get(node) == time:
-                    del self._bare[node]
-        nodes, believed = [], not self._changing and asked > self._changed
+        while self._pages and self._pages[0][0] < requested_at - MAX_CACHE_SECONDS:
+            time, inos = self._pages.popleft()
+            for ino in inos:
+                if self._without_xattrs.get(ino) == time:
+                    del self._without_xattrs[ino]
+        inos, is_current = [], not self._changing and requested_at > self._changed
         for inode in inodes:
-            self.seen(inode)
-            if believed and not inode.xattr_names:
-                self._bare[inode.node] = asked
-                nodes.append(inode.node)
-        self._pages.append((asked, nodes))
+            self.on_inode(inode)
+            if is_current and not inode.xattr_list_size:
+                self._without_xattrs[inode.ino] = requested_at
+                inos.append(inode.ino)
+        self._pages.append((requested_at, inos))
 
-    def seen(self, inode: Inode) -> None:
+    def on_inode(self, inode: Inode) -> None:
         """Invalidate the entry of an inode that has extended attributes, and distrust listings in flight.
 
         With an ACL, the group bits of the mode are the ACL's mask. If the kernel got that mode but no ACL, it would
         grant the owning group too much.
         """
-        if inode.xattr_names:
-            self.forget(inode.node)
+        if inode.xattr_list_size:
+            self.forget(inode.ino)
             self._changed = self._now()
 
-    def has_none(self, node: int) -> bool:
-        return node in self._bare and self._now() - self._bare[node] < self._timeout
+    def has_none(self, ino: int) -> bool:
+        return ino in self._without_xattrs and self._now() - self._without_xattrs[ino] < self._timeout
 
-    def forget(self, node: int) -> None:
-        self._bare.pop(node, None)
+    def forget(self, ino: int) -> None:
+        self._without_xattrs.pop(ino, None)
 
     def clear(self) -> None:
-        self._bare.clear()
+        self._without_xattrs.clear()
 
     @contextmanager
-    def changing(self, node: int) -> Iterator[None]:
+    def changing(self, ino: int) -> Iterator[None]:
         """Suspend caching while this mount sets an attribute, because a concurrent listing may not include it."""
-        self.forget(node)
+        self.forget(ino)
         self._changing += 1
         try:
             yield

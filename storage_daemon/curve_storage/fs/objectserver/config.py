@@ -50,7 +50,7 @@ class ObjectServerConfig(ConfigModel):
     log_level: str = "info"
 
     @model_validator(mode="after")
-    def _has_one_place(self) -> ObjectServerConfig:
+    def _check_backend(self) -> ObjectServerConfig:
         if (self.data is None) == (self.volume is None):
             raise ValueError("set either `data` or `volume`, but not both")
         if self.volume is not None and not self.advertise:

@@ -13,9 +13,9 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
 from curve_storage.clock import ClusterClock, SystemClock
 from curve_storage.fs.objectserver.config import ObjectServerConfig, VolumeConfig
-from curve_storage.fs.objectserver.directory_backend import Disk
-from curve_storage.fs.objectserver.failover import Holder
-from curve_storage.fs.objectserver.service import ObjectService, Place
+from curve_storage.fs.objectserver.directory_backend import DirectoryBackend
+from curve_storage.fs.objectserver.failover import FailoverBackend
+from curve_storage.fs.objectserver.service import ObjectService, StorageBackend
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.replica_server.cluster_token import ClusterToken
 from curve_storage.telemetry import logs, metrics
@@ -25,9 +25,9 @@ from curve_storage.wire.channel import split_address
 from curve_storage.wire.server import Server
 from curve_storage.wire.token import Keyring, TokenVerifier
 
-_IN_HAND: Final = 128
+_MAX_INFLIGHT_REQUESTS: Final = 128
 """The maximum number of requests in progress. Further ones get the error `overloaded`, and the client retries."""
-_IN_HAND_BYTES: Final = 128 * MiB
+_MAX_INFLIGHT_BYTES: Final = 128 * MiB
 
 log = logs.get("objectserver")
 
@@ -39,7 +39,7 @@ class ObjectServer:
         self._config = config
         self._cluster = cluster
         self._closing = AsyncExitStack()
-        self.holder: Holder | None = None
+        self.failover: FailoverBackend | None = None
         self.port = 0
         self.http_port = 0
 
@@ -54,55 +54,60 @@ class ObjectServer:
         # A server with the directory backend has no MDS connection, so this clock stays at the machine's own time.
         clock = ClusterClock(SystemClock())
         verifier = None if keyring is None else TokenVerifier(keyring, clock)
-        server = Server(verifier=verifier, tls=config.tls, max_inflight=_IN_HAND, max_inflight_bytes=_IN_HAND_BYTES)
-        place: Place
+        server = Server(
+            verifier=verifier,
+            tls=config.tls,
+            max_inflight=_MAX_INFLIGHT_REQUESTS,
+            max_inflight_bytes=_MAX_INFLIGHT_BYTES,
+        )
+        backend: StorageBackend
         if config.volume is not None:
-            place = self.holder = self._on_volume(config.volume, keyring, clock)
-            liveness, readiness = self.holder.liveness_problem, self.holder.readiness_problem
+            backend = self.failover = self._create_failover(config.volume, keyring, clock)
+            liveness, readiness = self.failover.liveness_problem, self.failover.readiness_problem
         else:
             assert config.data is not None
-            place = disk = Disk(config.data)
+            backend = disk = DirectoryBackend(config.data)
             self._closing.callback(os.close, disk.lock())
-            liveness = readiness = disk.trouble
-        service = ObjectService(place)
+            liveness = readiness = disk.health_problem
+        service = ObjectService(backend)
         service.register(server)
         self._closing.push_async_callback(service.finish)
-        if self.holder is not None:
-            service.register_peers(server, self.holder.answer)
-            self._closing.push_async_callback(self.holder.close)
-            self.holder.start()
+        if self.failover is not None:
+            service.register_peers(server, self.failover.handle_peer_request)
+            self._closing.push_async_callback(self.failover.close)
+            self.failover.start()
             text = "1 while this server is the active one for its volume"
-            metrics.gauge("curve_objectserver_active", text).set_function(lambda: place.space() is not None)
+            metrics.gauge("curve_objectserver_active", text).set_function(lambda: backend.space() is not None)
         self.port = await server.start(*split_address(config.listen))
         self._closing.push_async_callback(server.stop)
         for index, (name, text) in enumerate(
             (("total", "Total space for objects"), ("free", "Free space for objects"))
         ):
-            metrics.gauge(f"curve_objectserver_disk_{name}_bytes", text).set_function(partial(_space, place, index))
+            metrics.gauge(f"curve_objectserver_disk_{name}_bytes", text).set_function(partial(_space, backend, index))
         host, port = split_address(config.http)
         http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness)
         self.http_port = await http.start()
         self._closing.push_async_callback(http.stop)
         log.info("serving", port=self.port, data=config.volume.path if config.volume else str(config.data))
 
-    def _on_volume(self, volume: VolumeConfig, keyring: Keyring | None, clock: ClusterClock) -> Holder:
+    def _create_failover(self, volume: VolumeConfig, keyring: Keyring | None, clock: ClusterClock) -> FailoverBackend:
         cluster = self._cluster(ClientConfig(mds=volume.mds, tls=self._config.tls))
         self._closing.push_async_callback(cluster.close)
         channels = partial(cluster.channels, bytes if keyring is None else ClusterToken(keyring, clock))
         reference = pb.VolumeRef(path=volume.path, id=volume.id)
         address = self._config.advertise
-        return Holder(cluster, channels, clock, volume=reference, address=address, service=volume.service)
+        return FailoverBackend(cluster, channels, clock, volume=reference, address=address, service=volume.service)
 
     async def hand_over(self) -> None:
         """Hand the volume over to a standby. Call this before `stop`, so that clients see no outage."""
-        if self.holder is not None:
-            await self.holder.hand_over()
+        if self.failover is not None:
+            await self.failover.hand_over()
 
     async def stop(self) -> None:
         """Stop the server and release its resources. This is also safe after a failed `start`."""
         await self._closing.aclose()
 
 
-def _space(place: Place, index: int) -> float:
-    space = place.space()
+def _space(backend: StorageBackend, index: int) -> float:
+    space = backend.space()
     return math.nan if space is None else space[index]

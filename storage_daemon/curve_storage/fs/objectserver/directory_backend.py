@@ -12,10 +12,10 @@ from pathlib import Path
 from curve_storage.errors import ConfigError, InUse, NotLeader
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.objectstore.directory import DirectoryStore
-from curve_storage.objectstore.protocol import Ask
+from curve_storage.objectstore.protocol import ObjectRequest
 
 
-class Disk:
+class DirectoryBackend:
     """Implements `service.StorageBackend` on a local directory that only one server may use."""
 
     def __init__(self, data: Path) -> None:
@@ -52,12 +52,12 @@ class Disk:
         return descriptor
 
     @asynccontextmanager
-    async def folder(self, ask: Ask) -> AsyncIterator[ObjectStore]:
-        if ask.holder:
-            raise NotLeader("the request is addressed to a different object server", where=ask.holder)
-        if ask.filesystem not in self._stores:
-            self._stores[ask.filesystem] = DirectoryStore(self._data / str(ask.filesystem))
-        yield self._stores[ask.filesystem]
+    async def store_for(self, object_request: ObjectRequest) -> AsyncIterator[ObjectStore]:
+        if object_request.holder:
+            raise NotLeader("the request is addressed to a different object server", where=object_request.holder)
+        if object_request.filesystem not in self._stores:
+            self._stores[object_request.filesystem] = DirectoryStore(self._data / str(object_request.filesystem))
+        yield self._stores[object_request.filesystem]
 
     def space(self) -> tuple[int, int] | None:
         try:
@@ -66,7 +66,7 @@ class Disk:
             return None
         return usage.total, usage.free
 
-    def trouble(self) -> str | None:
+    def health_problem(self) -> str | None:
         """Return why the directory is inaccessible, or None.
 
         A full disk is healthy, since reads and deletes still work.

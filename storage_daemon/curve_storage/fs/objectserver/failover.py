@@ -28,21 +28,21 @@ from curve_storage.clock import ClusterClock
 from curve_storage.errors import Corruption, CurveError, InUse, NotFound, NotLeader, Overloaded, Unavailable
 from curve_storage.fs.objectserver.reachability import WatchedVolume, can_reach
 from curve_storage.fs.objectserver.relay import RelayStore
-from curve_storage.fs.objectserver.volume_backend.store import VolumeObjects
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.objectstore import protocol
 from curve_storage.objectstore.api import ObjectStore
-from curve_storage.objectstore.protocol import Ask
+from curve_storage.objectstore.protocol import ObjectRequest
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import logs, metrics
 from curve_storage.wire.channel import ChannelPool
 
-LINGER = 4.0
+LINGER_SECONDS = 4.0
 """Seconds that a stopping server continues to serve before it requests a handover.
 
 During this time the Service removes it from its endpoints, and other daemons that stop with it, as in a node drain,
 transfer their leadership. A takeover needs both the MDS and the chunkservers, whereas serving does not need the MDS.
 """
-RELIEF_PATIENCE = 15.0
+HANDOVER_TIMEOUT = 15.0
 """Seconds that a stopping holder keeps trying to hand the volume over."""
 PROBE_TIMEOUT = 3.0
 POLL_INTERVAL = 1.0
@@ -56,27 +56,27 @@ _UNREADY_AFTER: Final = 15.0
 """Seconds for which a standby's problem must last before it becomes unready. Elections and takeovers are shorter."""
 _FENCE_TIMEOUT: Final = 30.0
 """Timeout in seconds for attaching. It exceeds the MDS's own timeout, because each attempt starts a new epoch."""
-_LAST_WORDS: Final = 2.0
+_NOTIFY_TIMEOUT: Final = 2.0
 """Timeout in seconds for best-effort messages: releasing the volume, and notifying a superseded holder."""
 
 log = logs.get("objectserver")
 
 
 @dataclass(frozen=True)
-class _Tenure:
+class _ActiveTerm:
     """The open volume and object store of one period in which this server is the holder."""
 
     volume: BlockVolume
-    objects: VolumeObjects
+    objects: VolumeObjectStore
     watched: WatchedVolume
 
     @property
-    def over(self) -> bool:
+    def is_over(self) -> bool:
         """Whether the term has ended, because this server was fenced or its store failed."""
         return self.volume.fenced or self.objects.broken is not None
 
 
-class Holder:
+class FailoverBackend:
     """Implements `service.StorageBackend` on a shared volume, acting as its holder or as a standby.
 
     Args:
@@ -104,11 +104,11 @@ class Holder:
         self._clock = clock
         self._volume = volume
         self._service = service
-        self._tenure: _Tenure | None = None
-        self._search: asyncio.Task[_Tenure] | None = None
+        self._term: _ActiveTerm | None = None
+        self._takeover_task: asyncio.Task[_ActiveTerm] | None = None
         self._taking = False
         self._leaving = False
-        self._closings = TaskSet()
+        self._background_tasks = TaskSet()
         self._monitors: list[asyncio.Task[None]] = []
         self._mds_failing_since: float | None = None
         self._holder_stalled_since: float | None = None
@@ -138,7 +138,7 @@ class Holder:
 
     def readiness_problem(self) -> str | None:
         """Return why this server can neither serve requests nor direct them to the holder, or None."""
-        if self._present() is not None:
+        if self._current_term() is not None:
             return f"volume {self._volume.path} is unreachable from this server" if self._unreachable else None
         if self._damage is not None:
             return str(self._damage)
@@ -154,66 +154,71 @@ class Holder:
         return since is not None and self._cluster.clock.monotonic() - since >= _UNREADY_AFTER
 
     @property
-    def holds(self) -> bool:
+    def is_active(self) -> bool:
         """Whether this server is the holder or is taking the volume over, as far as it knows."""
-        return self._taking or self._present() is not None
+        return self._taking or self._current_term() is not None
 
     def space(self) -> tuple[int, int] | None:
-        tenure = self._tenure
-        return None if tenure is None or tenure.over else tenure.objects.space()
+        term = self._term
+        return None if term is None or term.is_over else term.objects.space()
 
     @asynccontextmanager
-    async def folder(self, ask: Ask) -> AsyncIterator[ObjectStore]:
+    async def store_for(self, object_request: ObjectRequest) -> AsyncIterator[ObjectStore]:
         """Yield the object store for one request: this server's own, or a relay to the holder.
 
         Raises:
             NotLeader: This server cannot serve the request. The error names the holder if it is known.
         """
         # The intended server's address may have been reused, even by a server of another store.
-        if ask.holder not in ("", self.name):
-            raise NotLeader("the request is addressed to a different object server", where=ask.holder)
-        if ask.doubt and not ask.holder and self._unreachable and self._mds_failing_since is not None:
+        if object_request.holder not in ("", self.name):
+            raise NotLeader("the request is addressed to a different object server", where=object_request.holder)
+        if (
+            object_request.suspect_holder
+            and not object_request.holder
+            and self._unreachable
+            and self._mds_failing_since is not None
+        ):
             raise NotLeader("this object server reaches neither its volume nor the MDS", where=self.name)
-        found = await self._route(ask)
+        found = await self._route(object_request)
         if isinstance(found, str):
             self._relayed.inc()
             try:
-                yield RelayStore(found, ask.filesystem, self._relays)
+                yield RelayStore(found, object_request.filesystem, self._relays)
             except Unavailable:
                 self._working_holder = ""
                 raise
             return
-        tenure = found
+        term = found
         try:
-            yield tenure.objects.folder(ask.filesystem)
+            yield term.objects.store_for(object_request.filesystem)
         except CurveError as error:
-            if self._present() is not tenure:
+            if self._current_term() is not term:
                 raise NotLeader(f"this server has lost the volume: {error.what}", where=self._volume.path) from error
             raise
 
-    async def _route(self, ask: Ask) -> _Tenure | str:
+    async def _route(self, object_request: ObjectRequest) -> _ActiveTerm | str:
         """Return this server's active term, or the name of the holder to which the request must be forwarded."""
-        relay = ask.relay and not ask.holder
-        if relay and self._working_holder and not ask.doubt and self._present() is None:
+        relay = object_request.relay and not object_request.holder
+        if relay and self._working_holder and not object_request.suspect_holder and self._current_term() is None:
             return self._working_holder
         try:
-            return await self._find(doubt=ask.doubt or relay)
+            return await self._ensure_active(doubt=object_request.suspect_holder or relay)
         except NotLeader as error:
             if relay and error.leader:
                 return error.leader
             raise
 
-    async def answer(self, kind: int, name: str) -> bytes:
+    async def handle_peer_request(self, kind: int, name: str) -> bytes:
         """Handle PROBE, RELIEVE or SUPERSEDED from another server (see `objectstore.protocol`).
 
         Returns the encoded offsets that this server cannot reach, and raises NotLeader to refuse.
         """
         if kind == protocol.RELIEVE and name != self.name:
-            await self._find(relieve=name)
-        elif kind == protocol.RELIEVE or name != self.name or not (self.holds or self._damage):
+            await self._ensure_active(relieve=name)
+        elif kind == protocol.RELIEVE or name != self.name or not (self.is_active or self._damage):
             raise NotLeader("this object server is not the holder that the request expects", where=self.name)
         elif kind == protocol.SUPERSEDED:
-            self._end()
+            self._end_term()
         return protocol.encode(self._unreachable)
 
     async def _poll_mds(self) -> None:
@@ -229,7 +234,7 @@ class Holder:
         reply = await self._cluster.mds.namespace.GetVolume(pb.GetVolumeRequest(volume=self._volume), timeout=timeout)
         self._mds_failing_since = None
         if reply.now_ms:
-            self._clock.hear(reply.now_ms / 1000)
+            self._clock.update(reply.now_ms / 1000)
         if reply.volume.attached_node != self.name:
             self._damage = None
         return reply.volume
@@ -237,20 +242,20 @@ class Holder:
     async def _check_holder(self) -> None:
         """Run one monitoring step: a holder tests its stalled I/O, and a standby replaces a holder that is cut off."""
         other = self._attachment.attached_node
-        if (tenure := self._present()) is not None:
+        if (term := self._current_term()) is not None:
             self._working_holder, self._holder_stalled_since = "", None
-            stalled = tenure.watched.stalled_offsets()
-            if stalled and await can_reach(self._cluster, tenure.volume.volume_id, stalled):
+            stalled = term.watched.stalled_offsets()
+            if stalled and await can_reach(self._cluster, term.volume.volume_id, stalled):
                 stalled = []
-            if self._tenure is tenure:
-                self._unreachable = sorted(set(stalled).intersection(tenure.watched.stalled_offsets()))
-                if self._unreachable and self._attachment.epoch > tenure.volume.epoch:
+            if self._term is term:
+                self._unreachable = sorted(set(stalled).intersection(term.watched.stalled_offsets()))
+                if self._unreachable and self._attachment.epoch > term.volume.epoch:
                     # This server has been fenced, but cannot learn that from the chunkservers because it does not reach
                     # them.
-                    self._end()
+                    self._end_term()
         elif self._damage is not None and self._cluster.clock.monotonic() >= self._reopen_at:
             with suppress(NotLeader):
-                await self._find()
+                await self._ensure_active()
         elif other != self.name and protocol.address_of(other) and not self._leaving:
             unreachable = await self._probe(other)
             self._working_holder = "" if unreachable is None else other
@@ -258,13 +263,13 @@ class Holder:
                 self._holder_stalled_since = None
             elif self._holder_stalled_since is None:
                 self._holder_stalled_since = self._cluster.clock.monotonic()
-            if unreachable and await self._can_do_better(other, self._attachment.id, unreachable):
+            if unreachable and await self._should_replace_holder(other, self._attachment.id, unreachable):
                 with suppress(NotLeader):
-                    await self._find(relieve=other)
+                    await self._ensure_active(relieve=other)
         else:
             self._working_holder, self._holder_stalled_since = "", None
 
-    async def _can_do_better(self, holder: str, volume_id: int, unreachable: list[int]) -> bool:
+    async def _should_replace_holder(self, holder: str, volume_id: int, unreachable: list[int]) -> bool:
         """Return whether this standby reaches the offsets that the holder still cannot reach."""
         if not await can_reach(self._cluster, volume_id, [0, *unreachable]):
             return False
@@ -288,46 +293,48 @@ class Holder:
     async def hand_over(self) -> None:
         """Ask a standby to take the volume, and return when one has taken it or the attempt has timed out."""
         self._leaving = True
-        await asyncio.sleep(LINGER)
+        await asyncio.sleep(LINGER_SECONDS)
         with suppress(TimeoutError):
-            async with asyncio.timeout(RELIEF_PATIENCE):
-                while self.holds and not await self._says_yes(self._service, protocol.RELIEVE, self.name, _MDS_TIMEOUT):
+            async with asyncio.timeout(HANDOVER_TIMEOUT):
+                while self.is_active and not await self._call_peer(
+                    self._service, protocol.RELIEVE, self.name, _MDS_TIMEOUT
+                ):
                     await asyncio.sleep(0.2)
 
     async def close(self) -> None:
         """Stop monitoring and release the volume. Requests in progress fail."""
-        self._leaving, held = True, self.holds
+        self._leaving, held = True, self.is_active
         for task in self._monitors:
             task.cancel()
         await asyncio.gather(*self._monitors, return_exceptions=True)
-        if self._search is not None:
-            self._search.cancel()
-            await asyncio.wait([self._search])
-        self._end()
-        await self._closings.join()
+        if self._takeover_task is not None:
+            self._takeover_task.cancel()
+            await asyncio.wait([self._takeover_task])
+        self._end_term()
+        await self._background_tasks.join()
         await self._peers.close()
         await self._relays.close()
         # Releasing the volume spares the next holder from having to detect that this one is gone.
         if held:
             with suppress(CurveError):
-                await self._release(self.name, _LAST_WORDS)
+                await self._release(self.name, _NOTIFY_TIMEOUT)
 
-    def _present(self) -> _Tenure | None:
+    def _current_term(self) -> _ActiveTerm | None:
         """Return the current term if this server is the holder, ending the term first if it is over."""
-        if self._tenure is not None and self._tenure.over:
-            log.info("volume_lost", volume=self._volume.path, reason=str(self._tenure.objects.broken or "fenced"))
-            self._end()
-        return self._tenure
+        if self._term is not None and self._term.is_over:
+            log.info("volume_lost", volume=self._volume.path, reason=str(self._term.objects.broken or "fenced"))
+            self._end_term()
+        return self._term
 
-    def _end(self) -> None:
-        tenure, self._tenure, self._unreachable = self._tenure, None, []
-        if tenure is not None:
-            self._in_background(_close(tenure.volume, tenure.objects))
+    def _end_term(self) -> None:
+        term, self._term, self._unreachable = self._term, None, []
+        if term is not None:
+            self._in_background(_close(term.volume, term.objects))
 
     def _in_background(self, work: Coroutine[Any, Any, object]) -> None:
-        self._closings.spawn(work)
+        self._background_tasks.spawn(work)
 
-    async def _find(self, *, doubt: bool = False, relieve: str = "") -> _Tenure:
+    async def _ensure_active(self, *, doubt: bool = False, relieve: str = "") -> _ActiveTerm:
         """Return the active term, taking the volume over if appropriate. Concurrent callers share one attempt.
 
         Args:
@@ -337,21 +344,21 @@ class Holder:
         Raises:
             NotLeader: Another server holds the volume, or this one failed to take it.
         """
-        if (tenure := self._present()) is not None:
-            return tenure
-        if self._search is None or self._search.done():
-            self._search = asyncio.get_running_loop().create_task(self._look(doubt, relieve))
-        search = self._search
+        if (term := self._current_term()) is not None:
+            return term
+        if self._takeover_task is None or self._takeover_task.done():
+            self._takeover_task = asyncio.get_running_loop().create_task(self._try_takeover(doubt, relieve))
+        search = self._takeover_task
         await asyncio.wait([search])
         if search.cancelled():
             raise NotLeader("this object server is stopping", where=self.name)
         return search.result()
 
-    async def _look(self, doubt: bool, relieve: str) -> _Tenure:
+    async def _try_takeover(self, doubt: bool, relieve: str) -> _ActiveTerm:
         """Look up the holder at the MDS, and take the volume unless a working holder exists."""
         try:
             if self._mds_failing_since is not None and self._working_holder and not relieve:
-                raise _Elsewhere(self._working_holder)
+                raise _HeldByOther(self._working_holder)
             timeout = _MDS_TIMEOUT if self._mds_failing_since is None else _MDS_RETRY_TIMEOUT
             other = (await self._get_volume(timeout)).attached_node
             if other not in ("", self.name, relieve):
@@ -359,18 +366,20 @@ class Holder:
                 if not address:
                     raise InUse(f"the volume is attached to node {other}", todo="Detach it there")
                 if not doubt or await self._probe(other) is not None:
-                    raise _Elsewhere(other)
+                    raise _HeldByOther(other)
             if self._leaving:
                 raise InUse("this object server is stopping")
             if self._damage is not None and self._cluster.clock.monotonic() < self._reopen_at:
                 raise self._damage.with_traceback(None)
-            tenure = await self._take(other)
+            term = await self._take_volume(other)
             # Notify the previous holder. If it is cut off from the volume, its clients would otherwise wait for their
             # timeout.
             if other not in ("", self.name):
-                self._in_background(self._says_yes(protocol.address_of(other), protocol.SUPERSEDED, other, _LAST_WORDS))
-            return tenure
-        except _Elsewhere as found:
+                self._in_background(
+                    self._call_peer(protocol.address_of(other), protocol.SUPERSEDED, other, _NOTIFY_TIMEOUT)
+                )
+            return term
+        except _HeldByOther as found:
             raise NotLeader("another object server has the volume", leader=str(found), where=self.name) from None
         # This includes NotFound and NoSpace, which a client would wrongly attribute to its own object.
         except CurveError as error:
@@ -378,7 +387,7 @@ class Holder:
             what = f"volume {self._volume.path} cannot be taken: {error.what}"
             raise NotLeader(what, where=error.where, todo=error.todo) from error
 
-    async def _take(self, other: str) -> _Tenure:
+    async def _take_volume(self, other: str) -> _ActiveTerm:
         """Attach the volume to this server and open the store.
 
         The attach is not forced, so only one of two competing servers succeeds. The volume is released first even if
@@ -394,7 +403,7 @@ class Holder:
             volume = await BlockVolume.open(self._cluster, volume_id=given.volume.id, epoch=given.epoch)
             watched = WatchedVolume(volume, self._clock)
             objects = await self._open(watched, volume.volume_id, given.epoch)
-            self._tenure = tenure = _Tenure(volume, objects, watched)
+            self._term = term = _ActiveTerm(volume, objects, watched)
             self._damage = None
         except BaseException as error:
             if isinstance(error, Corruption):
@@ -407,9 +416,9 @@ class Holder:
         seconds = round(self._cluster.clock.monotonic() - began, 3)
         self._takeovers.inc()
         log.info("volume_taken", volume=self._volume.path, epoch=given.epoch, taken_from=other, seconds=seconds)
-        return tenure
+        return term
 
-    async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int) -> VolumeObjects:
+    async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int) -> VolumeObjectStore:
         """Open the store. Meanwhile, replies to probes report the offsets that this server cannot reach."""
 
         async def test() -> None:
@@ -419,7 +428,7 @@ class Holder:
                 opening.cancel()
 
         loop = asyncio.get_running_loop()
-        opening = loop.create_task(VolumeObjects.open(watched, self._volume.path, epoch=epoch))
+        opening = loop.create_task(VolumeObjectStore.open(watched, self._volume.path, epoch=epoch))
         testing = loop.create_task(_repeat(test))
         try:
             await asyncio.wait([opening])
@@ -435,7 +444,7 @@ class Holder:
         request = pb.ReleaseVolumeRequest(volume=self._volume, node=holder)
         await self._cluster.mds.namespace.ReleaseVolume(request, timeout=timeout)
 
-    async def _says_yes(self, address: str, kind: int, name: str, timeout: float) -> bool:
+    async def _call_peer(self, address: str, kind: int, name: str, timeout: float) -> bool:
         """Send a peer request and return whether it was accepted.
 
         Each call uses a new connection, so that the Service can route a retry to a different server.
@@ -456,7 +465,7 @@ async def _repeat(step: Callable[[], Awaitable[None]]) -> None:
         await asyncio.sleep(POLL_INTERVAL)
 
 
-class _Elsewhere(Exception):
+class _HeldByOther(Exception):
     """Carries the name of the server that holds the volume.
 
     It is not a CurveError, so that it cannot be confused with a NotLeader error from the MDS, which names an MDS
@@ -464,7 +473,7 @@ class _Elsewhere(Exception):
     """
 
 
-async def _close(volume: BlockVolume, objects: VolumeObjects | None) -> None:
+async def _close(volume: BlockVolume, objects: VolumeObjectStore | None) -> None:
     if objects is not None:
         await objects.close()
     await volume.close(grace=0.0)

@@ -14,13 +14,13 @@ from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.objectstore.protocol import address_of
 from curve_storage.proto import mds_pb2 as pb
 
-_NODE: Final = "store-maintenance-"
+_NODE_PREFIX: Final = "store-maintenance-"
 """The prefix of the node name under which a maintenance command attaches the volume."""
 _FENCE_TIMEOUT: Final = 30.0
 
 
 @asynccontextmanager
-async def exclusive(cluster: Cluster, path: str) -> AsyncIterator[BlockVolume]:
+async def open_exclusively(cluster: Cluster, path: str) -> AsyncIterator[BlockVolume]:
     """Fence the holder and open the volume. Object servers and their clients wait until the context exits.
 
     Raises:
@@ -35,9 +35,9 @@ async def exclusive(cluster: Cluster, path: str) -> AsyncIterator[BlockVolume]:
             where=path,
             todo="Look up the store's volume with `curve volume list`",
         )
-    if known.attached_node and not address_of(known.attached_node) and not known.attached_node.startswith(_NODE):
+    if known.attached_node and not address_of(known.attached_node) and not known.attached_node.startswith(_NODE_PREFIX):
         raise InUse(f"the volume is attached to node {known.attached_node}", where=path, todo="Detach it there")
-    reference, node = pb.VolumeRef(id=known.id), _NODE + secrets.token_hex(4)
+    reference, node = pb.VolumeRef(id=known.id), _NODE_PREFIX + secrets.token_hex(4)
     try:
         request = pb.AttachVolumeRequest(volume=reference, node=node, force=True)
         attached = await namespace.AttachVolume(request, timeout=_FENCE_TIMEOUT)

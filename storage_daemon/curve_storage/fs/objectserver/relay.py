@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from curve_storage.errors import DeadlineExceeded
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.objectserver_client import TIMEOUT, RemoteStore
+from curve_storage.objectstore.objectserver_client import TIMEOUT, ObjectServerClient
 from curve_storage.wire.channel import ChannelPool
 
 
-class RelayStore(RemoteStore):
+class RelayStore(ObjectServerClient):
     """A client for one file system's objects that sends every request to one particular holder.
 
     `channels` present the cluster's token, so the standby must already have checked the client's permissions.
@@ -22,10 +22,15 @@ class RelayStore(RemoteStore):
         super().__init__(protocol.address_of(holder), filesystem, channels, lambda: asyncio.sleep(0))
         self._holder = holder
 
-    async def _attempt(self, kind: int, ask: protocol.Ask, payload: bytes | memoryview, least: float) -> memoryview:
-        channel, meta = self._channels.channel(self._address), protocol.encode(replace(ask, holder=self._holder))
+    async def _attempt(
+        self, kind: int, object_request: protocol.ObjectRequest, payload: bytes | memoryview, min_timeout: float
+    ) -> memoryview:
+        channel, meta = (
+            self._channels.channel(self._address),
+            protocol.encode(replace(object_request, holder=self._holder)),
+        )
         try:
-            return (await channel.call(kind, meta, payload, timeout=max(TIMEOUT, least))).payload
+            return (await channel.call(kind, meta, payload, timeout=max(TIMEOUT, min_timeout))).payload
         except DeadlineExceeded:
             await self._channels.drop(self._address, channel)
             raise

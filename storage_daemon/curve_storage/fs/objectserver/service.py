@@ -32,37 +32,37 @@ from curve_storage.errors import (
 )
 from curve_storage.fs.protocol.requests import SCOPE
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.api import MARK, RELEASED, ObjectStore, release_marker
-from curve_storage.objectstore.protocol import Ask
+from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, release_marker
+from curve_storage.objectstore.protocol import ObjectRequest
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire.server import STRUCTURE_ERRORS, Request, Server, ServerConnection
 from curve_storage.wire.token import CLUSTER_SCOPE
 
 _NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
-_OWED_TO_ALL: Final = 128 * MiB
+_MAX_PENDING_REPLY_BYTES: Final = 128 * MiB
 """The limit in bytes on replies that are being read or not yet sent. Reads beyond it get the error `overloaded`."""
-_OWED_TO_ONE: Final = 64 * MiB
+_MAX_PENDING_REPLY_BYTES_PER_CONNECTION: Final = 64 * MiB
 """The same limit for a single connection."""
-_ALWAYS_GRANTED: Final = 8 * MiB
+_GUARANTEED_REPLY_BYTES: Final = 8 * MiB
 """The reply bytes that every connection may have pending, so that slow readers cannot starve other clients."""
-_PUTS: Final = 96
-_PUT_BYTES: Final = 112 * MiB
+_MAX_CONCURRENT_PUTS: Final = 96
+_MAX_PUT_BYTES: Final = 112 * MiB
 """The limit on the bytes of puts in progress.
 
 The put limits are below the server's overall limits, so that reads and deletes continue while puts are blocked, for
 example by a full pool.
 """
 
-Work = Callable[[Request, Ask, ObjectStore], Awaitable[bytes | None]]
+Handler = Callable[[Request, ObjectRequest, ObjectStore], Awaitable[bytes | None]]
 
 log = logs.get("objectserver")
 
 
-class Place(Protocol):
+class StorageBackend(Protocol):
     """The storage in which a server keeps its objects: a directory or a volume."""
 
-    def folder(self, ask: Ask) -> AbstractAsyncContextManager[ObjectStore]:
+    def store_for(self, object_request: ObjectRequest) -> AbstractAsyncContextManager[ObjectStore]:
         """Return a context that yields the object store of the request's file system, for one request."""
         ...
 
@@ -74,16 +74,16 @@ class Place(Protocol):
 class ObjectService:
     """Handles the object requests of a wire `Server`, which limits the total number of requests in progress."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, backend: StorageBackend) -> None:
+        self._backend = backend
         self._tasks = TaskSet()
-        self._putting: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
+        self._put_locks: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
         self._puts = self._put_bytes = 0
         self._reading: dict[ServerConnection, int] = {}
         """The bytes being read for each connection. It avoids weak references, which crash with compiled classes."""
 
     def register(self, server: Server) -> None:
-        routes: dict[int, Work] = {
+        routes: dict[int, Handler] = {
             protocol.PUT: self._put, protocol.GET: self._get, protocol.DELETE: _delete, protocol.LIST: _list,
             protocol.PREPARE: _prepare, protocol.CLEAR: _clear,
         }  # fmt: skip
@@ -91,11 +91,11 @@ class ObjectService:
             server.handle(kind, partial(self._begin, work), scope=SCOPE)
         server.handle(protocol.PING, _ping, scope=SCOPE)
 
-    def register_peers(self, server: Server, answer: Callable[[int, str], Coroutine[Any, Any, bytes]]) -> None:
+    def register_peers(self, server: Server, handler: Callable[[int, str], Coroutine[Any, Any, bytes]]) -> None:
         """Route requests from other object servers to `handler`, which gets the request type and a holder's name."""
 
         def begin(request: Request) -> None:
-            self._start(request, answer(request.type, bytes(request.meta).decode(errors="replace")))
+            self._start(request, handler(request.type, bytes(request.meta).decode(errors="replace")))
 
         for kind in (protocol.PROBE, protocol.RELIEVE, protocol.SUPERSEDED):
             server.handle(kind, begin, scope=CLUSTER_SCOPE)
@@ -104,39 +104,41 @@ class ObjectService:
         """Wait for the requests in progress."""
         await self._tasks.join()
 
-    def _begin(self, work: Work, request: Request) -> None:
-        ask = protocol.decode_ask(request.meta)
+    def _begin(self, work: Handler, request: Request) -> None:
+        object_request = protocol.decode_request(request.meta)
         if request.identity is not None:
-            request.identity.check(SCOPE, ask.filesystem, write=request.type not in (protocol.GET, protocol.LIST))
-        self._start(request, self._in_folder(work, request, ask))
+            request.identity.check(
+                SCOPE, object_request.filesystem, write=request.type not in (protocol.GET, protocol.LIST)
+            )
+        self._start(request, self._run_in_store(work, request, object_request))
 
-    async def _in_folder(self, work: Work, request: Request, ask: Ask) -> bytes | None:
-        async with self._place.folder(ask) as store:
+    async def _run_in_store(self, work: Handler, request: Request, object_request: ObjectRequest) -> bytes | None:
+        async with self._backend.store_for(object_request) as store:
             if session := _session(request):
                 await _refuse_released(store, session)
-            return await work(request, ask, store)
+            return await work(request, object_request, store)
 
     def _start(self, request: Request, work: Awaitable[bytes | None]) -> None:
-        self._tasks.spawn(_answer(request, work))
+        self._tasks.spawn(_reply(request, work))
 
-    async def _put(self, request: Request, ask: Ask, store: ObjectStore) -> None:
-        if ask.name.endswith(RELEASED):
-            _administrators_only(request)
-        if ask.name == MARK:
-            _administrators_only(request)
+    async def _put(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> None:
+        if object_request.name.endswith(RELEASED_SUFFIX):
+            _require_administrator(request)
+        if object_request.name == MARKER_NAME:
+            _require_administrator(request)
         else:
-            _check_name(ask.name)
-            if (session := _session(request)) and not ask.name.startswith(f"{session:016x}/"):
-                raise PermissionDenied("the object name belongs to another mount's session", where=ask.name)
-            await _check_mark(store)
-        if crc32c(request.payload) != ask.checksum:
+            _check_name(object_request.name)
+            if (session := _session(request)) and not object_request.name.startswith(f"{session:016x}/"):
+                raise PermissionDenied("the object name belongs to another mount's session", where=object_request.name)
+            await _check_marker(store)
+        if crc32c(request.payload) != object_request.checksum:
             raise Unavailable(
                 "an object was corrupted in transit: its checksum does not match",
-                where=ask.name,
+                where=object_request.name,
                 todo="Check the network",
             )
         size = len(request.payload)
-        if self._puts >= _PUTS or self._put_bytes + size > _PUT_BYTES:
+        if self._puts >= _MAX_CONCURRENT_PUTS or self._put_bytes + size > _MAX_PUT_BYTES:
             raise Overloaded(
                 f"the object server is overloaded: {self._puts} objects are waiting to be written",
                 todo="If this persists, check `curve status`",
@@ -145,36 +147,37 @@ class ObjectService:
         try:
             # Serialize puts of the same name. A failed put removes its file, which a concurrent retry may already have
             # acknowledged.
-            async with self._putting.setdefault((ask.filesystem, ask.name), asyncio.Lock()):
-                await store.put(ask.name, request.payload)
+            async with self._put_locks.setdefault((object_request.filesystem, object_request.name), asyncio.Lock()):
+                await store.put(object_request.name, request.payload)
         finally:
             self._puts, self._put_bytes = self._puts - 1, self._put_bytes - size
 
-    async def _get(self, request: Request, ask: Ask, store: ObjectStore) -> bytes:
-        if ask.name != MARK:
-            _check_name(ask.name)
+    async def _get(self, request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:
+        if object_request.name != MARKER_NAME:
+            _check_name(object_request.name)
         connection, reading = request.connection, self._reading
         for idle in [each for each, size in reading.items() if not size and not each.unsent]:
             del reading[idle]
-        owed = reading.setdefault(connection, 0) + connection.unsent + ask.length
-        if owed > _ALWAYS_GRANTED and (
-            owed > _OWED_TO_ONE or ask.length + sum(n + each.unsent for each, n in reading.items()) > _OWED_TO_ALL
+        pending_bytes = reading.setdefault(connection, 0) + connection.unsent + object_request.length
+        if pending_bytes > _GUARANTEED_REPLY_BYTES and (
+            pending_bytes > _MAX_PENDING_REPLY_BYTES_PER_CONNECTION
+            or object_request.length + sum(n + each.unsent for each, n in reading.items()) > _MAX_PENDING_REPLY_BYTES
         ):
             raise Overloaded(
                 "the object server is overloaded: earlier replies have not been read yet", todo="Retry in a moment"
             )
-        reading[connection] += ask.length
+        reading[connection] += object_request.length
         try:
-            return await store.get(ask.name, ask.offset, ask.length)
+            return await store.get(object_request.name, object_request.offset, object_request.length)
         except (NotFound, Unavailable):
-            await _check_mark(store)
+            await _check_marker(store)
             raise
         finally:
             # A zero-length read does not keep its entry alive, so the entry may have been removed meanwhile.
-            reading[connection] = reading.get(connection, 0) - ask.length
+            reading[connection] = reading.get(connection, 0) - object_request.length
 
 
-async def _answer(request: Request, work: Awaitable[bytes | None]) -> None:
+async def _reply(request: Request, work: Awaitable[bytes | None]) -> None:
     try:
         result = await work
     except CurveError as error:
@@ -194,29 +197,29 @@ def _ping(request: Request) -> None:
     request.flush()
 
 
-async def _delete(request: Request, ask: Ask, store: ObjectStore) -> None:
+async def _delete(request: Request, object_request: ObjectRequest, store: ObjectStore) -> None:
     names = protocol.decode_names(request.payload)
     for name in names:
         _check_name(name)
-        if name.endswith(RELEASED):
-            _administrators_only(request)
-    await _check_mark(store)
+        if name.endswith(RELEASED_SUFFIX):
+            _require_administrator(request)
+    await _check_marker(store)
     await store.delete(names)
 
 
-async def _list(request: Request, ask: Ask, store: ObjectStore) -> bytes:
-    _administrators_only(request)
-    await _check_mark(store)
-    return protocol.encode(await store.listing(ask.name))
+async def _list(request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:
+    _require_administrator(request)
+    await _check_marker(store)
+    return protocol.encode(await store.listing(object_request.name))
 
 
-async def _prepare(request: Request, ask: Ask, store: ObjectStore) -> None:
-    _administrators_only(request)
+async def _prepare(request: Request, object_request: ObjectRequest, store: ObjectStore) -> None:
+    _require_administrator(request)
     await store.prepare()
 
 
-async def _clear(request: Request, ask: Ask, store: ObjectStore) -> None:
-    _administrators_only(request)
+async def _clear(request: Request, object_request: ObjectRequest, store: ObjectStore) -> None:
+    _require_administrator(request)
     await store.clear()
 
 
@@ -225,7 +228,7 @@ def _session(request: Request) -> int:
     return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
 
 
-def _administrators_only(request: Request) -> None:
+def _require_administrator(request: Request) -> None:
     if _session(request):
         raise PermissionDenied("this operation needs an administrator's token, not a mount's", todo="Use `curve fs`")
 
@@ -244,7 +247,7 @@ async def _refuse_released(store: ObjectStore, session: int) -> None:
         failure = error.what
     else:
         raise PermissionDenied("the mount was released", where=where, todo="Mount the file system again")
-    await _check_mark(store)
+    await _check_marker(store)
     raise Unavailable(f"cannot check whether the mount was released: {failure}", where=where)
 
 
@@ -253,10 +256,10 @@ def _check_name(name: str) -> None:
         raise InvalidArgument(f"{name[:200]!r} is not a valid object name", todo="Upgrade the client")
 
 
-async def _check_mark(store: ObjectStore) -> None:
+async def _check_marker(store: ObjectStore) -> None:
     """Raise Unavailable if the file system's marker object is missing or unreadable."""
     try:
-        await store.get(MARK, 0, 0)
+        await store.get(MARKER_NAME, 0, 0)
     except (NotFound, Unavailable) as error:
         raise Unavailable(
             f"the object server does not find this file system in {store.where}",

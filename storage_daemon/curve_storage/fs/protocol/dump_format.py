@@ -20,11 +20,11 @@ from curve_storage.units import MiB
 
 MAGIC: Final = b"CURVEFS"
 VERSION: Final = 1
-_HEAD: Final = Struct("<7sIQ")
+_HEADER: Final = Struct("<7sIQ")
 _LENGTH: Final = Struct("<I")
 _END: Final = b"\xff"
-_CHECKSUM: Final = 8
-_LONGEST: Final = 64 * MiB
+_CHECKSUM_SIZE: Final = 8
+_MAX_FIELD_SIZE: Final = 64 * MiB
 """The largest key or value, in bytes. A larger length indicates corruption."""
 
 Pair = tuple[bytes, bytes]
@@ -35,15 +35,15 @@ def encode(pairs: Iterable[Pair]) -> bytes:
     return b"".join(_LENGTH.pack(len(part)) + part for pair in pairs for part in pair)
 
 
-class Writer:
+class DumpWriter:
     """An incremental dump encoder. Concatenate the results of `begin`, `pairs` and `end`, in that order."""
 
     def __init__(self) -> None:
-        self._digest = hashlib.blake2b(digest_size=_CHECKSUM)
+        self._digest = hashlib.blake2b(digest_size=_CHECKSUM_SIZE)
 
     def begin(self, count: int) -> bytes:
         """Return the header of a dump that will contain `count` pairs."""
-        return self.encoded(_HEAD.pack(MAGIC, VERSION, count))
+        return self.encoded(_HEADER.pack(MAGIC, VERSION, count))
 
     def pairs(self, pairs: Iterable[Pair]) -> bytes:
         return self.encoded(encode(pairs))
@@ -58,14 +58,14 @@ class Writer:
         return data
 
 
-class Reader:
+class DumpReader:
     """An incremental dump decoder. Do not trust the pairs until `finish` has verified the checksum."""
 
     def __init__(self, where: str) -> None:
         self._where = where
-        self._digest = hashlib.blake2b(digest_size=_CHECKSUM)
-        self._rest = b""
-        self._left: int | None = None
+        self._digest = hashlib.blake2b(digest_size=_CHECKSUM_SIZE)
+        self._buffer = b""
+        self._remaining_pairs: int | None = None
 
     def feed(self, data: bytes) -> list[Pair]:
         """Consume the next bytes of the dump and return the pairs that are now complete.
@@ -74,32 +74,32 @@ class Reader:
             Corruption: The data is not a valid dump.
             NewerVersion: The dump has a newer format version.
         """
-        data, at = self._rest + data, 0
-        if self._left is None and len(data) >= _HEAD.size:
-            self._left, at = self._head(data), _HEAD.size
+        data, at = self._buffer + data, 0
+        if self._remaining_pairs is None and len(data) >= _HEADER.size:
+            self._remaining_pairs, at = self._parse_header(data), _HEADER.size
         found: list[Pair] = []
-        while self._left and (key := self._part(data, at)) is not None:
-            value = self._part(data, at + _LENGTH.size + len(key))
+        while self._remaining_pairs and (key := self._parse_field(data, at)) is not None:
+            value = self._parse_field(data, at + _LENGTH.size + len(key))
             if value is None:
                 break
             found.append((key, value))
             at += 2 * _LENGTH.size + len(key) + len(value)
-            self._left -= 1
+            self._remaining_pairs -= 1
         self._digest.update(memoryview(data)[:at])
-        self._rest = data[at:]
+        self._buffer = data[at:]
         return found
 
     def finish(self) -> None:
         """Raise Corruption unless the dump is complete and its checksum matches."""
         digest = self._digest.copy()
         digest.update(_END)
-        if self._left != 0 or self._rest != _END + digest.digest():
-            raise self._damaged("the data is truncated, or its checksum does not match")
+        if self._remaining_pairs != 0 or self._buffer != _END + digest.digest():
+            raise self._corruption("the data is truncated, or its checksum does not match")
 
-    def _head(self, data: bytes) -> int:
-        magic, version, count = _HEAD.unpack_from(data)
+    def _parse_header(self, data: bytes) -> int:
+        magic, version, count = _HEADER.unpack_from(data)
         if magic != MAGIC or version == 0:
-            raise self._damaged("the header is invalid")
+            raise self._corruption("the header is invalid")
         if version > VERSION:
             raise NewerVersion(
                 f"cannot read a CURVEFS dump of format version {version}",
@@ -108,14 +108,14 @@ class Reader:
             )
         return int(count)
 
-    def _part(self, data: bytes, at: int) -> bytes | None:
+    def _parse_field(self, data: bytes, at: int) -> bytes | None:
         start = at + _LENGTH.size
         if start > len(data):
             return None
         (length,) = _LENGTH.unpack_from(data, at)
-        if length > _LONGEST:
-            raise self._damaged(f"a key or value has an implausible length of {length} bytes")
+        if length > _MAX_FIELD_SIZE:
+            raise self._corruption(f"a key or value has an implausible length of {length} bytes")
         return data[start : start + length] if start + length <= len(data) else None
 
-    def _damaged(self, why: str) -> Corruption:
+    def _corruption(self, why: str) -> Corruption:
         return Corruption(f"corrupt CURVEFS dump: {why}", where=self._where, todo="Create the dump again")

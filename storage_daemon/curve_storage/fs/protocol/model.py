@@ -14,31 +14,31 @@ from msgspec import Meta
 
 from curve_storage.units import KiB, MiB
 
-ROOT: Final = 1
-NODE_BITS: Final = 44
+ROOT_INO: Final = 1
+INO_BITS: Final = 44
 """An inode number is the partition number shifted left by this many bits, plus a counter. It is never reused."""
-LARGEST: Final = (1 << 63) - 1
+MAX_INT64: Final = (1 << 63) - 1
 """The upper limit for a file's size and for every other number in a request."""
-CHUNK: Final = 64 * MiB
+CHUNK_SIZE: Final = 64 * MiB
 """Files are divided into chunks of this many bytes. A slice never crosses a chunk boundary."""
-BLOCK: Final = 4 * MiB
+OBJECT_SIZE: Final = 4 * MiB
 """The data of a slice is split into objects of this many bytes, which are called blocks."""
-PIECE: Final = 64 * KiB
+PIECE_SIZE: Final = 64 * KiB
 """The number of bytes that one checksum covers."""
-INLINE: Final = 16 * KiB
+INLINE_LIMIT: Final = 16 * KiB
 """Data that ends at or before this file offset is stored in the metadata instead of in the object store."""
-CARRIED: Final = 256 * KiB
+MAX_JOURNALED_DATA: Final = 256 * KiB
 """The most bytes of object data that one command may contain. See `fs.client.write_behind.small_files`."""
-LONGEST_NAME: Final = 255
-LONGEST_TARGET: Final = 4095
+MAX_NAME_LENGTH: Final = 255
+MAX_SYMLINK_LENGTH: Final = 4095
 """The longest target of a symbolic link, in bytes."""
-LARGEST_XATTR: Final = 64 * KiB
+MAX_XATTR_SIZE: Final = 64 * KiB
 """The size limit, in bytes, of one extended attribute's value and of the list of an inode's attribute names."""
 MAX_XATTR_BYTES: Final = 128 * KiB
 """The limit of `Inode.xattr_bytes`."""
 XATTR_OVERHEAD: Final = 32
 """Bytes that each extended attribute is charged in addition to its name and value."""
-MOST_LINKS: Final = 65000
+MAX_LINKS: Final = 65000
 FIRST_POSITION: Final = 1 << 62
 """The listing position of a directory's first entry.
 
@@ -46,9 +46,9 @@ Later entries get lower positions, while listings proceed upwards. A listing the
 created after it started, and always terminates.
 """
 
-Number = Annotated[int, Meta(ge=0, le=LARGEST)]
-Word = Annotated[int, Meta(ge=0, lt=1 << 32)]
-Time = Annotated[int, Meta(ge=-LARGEST, le=LARGEST)]
+Number = Annotated[int, Meta(ge=0, le=MAX_INT64)]
+Uint32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
+Time = Annotated[int, Meta(ge=-MAX_INT64, le=MAX_INT64)]
 DELETED_BYTES_ALLOWANCE: Final = 16 << 30
 """Bytes of deleted files, in addition to its quota, that a quota directory may have waiting for garbage collection."""
 DELETED_FILES_ALLOWANCE: Final = 4_000_000
@@ -58,7 +58,7 @@ DELETED_FILES_ALLOWANCE: Final = 4_000_000
 class Inode(msgspec.Struct, array_like=True):
     """The attributes of a file, directory, symbolic link or special file."""
 
-    node: int
+    ino: int
     mode: int
     uid: int
     gid: int
@@ -72,29 +72,29 @@ class Inode(msgspec.Struct, array_like=True):
     """Incremented whenever any field changes, so that the newer of two copies can be identified."""
     version: int = 0
     """Incremented whenever the file's content changes."""
-    cuts: int = 0
+    truncations: int = 0
     """Incremented when slices are removed without being overwritten, as by truncation or hole punching."""
-    records: int = 0
+    last_slice_seq: int = 0
     """The number of slices ever added, which is also the sequence number of the newest one."""
-    stored: int = 0
+    stored_bytes: int = 0
     """The total bytes of data in the file's slices, including overwritten parts."""
     parent: int = 0
     """The inode number of the parent. Only set for directories."""
     entries: int = 0
     """The number of entries in a directory."""
-    position: int = FIRST_POSITION
+    next_position: int = FIRST_POSITION
     """The listing position that the directory's next entry will get."""
-    xattr_names: int = 0
+    xattr_list_size: int = 0
     """The size in bytes of the list of extended attribute names, as listxattr(2) returns it."""
-    held: int = 0
+    last_open_time: int = 0
     """For an unlinked inode, the time on the partition's clock at which it was last known to be open."""
     target: bytes = b""
     """The target of a symbolic link."""
-    tree: int = 0
+    quota_dir: int = 0
     """The inode number of the quota directory in which the inode was created and which it never leaves, or 0."""
     lease: int = 0
     """The ID of the last lease that covered the inode (see `fs.metadata.ops.leases`). Replies show only a live one."""
-    origin: int = 0
+    version_lease: int = 0
     """The lease under which `version` was assigned, or 0.
 
     If a journal is lost, its version numbers are assigned again, so only both fields together identify a file's
@@ -125,14 +125,14 @@ class Inode(msgspec.Struct, array_like=True):
         return self.mode & ~stat.S_ISUID & ~(stat.S_ISGID if self.mode & stat.S_IXGRP else 0)
 
     @property
-    def used(self) -> int:
+    def used_bytes(self) -> int:
         """The bytes of data that count for `du` and for quotas. Holes do not count."""
-        return min(self.stored, self.size)
+        return min(self.stored_bytes, self.size)
 
     @property
     def charged_bytes(self) -> int:
         """The bytes that the inode takes from a quota: its data and its extended attributes."""
-        return self.used + self.xattr_bytes
+        return self.used_bytes + self.xattr_bytes
 
     @property
     def charged_files(self) -> int:
@@ -140,14 +140,14 @@ class Inode(msgspec.Struct, array_like=True):
         return 1 if self.is_directory else max(1, self.links)
 
 
-class Entry(msgspec.Struct, array_like=True):
+class DirEntry(msgspec.Struct, array_like=True):
     """A directory entry: the inode that a name refers to, and the entry's position in listings."""
 
-    node: int
+    ino: int
     position: int
 
 
-class Objects(msgspec.Struct, array_like=True, frozen=True):
+class SliceObjects(msgspec.Struct, array_like=True, frozen=True):
     """Identifies the objects that store the data of one slice. No other slice shares them.
 
     Attributes:
@@ -159,26 +159,26 @@ class Objects(msgspec.Struct, array_like=True, frozen=True):
     session: Number
     number: Number
     checksums: bytes = b""
-    compaction: Word = 0
+    compaction: Uint32 = 0
 
-    def name(self, node: int, block: int) -> str:
+    def name(self, ino: int, block: int) -> str:
         """Return the object name of one block, relative to the file system's prefix."""
-        return f"{self.session:016x}/{node}_{self.number}_{block}_{self.compaction}"
+        return f"{self.session:016x}/{ino}_{self.number}_{block}_{self.compaction}"
 
-    def names(self, node: int, length: int) -> list[str]:
+    def names(self, ino: int, length: int) -> list[str]:
         """Return the object names of all blocks of a slice that is `length` bytes long."""
-        return [self.name(node, block) for block in range(-(-length // BLOCK))]
+        return [self.name(ino, block) for block in range(-(-length // OBJECT_SIZE))]
 
 
-class Record(msgspec.Struct, array_like=True, frozen=True):
+class Slice(msgspec.Struct, array_like=True, frozen=True):
     """A written byte range of a file, within one chunk. Where slices overlap, the newest one wins.
 
     The data is in `objects` or inline in `data`. A slice with neither is a hole and reads as zeros.
     """
 
     offset: Number
-    length: Annotated[int, Meta(gt=0, le=CHUNK)]
-    objects: Objects | None = None
+    length: Annotated[int, Meta(gt=0, le=CHUNK_SIZE)]
+    objects: SliceObjects | None = None
     data: bytes = b""
 
     @property
@@ -190,7 +190,7 @@ class Record(msgspec.Struct, array_like=True, frozen=True):
         return self.objects is None and not self.data
 
 
-class Lock(msgspec.Struct, array_like=True, frozen=True):
+class FileLock(msgspec.Struct, array_like=True, frozen=True):
     """An advisory lock on the bytes from `start` to `last`, inclusive.
 
     Attributes:
@@ -204,11 +204,11 @@ class Lock(msgspec.Struct, array_like=True, frozen=True):
     start: Number
     last: Number
     exclusive: bool
-    whole: bool = False
-    pid: Word = 0
+    is_flock: bool = False
+    pid: Uint32 = 0
 
 
-class Usage(msgspec.Struct, array_like=True):
+class QuotaUsage(msgspec.Struct, array_like=True):
     """The usage and limits of a quota. A limit of 0 means unlimited.
 
     A file counts while it has a name or is known to be open.
@@ -216,25 +216,25 @@ class Usage(msgspec.Struct, array_like=True):
 
     bytes: int = 0
     files: int = 0
-    most_bytes: int = 0
-    most_files: int = 0
+    max_bytes: int = 0
+    max_files: int = 0
 
 
-class Tree(msgspec.Struct, array_like=True):
+class QuotaDirectory(msgspec.Struct, array_like=True):
     """A directory directly below the root that has its own quota. The directory itself counts as one file."""
 
-    node: int
+    ino: int
     name: bytes
-    usage: Usage
+    usage: QuotaUsage
     extra_locks: int = 0
     """The locks on its files beyond `locks.FREE_LOCKS` for each file."""
-    deleted: Usage = msgspec.field(default_factory=Usage)
+    deleted: QuotaUsage = msgspec.field(default_factory=QuotaUsage)
     """The closed, unlinked inodes that wait for garbage collection. They do not count towards `usage`."""
 
     @property
     def has_too_much_deleted(self) -> bool:
         """Whether deleted inodes exceed the quota by more than the allowance. The directory then cannot grow."""
         quota, deleted = self.usage, self.deleted
-        if quota.most_bytes and deleted.bytes > quota.most_bytes + DELETED_BYTES_ALLOWANCE:
+        if quota.max_bytes and deleted.bytes > quota.max_bytes + DELETED_BYTES_ALLOWANCE:
             return True
-        return bool(quota.most_files) and deleted.files > quota.most_files + DELETED_FILES_ALLOWANCE
+        return bool(quota.max_files) and deleted.files > quota.max_files + DELETED_FILES_ALLOWANCE

@@ -16,7 +16,17 @@ from typing import Annotated, Any, Final, Generic, NamedTuple, TypeVar, get_args
 import msgspec
 from msgspec import Meta
 
-from curve_storage.fs.protocol.model import Entry, Inode, Lock, Number, Record, Time, Tree, Usage, Word
+from curve_storage.fs.protocol.model import (
+    DirEntry,
+    FileLock,
+    Inode,
+    Number,
+    QuotaDirectory,
+    QuotaUsage,
+    Slice,
+    Time,
+    Uint32,
+)
 from curve_storage.units import MiB
 from curve_storage.wire import frame
 
@@ -24,26 +34,26 @@ META_OP: Final = 64
 META_READ: Final = 65
 SCOPE: Final = "filesystem"
 """The scope of the access tokens that authorize these requests."""
-MOST_RECORDS: Final = 128
+MAX_SLICES_PER_COMMAND: Final = 128
 """The maximum number of slices in one command."""
-PAGE: Final = 1000
+MAX_PAGE_ITEMS: Final = 1000
 """The maximum number of items in one request or reply."""
 SESSION_TTL: Final = 30.0
 """Seconds without a command after which other mounts may take over a session's locks."""
-LATE_LIMIT: Final = 3600.0
+DEFAULT_LATE_WRITE_LIMIT: Final = 3600.0
 """The default for the seconds without contact after which a mount's unsynced writes are no longer applied."""
 LEASE_TTL: Final = 15.0
 """Seconds without renewal after which a lease expires."""
-MOST_CHANGES: Final = 512
+MAX_UNSENT_ENTRIES: Final = 512
 """The maximum number of unsent journal entries. They are applied by one command, which blocks all others."""
-NUMBERS: Final = 4096
+INO_RANGE_SIZE: Final = 4096
 """How many inode numbers are granted to a mount at a time."""
 
 frame.declare(META_OP, payload=MiB)
 frame.declare(META_READ, payload=4 * MiB)
 
 
-class Head(NamedTuple):
+class RequestHeader(NamedTuple):
     """Routing and deduplication fields of a request. See `fs.metadata.sessions`.
 
     Attributes:
@@ -64,22 +74,22 @@ class Head(NamedTuple):
     generation: int = 0
     number: int = 0
     low: int = 0
-    unique: int = 0
+    request_id: int = 0
     settled: bool = False
 
     def pack(self) -> bytes:
-        return HEAD.pack(*self)
+        return REQUEST_HEADER.pack(*self)
 
 
-HEAD: Final = Struct("<QIIQIQQQ?")
+REQUEST_HEADER: Final = Struct("<QIIQIQQQ?")
 
-Nodes = Annotated[list[Number], Meta(max_length=PAGE)]
+InoList = Annotated[list[Number], Meta(max_length=MAX_PAGE_ITEMS)]
 
 
 # ---- Replies
 
 
-class Grant(msgspec.Struct, array_like=True):
+class LeaseGrant(msgspec.Struct, array_like=True):
     """The allowances that come with a lease.
 
     Attributes:
@@ -91,10 +101,10 @@ class Grant(msgspec.Struct, array_like=True):
     lease: int
     bytes: int = 0
     files: int = 0
-    numbers: int = 0
+    first_ino: int = 0
 
 
-class Leased(msgspec.Struct, array_like=True):
+class LeaseConflict(msgspec.Struct, array_like=True):
     """Describes the lease that blocked a request. Nothing was changed; retry when the lease has ended.
 
     `ino` is the leased inode, or 0 if the request needs the lease's share of a quota. If `lease` is 0, quota
@@ -103,10 +113,10 @@ class Leased(msgspec.Struct, array_like=True):
 
     lease: int
     session: int
-    node: int
+    ino: int
 
 
-class Listed(msgspec.Struct, array_like=True):
+class ListedEntry(msgspec.Struct, array_like=True):
     """One entry of a directory listing, with its inode."""
 
     name: bytes
@@ -114,15 +124,15 @@ class Listed(msgspec.Struct, array_like=True):
     inode: Inode
 
 
-class Garbage(msgspec.Struct, array_like=True):
+class GarbageSlice(msgspec.Struct, array_like=True):
     """A removed slice whose objects are due for deletion, with the metadata key that records it."""
 
     key: bytes
-    node: int
-    record: Record
+    ino: int
+    file_slice: Slice
 
 
-class Backlog(msgspec.Struct, frozen=True):
+class DeletionBacklog(msgspec.Struct, frozen=True):
     """The garbage that the object store has refused to delete. The age is the time since the earliest refusal."""
 
     objects: int = 0
@@ -142,7 +152,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
     """
 
     errno: int = 0
-    leased: Leased | None = None
+    leased: LeaseConflict | None = None
 
 
 class InodeReply(Reply):
@@ -160,7 +170,7 @@ class UnlinkReply(Reply):
 class UsageReply(Reply):
     """The usage and limits of a file system or a quota directory."""
 
-    usage: Usage | None = None
+    usage: QuotaUsage | None = None
 
 
 class RenewReply(Reply):
@@ -180,7 +190,7 @@ class AcquireReply(InodeReply):
     """A leased inode with its extended attributes. `grant` is None if the inode cannot be leased."""
 
     xattrs: dict[bytes, bytes] = {}
-    grant: Grant | None = None
+    grant: LeaseGrant | None = None
 
 
 class ReplayReply(Reply):
@@ -194,13 +204,13 @@ class ReplayReply(Reply):
 
     applied: int = 0
     journal_open: bool = False
-    grant: Grant | None = None
+    grant: LeaseGrant | None = None
 
 
 class ListReply(InodeReply):
     """A directory's inode and one page of its entries."""
 
-    entries: list[Listed] = []
+    entries: list[ListedEntry] = []
 
 
 class XattrReply(Reply):
@@ -212,7 +222,7 @@ class XattrReply(Reply):
 class SlicesReply(InodeReply):
     """A file's inode and one page of a chunk's slices, each with its sequence number."""
 
-    records: list[tuple[int, Record]] = []
+    slices: list[tuple[int, Slice]] = []
     has_more: bool = False
 
 
@@ -225,13 +235,13 @@ class NextChunkReply(Reply):
 class LockReply(Reply):
     """A conflicting lock, or None."""
 
-    lock: Lock | None = None
+    lock: FileLock | None = None
 
 
 class ListLocksReply(Reply):
     """The locks that live sessions hold on a file."""
 
-    locks: list[Lock] = []
+    locks: list[FileLock] = []
 
 
 class GcWorkReply(Reply):
@@ -244,26 +254,26 @@ class GcWorkReply(Reply):
     """
 
     unlinked: list[int] = []
-    garbage: list[Garbage] = []
+    garbage: list[GarbageSlice] = []
     inodes_due: bool = False
 
 
 class DeletionBacklogReply(Reply):
     """A summary of the garbage that could not be deleted."""
 
-    backlog: Backlog = Backlog()
+    backlog: DeletionBacklog = DeletionBacklog()
 
 
 class QuotaDirectoryReply(Reply):
     """One quota directory."""
 
-    tree: Tree | None = None
+    quota_dir: QuotaDirectory | None = None
 
 
 class ListQuotaDirectoriesReply(Reply):
     """One page of quota directories. An empty page marks the end."""
 
-    trees: list[Tree] = []
+    quota_dirs: list[QuotaDirectory] = []
 
 
 class ExportReply(Reply):
@@ -275,7 +285,7 @@ class ExportReply(Reply):
 class EntryReply(Reply):
     """A directory entry, or None if the name does not exist."""
 
-    entry: Entry | None = None
+    entry: DirEntry | None = None
 
 
 class EntriesReply(Reply):
@@ -318,7 +328,7 @@ class BaseQuery(Request[ReplyT]):
 # ---- Administrator commands
 
 
-class Format(BaseCommand[UsageReply], tag=1):
+class FormatPartition(BaseCommand[UsageReply], tag=1):
     """Create the partition and its root directory.
 
     Attributes:
@@ -326,42 +336,42 @@ class Format(BaseCommand[UsageReply], tag=1):
     """
 
     time: Time
-    keep: Word
+    retention: Uint32
 
 
-class Drop(BaseCommand[Reply], tag=2):
+class DropPartition(BaseCommand[Reply], tag=2):
     """Delete the partition permanently."""
 
 
 class SetQuota(BaseCommand[UsageReply], tag=3):
     """Set the limits of the named quota directory, or of the whole file system. None leaves a limit unchanged."""
 
-    most_bytes: Number | None
-    most_files: Number | None
-    tree: bytes | None = None
+    max_bytes: Number | None
+    max_files: Number | None
+    quota_dir: bytes | None = None
 
 
-class MakeTree(BaseCommand[UsageReply], tag=18):
+class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
     """Create a quota directory, unless it exists. Fails with EEXIST if something else has that name."""
 
     name: bytes
-    mode: Word
+    mode: Uint32
     time: Time
-    most_bytes: Number
-    most_files: Number
+    max_bytes: Number
+    max_files: Number
 
 
-class DeleteTree(BaseCommand[Reply], tag=19):
+class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
     """Remove a quota directory's name and quota. Garbage collection deletes its contents later.
 
     The directory is identified by its inode number, so that a delayed duplicate cannot delete a newer one of that name.
     """
 
-    node: Number
+    ino: Number
     time: Time
 
 
-class Evict(BaseCommand[Reply], tag=34):
+class EvictSession(BaseCommand[Reply], tag=34):
     """End a mount's session as `Leave` does, on behalf of an administrator."""
 
     session: Number
@@ -370,16 +380,16 @@ class Evict(BaseCommand[Reply], tag=34):
 class OpenUnlinked(BaseCommand[Reply], tag=36):
     """Report that the mount has this unlinked file open, so that it counts towards the quotas."""
 
-    node: Number
+    ino: Number
 
 
 class CloseUnlinked(BaseCommand[Reply], tag=35):
     """Report that the mount has closed this unlinked file, which frees its quota. See `Inode.open_unlinked`."""
 
-    node: Number
+    ino: Number
 
 
-class Load(BaseCommand[Reply], tag=20):
+class ImportPage(BaseCommand[Reply], tag=20):
     """Import one page of a dump into a new partition. Used instead of `FormatPartition`.
 
     Fails with EEXIST if the partition already exists or belongs to another import.
@@ -396,7 +406,7 @@ class Load(BaseCommand[Reply], tag=20):
 # ---- Mount commands
 
 
-class Renew(BaseCommand[RenewReply], tag=4):
+class RenewSession(BaseCommand[RenewReply], tag=4):
     """Renew the mount's session. The reply says whether the mount is overdue.
 
     Attributes:
@@ -405,16 +415,16 @@ class Renew(BaseCommand[RenewReply], tag=4):
         resume: Declares that an overdue mount has set its staged writes aside and may write again.
     """
 
-    held: Nodes = []
+    open_inos: InoList = []
     limit: Number = 0
     resume: bool = False
 
 
-class Leave(BaseCommand[Reply], tag=5):
+class EndSession(BaseCommand[Reply], tag=5):
     """End the mount's session, which releases its locks, leases and quota reservations."""
 
 
-class Make(BaseCommand[InodeReply], tag=6):
+class CreateInode(BaseCommand[InodeReply], tag=6):
     """Create an inode of any type.
 
     Attributes:
@@ -426,21 +436,21 @@ class Make(BaseCommand[InodeReply], tag=6):
 
     parent: Number
     name: bytes | None
-    mode: Word
-    umask: Word
-    uid: Word
-    gid: Word
+    mode: Uint32
+    umask: Uint32
+    uid: Uint32
+    gid: Uint32
     time: Time
-    device: Word = 0
+    device: Uint32 = 0
     target: bytes = b""
     or_open: bool = False
-    node: Number = 0
+    ino: Number = 0
 
 
 class Link(BaseCommand[InodeReply], tag=7):
     """Create a hard link, as link(2) does."""
 
-    node: Number
+    ino: Number
     parent: Number
     name: bytes
     time: Time
@@ -474,11 +484,11 @@ class SetAttributes(BaseCommand[InodeReply], tag=10):
     setuid and setgid as described in `Inode.mode_without_setid`.
     """
 
-    node: Number
+    ino: Number
     time: Time
-    mode: Word | None = None
-    uid: Word | None = None
-    gid: Word | None = None
+    mode: Uint32 | None = None
+    uid: Uint32 | None = None
+    gid: Uint32 | None = None
     size: Number | None = None
     atime: Time | None = None
     mtime: Time | None = None
@@ -491,11 +501,11 @@ class SetXattr(BaseCommand[InodeReply], tag=11):
     `flags` are those of setxattr(2). `drop_setgid` is set when a user outside the file's group sets an ACL.
     """
 
-    node: Number
+    ino: Number
     name: bytes
     value: bytes | None
     time: Time
-    flags: Word = 0
+    flags: Uint32 = 0
     drop_setgid: bool = False
 
 
@@ -505,8 +515,8 @@ class Write(BaseCommand[InodeReply], tag=12):
     `time` is the time of the last write. If `reserved` is set, the command uses the mount's quota reservation.
     """
 
-    node: Number
-    records: Annotated[list[Record], Meta(max_length=MOST_RECORDS)]
+    ino: Number
+    slices: Annotated[list[Slice], Meta(max_length=MAX_SLICES_PER_COMMAND)]
     time: Time
     reserved: bool = False
 
@@ -520,10 +530,10 @@ class LateWrite(BaseCommand[InodeReply], tag=25):
 
     write: Write
     version: Number
-    origin: Number
-    mode: Word
-    uid: Word
-    gid: Word
+    version_lease: Number
+    mode: Uint32
+    uid: Uint32
+    gid: Uint32
 
 
 class Append(BaseCommand[InodeReply], tag=13):
@@ -533,15 +543,15 @@ class Append(BaseCommand[InodeReply], tag=13):
     reply then contains the inode with the current size.
     """
 
-    node: Number
-    records: Annotated[list[Record], Meta(min_length=1, max_length=2)]
+    ino: Number
+    slices: Annotated[list[Slice], Meta(min_length=1, max_length=2)]
     time: Time
 
 
 class Allocate(BaseCommand[InodeReply], tag=14):
     """Perform fallocate(2), without reserving space. Repeat the command while it returns EINPROGRESS."""
 
-    node: Number
+    ino: Number
     offset: Number
     length: Number
     clear: bool
@@ -552,20 +562,20 @@ class Allocate(BaseCommand[InodeReply], tag=14):
 class SetLock(BaseCommand[InodeReply], tag=15):
     """Acquire a lock, or unlock its range if `release` is set. Fails with EAGAIN if another owner holds it."""
 
-    node: Number
-    lock: Lock
+    ino: Number
+    lock: FileLock
     release: bool = False
 
 
 class CloseLocks(BaseCommand[Reply], tag=16):
     """Release all locks of these owners on a file. `last` means that the mount no longer has the file open."""
 
-    node: Number
+    ino: Number
     owners: list[int]
     last: bool
 
 
-class Sweep(BaseCommand[Reply], tag=17):
+class CollectGarbage(BaseCommand[Reply], tag=17):
     """Run one step of garbage collection. Administrators may send this command too.
 
     Attributes:
@@ -573,11 +583,11 @@ class Sweep(BaseCommand[Reply], tag=17):
         postponed: The keys of garbage slices whose objects the object store refused to delete.
     """
 
-    deleted: Annotated[list[bytes], Meta(max_length=PAGE)] = []
-    postponed: Annotated[list[bytes], Meta(max_length=PAGE)] = []
+    deleted: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
+    postponed: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
 
 
-class Reserve(BaseCommand[ReserveReply], tag=26):
+class ReserveQuota(BaseCommand[ReserveReply], tag=26):
     """Replace the mount's quota reservation in a quota directory. See `fs.metadata.ops.reservations`.
 
     Attributes:
@@ -586,7 +596,7 @@ class Reserve(BaseCommand[ReserveReply], tag=26):
         wanted: The bytes that the mount needs in addition.
     """
 
-    tree: Number
+    quota_dir: Number
     staged: Number
     wanted: Number
 
@@ -594,36 +604,36 @@ class Reserve(BaseCommand[ReserveReply], tag=26):
 class RecallReservations(BaseCommand[Reply], tag=27):
     """Ask all mounts to release their reservations in a quota directory, or with 0 in the whole file system."""
 
-    tree: Number
+    quota_dir: Number
 
 
 class SetWriteError(BaseCommand[InodeReply], tag=28):
     """Set `Inode.write_error` after writes were dropped, or clear it with 0 after fsync has reported it."""
 
-    node: Number
-    errno: Word
+    ino: Number
+    errno: Uint32
 
 
 # ---- Lease commands
 
 
-class Acquire(BaseCommand[AcquireReply], tag=40):
+class AcquireLease(BaseCommand[AcquireReply], tag=40):
     """Add an inode to the mount's lease for its quota directory. `need_inos` also requests new inode numbers."""
 
-    node: Number
-    numbers: bool = False
+    ino: Number
+    need_inos: bool = False
 
 
-class Yield(BaseCommand[Reply], tag=41):
+class ReleaseInode(BaseCommand[Reply], tag=41):
     """Remove an inode from the lease. This request occurs only in journals."""
 
-    node: Number
+    ino: Number
 
 
-Journaled = Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Allocate | Yield
+JournaledCommand = CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write | Allocate | ReleaseInode
 
 
-class Replay(BaseCommand[ReplayReply], tag=42):
+class ReplayJournal(BaseCommand[ReplayReply], tag=42):
     """Apply the journal entries of a lease, starting at index `first`, and renew the lease.
 
     `last` releases the lease afterwards. `need_inos` requests a new range of inode numbers.
@@ -631,18 +641,18 @@ class Replay(BaseCommand[ReplayReply], tag=42):
 
     lease: Number
     first: Number
-    changes: Annotated[list[Journaled], Meta(max_length=MOST_CHANGES)]
+    changes: Annotated[list[JournaledCommand], Meta(max_length=MAX_UNSENT_ENTRIES)]
     last: bool = False
-    numbers: bool = False
+    need_inos: bool = False
 
 
-class Disown(BaseCommand[Reply], tag=43):
+class InvalidateInodes(BaseCommand[Reply], tag=43):
     """Advance the version counters of inodes whose journaled changes were rejected, to invalidate cached copies."""
 
-    nodes: Nodes
+    inos: InoList
 
 
-class GiveBack(BaseCommand[Reply], tag=44):
+class ReleaseLeases(BaseCommand[Reply], tag=44):
     """Release all leases of the mount."""
 
 
@@ -659,28 +669,28 @@ class Lookup(BaseQuery[InodeReply], tag=64):
 class GetInode(BaseQuery[InodeReply], tag=65):
     """Return an inode by its number."""
 
-    node: Number
+    ino: Number
 
 
-class List(BaseQuery[ListReply], tag=66):
+class ListDirectory(BaseQuery[ListReply], tag=66):
     """Return up to `limit` directory entries whose position is greater than `after`, with their inodes."""
 
-    node: Number
+    ino: Number
     after: Number
-    limit: Annotated[int, Meta(gt=0, le=PAGE)]
+    limit: Annotated[int, Meta(gt=0, le=MAX_PAGE_ITEMS)]
 
 
 class GetXattr(BaseQuery[XattrReply], tag=67):
     """Return an extended attribute's value or, if `name` is None, all names, each terminated by a zero byte."""
 
-    node: Number
+    ino: Number
     name: bytes | None
 
 
-class GetRecords(BaseQuery[SlicesReply], tag=68):
+class GetSlices(BaseQuery[SlicesReply], tag=68):
     """Return one page of a chunk's slices with sequence numbers greater than `after`, oldest first."""
 
-    node: Number
+    ino: Number
     chunk: Number
     after: Number = 0
 
@@ -688,52 +698,52 @@ class GetRecords(BaseQuery[SlicesReply], tag=68):
 class NextChunk(BaseQuery[NextChunkReply], tag=69):
     """Return the first chunk at or after `chunk` that has slices. Fails with ENXIO if there is none."""
 
-    node: Number
+    ino: Number
     chunk: Number
 
 
 class GetLock(BaseQuery[LockReply], tag=70):
     """Return a lock that conflicts with the given one, if there is any."""
 
-    node: Number
-    lock: Lock
+    ino: Number
+    lock: FileLock
 
 
 class ListLocks(BaseQuery[ListLocksReply], tag=80):
     """Return all locks that are held on a file."""
 
-    node: Number
+    ino: Number
 
 
 class GetUsage(BaseQuery[UsageReply], tag=71):
     """Return the usage of the file system or, if `ino` is set, the usage and effective limits for that inode."""
 
-    node: Number = 0
+    ino: Number = 0
 
 
-class GetChores(BaseQuery[GcWorkReply], tag=72):
+class GetGcWork(BaseQuery[GcWorkReply], tag=72):
     """Return the pending garbage collection work, and which of the files in `open_inos` are unlinked."""
 
-    held: Nodes = []
+    open_inos: InoList = []
 
 
 class GetDeletionBacklog(BaseQuery[DeletionBacklogReply], tag=76):
     """Return the amount and age of the garbage that the object store has refused to delete."""
 
 
-class GetTree(BaseQuery[QuotaDirectoryReply], tag=73):
+class GetQuotaDirectory(BaseQuery[QuotaDirectoryReply], tag=73):
     """Return a quota directory by its name."""
 
     name: bytes
 
 
-class ListTrees(BaseQuery[ListQuotaDirectoriesReply], tag=74):
+class ListQuotaDirectories(BaseQuery[ListQuotaDirectoriesReply], tag=74):
     """Return one page of the quota directories whose inode number is greater than `after`."""
 
     after: Number = 0
 
 
-class Export(BaseQuery[ExportReply], tag=75):
+class ExportPage(BaseQuery[ExportReply], tag=75):
     """Return the next page of a point-in-time view of the partition's keys. For administrators only.
 
     The first request with a new `view` ID creates the view. Keys are returned without their partition prefix, starting
@@ -759,28 +769,30 @@ class GetEntries(BaseQuery[EntriesReply], tag=93):
     after: bytes = b""
 
 
-class Recall(BaseQuery[RecallReply], tag=91):
+class RecallLease(BaseQuery[RecallReply], tag=91):
     """Ask the holder of a lease to release it because `ino` is needed. The reply says whether it is still held."""
 
     lease: Number
-    node: Number
+    ino: Number
 
 
-class Watch(BaseQuery[WatchReply], tag=92):
+class WatchLease(BaseQuery[WatchReply], tag=92):
     """Wait briefly for a recall of a lease. The holder sends this long poll repeatedly."""
 
     lease: Number
 
 
-Administration = Format | Drop | SetQuota | MakeTree | DeleteTree | Load | Evict
+AdminCommand = (
+    FormatPartition | DropPartition | SetQuota | CreateQuotaDirectory | DeleteQuotaDirectory | ImportPage | EvictSession
+)
 Command = (
-    Administration | Renew | Leave | Make | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
-    | Allocate | SetLock | CloseLocks | Sweep | Acquire | Replay | Disown | GiveBack | LateWrite
-    | Reserve | RecallReservations | SetWriteError | OpenUnlinked | CloseUnlinked
+    AdminCommand | RenewSession | EndSession | CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
+    | Allocate | SetLock | CloseLocks | CollectGarbage | AcquireLease | ReplayJournal | InvalidateInodes | ReleaseLeases | LateWrite
+    | ReserveQuota | RecallReservations | SetWriteError | OpenUnlinked | CloseUnlinked
 )  # fmt: skip
 Query = (
-    Lookup | GetInode | List | GetXattr | GetRecords | NextChunk | GetLock | GetUsage | GetChores | GetTree | ListTrees
-    | Export | GetEntry | GetEntries | Recall | Watch | ListLocks | GetDeletionBacklog
+    Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork | GetQuotaDirectory | ListQuotaDirectories
+    | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease | ListLocks | GetDeletionBacklog
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode
@@ -788,7 +800,7 @@ decode_command: Final = msgspec.msgpack.Decoder(Command).decode
 decode_query: Final = msgspec.msgpack.Decoder(Query).decode
 
 _REPLY_TYPES: Final[dict[type, Any]] = {
-    request: get_args(request.__orig_bases__[0])[0] for request in (*get_args(Command), *get_args(Query), Yield)
+    request: get_args(request.__orig_bases__[0])[0] for request in (*get_args(Command), *get_args(Query), ReleaseInode)
 }
 _REPLY_DECODERS: Final = {request: msgspec.msgpack.Decoder(reply) for request, reply in _REPLY_TYPES.items()}
 

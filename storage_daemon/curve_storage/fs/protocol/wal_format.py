@@ -20,8 +20,8 @@ from curve_storage.units import MiB
 
 _SET: Final = b"\x01"
 _DEL: Final = b"\x02"
-_CHECKSUM: Final = 8
-_LONGEST: Final = 64 * MiB
+_CHECKSUM_SIZE: Final = 8
+_MAX_FIELD_SIZE: Final = 64 * MiB
 
 Change = tuple[bytes, bytes | None]
 """A key and its new value, or None if the key was deleted."""
@@ -29,18 +29,18 @@ Change = tuple[bytes, bytes | None]
 
 def encode(key: bytes, value: bytes | None) -> bytes:
     """Return a SET record, or a DEL record if `value` is None."""
-    record = _DEL + _counted(key) if value is None else _SET + _counted(key) + _counted(value)
-    return record + hashlib.blake2b(record, digest_size=_CHECKSUM).digest()
+    record = _DEL + _with_length(key) if value is None else _SET + _with_length(key) + _with_length(value)
+    return record + hashlib.blake2b(record, digest_size=_CHECKSUM_SIZE).digest()
 
 
 def read(file: BinaryIO, where: str) -> Iterator[Change]:
     """Yield the changes in a file of records. Raises Corruption at the first invalid record."""
     offset = 0
     while kind := file.read(1):
-        key = _part(file)
-        value = _part(file) if kind == _SET else None
+        key = _read_field(file)
+        value = _read_field(file) if kind == _SET else None
         record = encode(key, value)
-        if record[:1] != kind or file.read(_CHECKSUM) != record[-_CHECKSUM:]:
+        if record[:1] != kind or file.read(_CHECKSUM_SIZE) != record[-_CHECKSUM_SIZE:]:
             raise Corruption(
                 "a log record is truncated, or its checksum does not match",
                 where=f"{where} offset {offset}",
@@ -50,9 +50,9 @@ def read(file: BinaryIO, where: str) -> Iterator[Change]:
         yield key, value
 
 
-def _counted(part: bytes) -> bytes:
+def _with_length(part: bytes) -> bytes:
     return len(part).to_bytes(4, "little") + part
 
 
-def _part(file: BinaryIO) -> bytes:
-    return file.read(min(int.from_bytes(file.read(4), "little"), _LONGEST))
+def _read_field(file: BinaryIO) -> bytes:
+    return file.read(min(int.from_bytes(file.read(4), "little"), _MAX_FIELD_SIZE))

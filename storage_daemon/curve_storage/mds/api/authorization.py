@@ -16,49 +16,49 @@ import grpc
 from grpc import aio
 
 from curve_storage.errors import PermissionDenied, Unavailable
-from curve_storage.mds.state.records import Entry
+from curve_storage.mds.state.records import EntryRecord
 from curve_storage.objectstore.api import VOLUME_LABEL
 from curve_storage.rpc import caller_identity
-from curve_storage.rpc.caller_identity import Caller, Role
+from curve_storage.rpc.caller_identity import Caller, CallerRole
 
-_NOBODY_ELSE: Final[frozenset[Role]] = frozenset()
-_NODES: Final = frozenset({Role.NODE})
-_SERVERS: Final = frozenset({Role.SERVER})
+_ADMIN_ONLY: Final[frozenset[CallerRole]] = frozenset()
+_NODES: Final = frozenset({CallerRole.NODE})
+_SERVERS: Final = frozenset({CallerRole.SERVER})
 _ALL: Final = _NODES | _SERVERS
 
 
-def _rules(service: str, roles: frozenset[Role], methods: str) -> dict[str, frozenset[Role]]:
+def _rules(service: str, roles: frozenset[CallerRole], methods: str) -> dict[str, frozenset[CallerRole]]:
     return {f"/curve.{service}/{method}": roles for method in methods.split()}
 
 
-RULES: Final[Mapping[str, frozenset[Role]]] = {
+RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("mds.v1.Namespace", _ALL, "GetVolume OpenVolume RefreshSession CloseVolume"),
     **_rules("mds.v1.Namespace", _ALL, "GetSegment ClaimVolume"),
     **_rules("mds.v1.Namespace", _NODES, "DeallocateSegment"),
-    **_rules("mds.v1.Namespace", _NOBODY_ELSE, "CreateVolume CreateDirectory ListDirectory DeleteVolume RecoverVolume"),
-    **_rules("mds.v1.Namespace", _NOBODY_ELSE, "RenameVolume ExtendVolume UpdateVolume ListRecycleBin PurgeRecycleBin"),
+    **_rules("mds.v1.Namespace", _ADMIN_ONLY, "CreateVolume CreateDirectory ListDirectory DeleteVolume RecoverVolume"),
+    **_rules("mds.v1.Namespace", _ADMIN_ONLY, "RenameVolume ExtendVolume UpdateVolume ListRecycleBin PurgeRecycleBin"),
     **_rules("mds.v1.Namespace", _SERVERS, "AttachVolume ReleaseVolume"),
     **_rules("mds.v1.Topology", _ALL, "GetCopysets"),
     **_rules("mds.v1.Topology", _SERVERS, "RegisterChunkServer"),
-    **_rules("mds.v1.Topology", _NOBODY_ELSE, "CreatePool ListPools ListServers ListChunkServers ListCopysets"),
-    **_rules("mds.v1.Topology", _NOBODY_ELSE, "SetChunkServerState DeletePool"),
+    **_rules("mds.v1.Topology", _ADMIN_ONLY, "CreatePool ListPools ListServers ListChunkServers ListCopysets"),
+    **_rules("mds.v1.Topology", _ADMIN_ONLY, "SetChunkServerState DeletePool"),
     **_rules("mds.v1.Heartbeat", _SERVERS, "Report"),
-    **_rules("mds.v1.Schedule", _NOBODY_ELSE, "GetStatus SetScheduler RapidLeader"),
+    **_rules("mds.v1.Schedule", _ADMIN_ONLY, "GetStatus SetScheduler RapidLeader"),
     **_rules("mds.v1.Admin", _ALL, "GetLeader"),
     # A metaserver polls the status until the cluster reaches the feature level that it needs.
     **_rules("mds.v1.Admin", _SERVERS, "GetStatus"),
-    **_rules("mds.v1.Admin", _NOBODY_ELSE, "RaiseFeatureLevel ListNodes FenceNode"),
+    **_rules("mds.v1.Admin", _ADMIN_ONLY, "RaiseFeatureLevel ListNodes FenceNode"),
     # The leader authorizes the relayed call itself.
     **_rules("mds.v1.Relay", _ALL, "Call"),
     **_rules("filesystems.v1.Filesystems", _NODES, "Get OpenMount ReleaseMount"),
-    **_rules("filesystems.v1.Filesystems", _NOBODY_ELSE, "Create FinishCreation CancelCreation Delete FinishDeletion"),
-    **_rules("filesystems.v1.Filesystems", _NOBODY_ELSE, "SetStoreOptions List Administer Publish"),
-    **_rules("metadata.v1.Metadata", _NOBODY_ELSE, "Backup Stage Restore GetState Accept AdoptFilesystem"),
+    **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "Create FinishCreation CancelCreation Delete FinishDeletion"),
+    **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "SetStoreOptions List Administer Publish"),
+    **_rules("metadata.v1.Metadata", _ADMIN_ONLY, "Backup Stage Restore GetState Accept AdoptFilesystem"),
 }
 """The roles that may call each gRPC method, in addition to administrators."""
 
 
-def admit(peer: Caller, method: str, on_behalf: str | None) -> Caller:
+def authorize(peer: Caller, method: str, on_behalf: str | None) -> Caller:
     """Authorize a call and return the identity on whose behalf it is served.
 
     Args:
@@ -75,13 +75,13 @@ def admit(peer: Caller, method: str, on_behalf: str | None) -> Caller:
     if on_behalf is not None:
         # The relaying MDS is at fault, not the original caller. A retryable error lets that caller keep looking for the
         # leader.
-        if peer.role is not Role.ADMINISTRATOR:
+        if peer.role is not CallerRole.ADMINISTRATOR:
             raise Unavailable(
                 "cannot accept a relayed call: the relaying MDS does not have an administrator certificate",
                 todo=f"Give every MDS a certificate with the URI {caller_identity.ADMINISTRATOR.uri}",
             )
         caller = caller_identity.parse(on_behalf)
-    if caller.role is not Role.ADMINISTRATOR and caller.role not in RULES.get(method, _NOBODY_ELSE):
+    if caller.role is not CallerRole.ADMINISTRATOR and caller.role not in RULES.get(method, _ADMIN_ONLY):
         raise PermissionDenied(
             f"the certificate of a {caller.role.value} does not allow {method.rpartition('/')[2]}",
             where=caller.uri,
@@ -91,9 +91,9 @@ def admit(peer: Caller, method: str, on_behalf: str | None) -> Caller:
     return caller
 
 
-def check_server(entry: Entry) -> None:
+def check_server(entry: EntryRecord) -> None:
     """Raise PermissionDenied if the caller has the server role and the volume does not belong to an object server."""
-    if caller_identity.current.get().role is Role.SERVER and VOLUME_LABEL not in entry.labels:
+    if caller_identity.current.get().role is CallerRole.SERVER and VOLUME_LABEL not in entry.labels:
         raise PermissionDenied(
             f"a server certificate allows access only to volumes with the label {VOLUME_LABEL}",
             where=f"volume {entry.id}",
@@ -101,7 +101,7 @@ def check_server(entry: Entry) -> None:
         )
 
 
-class Gate(aio.ServerInterceptor):
+class AuthorizationInterceptor(aio.ServerInterceptor):
     """A gRPC interceptor for TLS ports that authorizes each call and stores the caller in a context variable."""
 
     def __init__(self, *, require_role: bool) -> None:
@@ -115,7 +115,7 @@ class Gate(aio.ServerInterceptor):
         handler = await continuation(handler_call_details)
         if handler is None:
             return None
-        said = dict(handler_call_details.invocation_metadata or ()).get(caller_identity.CALLER_KEY)
+        on_behalf_header = dict(handler_call_details.invocation_metadata or ()).get(caller_identity.CALLER_KEY)
         streams = handler.request_streaming, handler.response_streaming
         kind = "_".join("stream" if each else "unary" for each in streams)
         behaviour = getattr(handler, kind)
@@ -125,9 +125,13 @@ class Gate(aio.ServerInterceptor):
             peer = caller_identity.identify(
                 [name.decode(errors="replace") for name in names], require_role=self._require_role
             )
-            caller_identity.current.set(admit(peer, handler_call_details.method, None if said is None else str(said)))
+            caller_identity.current.set(
+                authorize(
+                    peer, handler_call_details.method, None if on_behalf_header is None else str(on_behalf_header)
+                )
+            )
 
-        async def answer(request: Any, context: Any) -> Any:
+        async def respond(request: Any, context: Any) -> Any:
             enter(context)
             return await behaviour(request, context)
 
@@ -137,5 +141,5 @@ class Gate(aio.ServerInterceptor):
                 yield item
 
         return getattr(grpc, f"{kind}_rpc_method_handler")(
-            stream if handler.response_streaming else answer, handler.request_deserializer, handler.response_serializer
+            stream if handler.response_streaming else respond, handler.request_deserializer, handler.response_serializer
         )

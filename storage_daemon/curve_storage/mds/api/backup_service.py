@@ -9,7 +9,7 @@ from typing import Any
 
 from curve_storage.errors import Aborted, FailedPrecondition, InvalidArgument
 from curve_storage.mds.api.base import Context, Leadership, Service
-from curve_storage.mds.api.filesystem_service import access
+from curve_storage.mds.api.filesystem_service import build_access
 from curve_storage.mds.restore import load_backup
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import PREFIX, RestoreRecord
@@ -19,8 +19,8 @@ from curve_storage.proto import metadata_pb2 as pb
 from curve_storage.proto import metadata_pb2_grpc as rpc
 from curve_storage.units import MiB
 
-_PIECE = MiB
-_FORGET_AFTER = 600.0
+_PIECE_BYTES = MiB
+_TRANSFER_TTL = 600.0
 """Seconds after its start at which a transfer is discarded, because its client may have disappeared."""
 
 
@@ -31,7 +31,7 @@ class _Backup:
     source: AsyncGenerator[bytes]
     offset: int = 0
     piece: bytes = b""
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class MetadataService(Service, rpc.MetadataServicer):
@@ -52,28 +52,28 @@ class MetadataService(Service, rpc.MetadataServicer):
 
         Only confirmed, non-empty metadata is backed up. Other backups would push good ones out of the retention limit.
         """
-        if not (await self._confirmed(context)).core.tables.pools:
+        if not (await self._confirmed_term(context)).context.tables.pools:
             raise FailedPrecondition("there is no pool, so there is nothing to back up", todo="See `curve status`")
         backup = self._backups.get(request.id)
         if backup is None and not request.offset:
             backup = self._backups[request.id] = _Backup(self._snapshot())
-            asyncio.get_running_loop().call_later(_FORGET_AFTER, self._backups.pop, request.id, None)
+            asyncio.get_running_loop().call_later(_TRANSFER_TTL, self._backups.pop, request.id, None)
         if backup is None:
             raise Aborted("the backup has expired, or was started on another MDS", todo="Retry the backup")
-        async with backup.turn:
+        async with backup.lock:
             if request.offset == backup.offset + len(backup.piece):
                 await self._advance(request.id, backup)
             if request.offset != backup.offset or request.id not in self._backups:
                 raise Aborted("the backup was interrupted", todo="Retry the backup")
             return pb.BackupPiece(data=backup.piece)
 
-    async def _advance(self, number: int, backup: _Backup) -> None:
+    async def _advance(self, backup_id: int, backup: _Backup) -> None:
         piece = bytearray()
         try:
-            while len(piece) < _PIECE and (more := await anext(backup.source, None)) is not None:
+            while len(piece) < _PIECE_BYTES and (more := await anext(backup.source, None)) is not None:
                 piece += more
         except BaseException:
-            self._backups.pop(number, None)
+            self._backups.pop(backup_id, None)
             raise
         backup.offset, backup.piece = backup.offset + len(backup.piece), bytes(piece)
 
@@ -83,7 +83,7 @@ class MetadataService(Service, rpc.MetadataServicer):
         if any(not pair.key.startswith(PREFIX) for pair in request.pairs):
             raise InvalidArgument(f"cannot restore a key that does not begin with {PREFIX}")
         if request.id not in self._staged:
-            asyncio.get_running_loop().call_later(_FORGET_AFTER, self._staged.pop, request.id, None)
+            asyncio.get_running_loop().call_later(_TRANSFER_TTL, self._staged.pop, request.id, None)
         self._staged.setdefault(request.id, {}).update((pair.key, pair.value) for pair in request.pairs)
         return pb.Empty()
 
@@ -91,31 +91,37 @@ class MetadataService(Service, rpc.MetadataServicer):
         """Load the staged records into etcd, or reuse the records in etcd, and start the restore procedure."""
         async with self._loading:
             term = self._leadership.term()
-            core, under_way = term.core, term.core.tables.restore
-            if under_way is not None and under_way.id == request.id and not under_way.loading:
+            mds_context, current_restore = term.context, term.context.tables.restore
+            if current_restore is not None and current_restore.id == request.id and not current_restore.loading:
                 # This is a retry of a request that has already succeeded.
                 return pb.Empty()
             pairs = self._staged.get(request.id, {}) if request.pairs else None
-            if core.state.surrendered or (pairs is not None and len(pairs) != request.pairs):
+            if mds_context.state.surrendered or (pairs is not None and len(pairs) != request.pairs):
                 raise Aborted("the MDS leader changed while the backup was being uploaded", todo="Retry the restore")
-            if pairs is None and not core.tables.pools:
+            if pairs is None and not mds_context.tables.pools:
                 raise FailedPrecondition(
                     "cannot restore in place: etcd holds no complete metadata", todo="Specify a backup file"
                 )
-            cluster = core.tables.cluster if pairs is None else await asyncio.to_thread(load_backup.check, pairs)
+            cluster = (
+                mds_context.tables.cluster
+                if pairs is None
+                else await asyncio.to_thread(load_backup.verify_backup, pairs)
+            )
             assert cluster is not None
-            load_backup.admit(core, cluster.cluster_id, await term.lineage.clusters_of_disks(), force=request.force)
+            load_backup.check_restorable(
+                mds_context, cluster.cluster_id, await term.version_guard.clusters_of_disks(), force=request.force
+            )
             marker = RestoreRecord(id=request.id, skip_unreachable=request.skip_unreachable)
-            await load_backup.load(core, cluster, pairs, marker)
+            await load_backup.load(mds_context, cluster, pairs, marker)
             self._staged.pop(request.id, None)
             return pb.Empty()
 
     async def GetState(self, request: pb.Empty, context: Context[Any, Any]) -> pb.State:
-        core = self._leadership.term().core
-        tables = core.tables
+        mds_context = self._leadership.term().context
+        tables = mds_context.tables
         return pb.State(
-            prefix=core.config.etcd.prefix,
-            restoring=core.restoring,
+            prefix=mds_context.config.etcd.prefix,
+            restoring=mds_context.restore_status,
             restored_ms=tables.cluster.restored_ms if tables.cluster is not None else 0,
             findings=[pb.Finding(kind=f.kind, id=f.id, message=f.message) for _, f in sorted(tables.findings.items())],
         )
@@ -126,16 +132,16 @@ class MetadataService(Service, rpc.MetadataServicer):
         The finding about a file system is the only reference to it, so it is deleted only if its ID is given
         explicitly.
         """
-        core = (await self._confirmed(context)).core
-        every = [f for f in core.tables.findings.values() if request.kind in ("", f.kind)]
+        mds_context = (await self._confirmed_term(context)).context
+        every = [f for f in mds_context.tables.findings.values() if request.kind in ("", f.kind)]
         seen = [f for f in every if (f.id in request.ids if request.ids else f.kind != restore_findings.FILESYSTEM)]
         for start in range(0, len(seen), MAX_CHANGES):
-            await core.state.commit(delete=seen[start : start + MAX_CHANGES])
+            await mds_context.state.commit(delete=seen[start : start + MAX_CHANGES])
         return pb.Empty()
 
     async def AdoptFilesystem(self, request: pb.AdoptRequest, context: Context[Any, Any]) -> filesystems_pb2.Access:
-        term = await self._confirmed(context)
+        term = await self._confirmed_term(context)
         work = term.filesystems.adopt(
             request.id, request.name, request.store, request.prefix, request.store_options, trial=request.trial
         )
-        return access(term, await term.run(work))
+        return build_access(term, await term.run(work))

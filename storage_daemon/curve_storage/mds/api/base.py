@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeVar
 import grpc.aio
 
 from curve_storage.errors import Unavailable
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.rpc import caller_identity
 
 T = TypeVar("T")
@@ -22,7 +22,7 @@ NO_DEADLINE = 60.0
 class Leadership(Protocol):
     """What this process knows about the MDS leader."""
 
-    def term(self) -> Term:
+    def term(self) -> LeaderTerm:
         """Return the current term, or raise NotLeader with the address of the leader."""
         ...
 
@@ -52,26 +52,26 @@ class Service:
     def __init__(self, leadership: Leadership) -> None:
         self._leadership = leadership
 
-    async def _confirmed(self, context: Context[Any, Any]) -> Term:
+    async def _confirmed_term(self, context: Context[Any, Any]) -> LeaderTerm:
         """Return the current term once chunkservers have confirmed that its metadata is up to date."""
         term = self._leadership.term()
-        await term.lineage.confirmed(time_left(context))
+        await term.version_guard.wait_confirmed(time_left(context))
         return term
 
-    async def _in_use(self, context: Context[Any, Any]) -> Term:
+    async def _term_for_client(self, context: Context[Any, Any]) -> LeaderTerm:
         """Return the confirmed term for a client that is using a volume or a file system.
 
         If there is no pool, etcd must have lost its data. The client then gets a retryable error, so that it waits for
         a restore instead of concluding that its volume was deleted.
         """
-        term = await self._confirmed(context)
-        if not term.core.tables.pools:
+        term = await self._confirmed_term(context)
+        if not term.context.tables.pools:
             raise Unavailable(
                 "the MDS has no pool: either the cluster is new or etcd has lost its data",
                 todo="If there were volumes, restore a backup: curve metadata restore FILE",
             )
         return term
 
-    async def _run(self, context: Context[Any, Any], work: Callable[[Term], Coroutine[Any, Any, T]]) -> T:
-        term = await self._confirmed(context)
+    async def _run(self, context: Context[Any, Any], work: Callable[[LeaderTerm], Coroutine[Any, Any, T]]) -> T:
+        term = await self._confirmed_term(context)
         return await term.run(work(term))

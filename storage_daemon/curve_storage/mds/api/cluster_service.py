@@ -10,7 +10,7 @@ from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Leadership, Service, time_left
 from curve_storage.mds.api.volume_service import NamespaceService
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.topology.pool_deletion import delete_pool
 from curve_storage.mds.topology.registry import Registration
@@ -24,7 +24,7 @@ class TopologyService(Service, rpc.TopologyServicer):
     async def RegisterChunkServer(
         self, request: pb.RegisterChunkServerRequest, context: Context[Any, Any]
     ) -> pb.RegisterChunkServerReply:
-        wish = Registration(
+        registration = Registration(
             uuid=request.uuid,
             secret=request.secret,
             address=request.address,
@@ -43,20 +43,20 @@ class TopologyService(Service, rpc.TopologyServicer):
             id=request.chunkserver_id,
         )
         term = self._leadership.term()
-        returns = wish.secret and term.recovery.running
+        is_returning = registration.secret and term.restore.running
         # Issue a new ID only from confirmed metadata, because outdated metadata could reuse the ID of another
         # chunkserver.
-        if not (term.topology.knows(wish.uuid) or returns):
-            await term.lineage.confirmed(time_left(context))
-        record = await term.run(term.topology.register(wish))
-        cluster = term.core.tables.cluster
+        if not (term.topology.is_registered(registration.uuid) or is_returning):
+            await term.version_guard.wait_confirmed(time_left(context))
+        record = await term.run(term.topology.register(registration))
+        cluster = term.context.tables.cluster
         return pb.RegisterChunkServerReply(
             chunkserver_id=record.id, secret=record.secret, cluster_id=cluster.cluster_id if cluster else ""
         )
 
     async def CreatePool(self, request: pb.CreatePoolRequest, context: Context[Any, Any]) -> pb.PoolReply:
-        term = await self._confirmed(context)
-        is_first = not term.core.tables.pools
+        term = await self._confirmed_term(context)
+        is_first = not term.context.tables.pools
         pool = await term.run(
             term.topology.create_pool(
                 request.name,
@@ -70,31 +70,31 @@ class TopologyService(Service, rpc.TopologyServicer):
             )
         )
         if is_first:
-            await term.run(term.levels.raise_for_first_pool())
-        await term.topology.wait_for_leaders(pool, min(term.core.config.pool_wait, time_left(context)))
-        return pb.PoolReply(pool=convert.pool(term.core, pool))
+            await term.run(term.feature_levels.raise_for_first_pool())
+        await term.topology.wait_for_leaders(pool, min(term.context.config.pool_wait, time_left(context)))
+        return pb.PoolReply(pool=convert.pool(term.context, pool))
 
     async def DeletePool(self, request: pb.DeletePoolRequest, context: Context[Any, Any]) -> pb.Empty:
-        term = await self._confirmed(context)
-        await term.run(delete_pool(term.core, request.name))
+        term = await self._confirmed_term(context)
+        await term.run(delete_pool(term.context, request.name))
         return pb.Empty()
 
     async def ListPools(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListPoolsReply:
-        core = self._leadership.term().core
-        return pb.ListPoolsReply(pools=convert.pools(core), poolsets=convert.poolsets(core))
+        mds_context = self._leadership.term().context
+        return pb.ListPoolsReply(pools=convert.pools(mds_context), poolsets=convert.poolsets(mds_context))
 
     async def ListServers(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ListServersReply:
-        return pb.ListServersReply(servers=convert.servers(self._leadership.term().core))
+        return pb.ListServersReply(servers=convert.servers(self._leadership.term().context))
 
     async def ListChunkServers(
         self, request: pb.ListChunkServersRequest, context: Context[Any, Any]
     ) -> pb.ListChunkServersReply:
-        core = self._leadership.term().core
+        mds_context = self._leadership.term().context
         wanted = request.physical_pool
         return pb.ListChunkServersReply(
             chunkservers=[
-                convert.chunkserver(core, record)
-                for _, record in sorted(core.tables.chunkservers.items())
+                convert.chunkserver(mds_context, record)
+                for _, record in sorted(mds_context.tables.chunkservers.items())
                 if not wanted or record.physical_pool == wanted
             ]
         )
@@ -103,54 +103,58 @@ class TopologyService(Service, rpc.TopologyServicer):
         # Do not wait for confirmation: retiring lost chunkservers may be what allows the metadata to be confirmed.
         term = self._leadership.term()
         # During a restore the chunkserver may hold more copysets than the records show.
-        if term.recovery.running:
-            raise term.lineage.not_restored_yet()
+        if term.restore.running:
+            raise term.version_guard.restore_in_progress_error()
         await term.run(term.topology.set_state(request.chunkserver_id, request.admin))
         return pb.Empty()
 
     async def GetCopysets(self, request: pb.GetCopysetsRequest, context: Context[Any, Any]) -> pb.GetCopysetsReply:
-        core = self._leadership.term().core
+        mds_context = self._leadership.term().context
         if request.copyset_ids:
-            keys = [(request.pool_id, i) for i in request.copyset_ids if (request.pool_id, i) in core.tables.copysets]
+            keys = [
+                (request.pool_id, i) for i in request.copyset_ids if (request.pool_id, i) in mds_context.tables.copysets
+            ]
         else:
-            keys = sorted(key for key in core.tables.copysets if key[0] == request.pool_id)
-        return pb.GetCopysetsReply(copysets=[convert.copyset(core, core.tables.copysets[key]) for key in keys])
+            keys = sorted(key for key in mds_context.tables.copysets if key[0] == request.pool_id)
+        return pb.GetCopysetsReply(
+            copysets=[convert.copyset(mds_context, mds_context.tables.copysets[key]) for key in keys]
+        )
 
     async def ListCopysets(self, request: pb.ListCopysetsRequest, context: Context[Any, Any]) -> pb.GetCopysetsReply:
-        core = self._leadership.term().core
+        mds_context = self._leadership.term().context
         found = []
-        for key, record in sorted(core.tables.copysets.items()):
+        for key, record in sorted(mds_context.tables.copysets.items()):
             if request.pool_id not in (0, key[0]) or (
                 request.chunkserver_id and request.chunkserver_id not in record.members
             ):
                 continue
-            message = convert.copyset(core, record)
+            message = convert.copyset(mds_context, record)
             if not (request.only_unhealthy and message.healthy):
                 found.append(message)
         return pb.GetCopysetsReply(copysets=found)
 
 
-async def take_report(term: Term, request: pb.HeartbeatRequest) -> pb.HeartbeatReply:
+async def handle_heartbeat(term: LeaderTerm, request: pb.HeartbeatRequest) -> pb.HeartbeatReply:
     """Process a heartbeat request and return its protobuf reply."""
-    given = await term.run(
+    result = await term.run(
         term.heartbeats.report(
             request.chunkserver_id,
             request.secret,
             address=request.address,
             full=request.full,
             beat=convert.beat(request),
-            replicas=convert.replicas(request, term.core.tables),
+            replicas=convert.replicas(request, term.context.tables),
             mark=convert.mark(request.mark),
         )
     )
-    return convert.answer(given, term.cleaner.removed)
+    return convert.heartbeat_reply(result, term.garbage_collector.removed)
 
 
 class HeartbeatService(Service, rpc.HeartbeatServicer):
     """Implements the `Heartbeat` service of mds.proto."""
 
     async def Report(self, request: pb.HeartbeatRequest, context: Context[Any, Any]) -> pb.HeartbeatReply:
-        return await take_report(self._leadership.term(), request)
+        return await handle_heartbeat(self._leadership.term(), request)
 
 
 class ScheduleService(Service, rpc.ScheduleServicer):
@@ -159,25 +163,25 @@ class ScheduleService(Service, rpc.ScheduleServicer):
     async def GetStatus(self, request: pb.Empty, context: Context[Any, Any]) -> pb.ScheduleStatusReply:
         term = self._leadership.term()
         return pb.ScheduleStatusReply(
-            schedulers=[pb.SchedulerStatus(name=name, enabled=term.scheduling.enabled(name)) for name in NAMES],
+            schedulers=[pb.SchedulerStatus(name=name, enabled=term.scheduler_loop.enabled(name)) for name in NAMES],
             operators=[
                 pb.OperatorInfo(
                     pool_id=key[0],
                     copyset_id=key[1],
-                    scheduler=operator.step.scheduler,
-                    step=str(operator.step),
-                    started_ms=int(operator.started_wall * 1000),
+                    scheduler=operation.step.scheduler,
+                    step=str(operation.step),
+                    started_ms=int(operation.started_wall * 1000),
                 )
-                for key, operator in sorted(term.core.operators.running.items())
+                for key, operation in sorted(term.context.operations.running.items())
             ],
         )
 
     async def SetScheduler(self, request: pb.SetSchedulerRequest, context: Context[Any, Any]) -> pb.Empty:
-        await self._run(context, lambda term: term.scheduling.switch(request.name, request.enabled))
+        await self._run(context, lambda term: term.scheduler_loop.set_enabled(request.name, request.enabled))
         return pb.Empty()
 
     async def RapidLeader(self, request: pb.RapidLeaderRequest, context: Context[Any, Any]) -> pb.Empty:
-        self._leadership.term().scheduling.rapid_leader(request.pool_id)
+        self._leadership.term().scheduler_loop.rapid_leader(request.pool_id)
         return pb.Empty()
 
 
@@ -190,19 +194,21 @@ class AdminService(Service, rpc.AdminServicer):
 
     async def GetStatus(self, request: pb.Empty, context: Context[Any, Any]) -> pb.StatusReply:
         term = self._leadership.term()
-        core = term.core
+        mds_context = term.context
         members = await self._leadership.members()
         leader = self._leadership.leader()[1]
-        reasons = health.judge(core)
-        counts = health.counts(core)
-        chunkservers = [convert.chunkserver(core, r) for r in core.tables.chunkservers.values()]
+        reasons = health.evaluate(mds_context)
+        counts = health.count_copysets(mds_context)
+        chunkservers = [convert.chunkserver(mds_context, r) for r in mds_context.tables.chunkservers.values()]
         in_use = [c for c in chunkservers if c.admin != pb.ADMIN_STATE_RETIRED]
-        pools = convert.pools(core)
-        capacity, used = core.space_of(core.tables.pools[p.id] for p in pools if p.kind == pb.POOL_KIND_BLOCK)
-        volumes = [e for e in core.tables.entries.values() if not e.directory and not e.deleted_ms]
+        pools = convert.pools(mds_context)
+        capacity, used = mds_context.space_of(
+            mds_context.tables.pools[p.id] for p in pools if p.kind == pb.POOL_KIND_BLOCK
+        )
+        volumes = [e for e in mds_context.tables.entries.values() if not e.directory and not e.deleted_ms]
         return pb.StatusReply(
-            cluster_id=core.tables.cluster.cluster_id if core.tables.cluster else "",
-            health=health.word(reasons),
+            cluster_id=mds_context.tables.cluster.cluster_id if mds_context.tables.cluster else "",
+            health=health.overall_health(reasons),
             reasons=[pb.Reason(code=r.code, message=r.message, critical=r.critical) for r in reasons],
             mds=[pb.MdsMember(name=n, address=a, leader=a == leader) for n, a in sorted(members)],
             pools=pools,
@@ -215,26 +221,28 @@ class AdminService(Service, rpc.AdminServicer):
             capacity=capacity,
             used=used,
             versions=sorted({c.version for c in in_use if c.version}),
-            operators_running=len(core.operators.running),
-            volume_bytes=sum(core.tables.live_bytes.values()),
-            feature_level=convert.feature_level(core, term.levels),
+            operators_running=len(mds_context.operations.running),
+            volume_bytes=sum(mds_context.tables.live_bytes.values()),
+            feature_level=convert.feature_level(mds_context, term.feature_levels),
         )
 
     async def ListNodes(self, request: pb.ListNodesRequest, context: Context[Any, Any]) -> pb.ListNodesReply:
-        term = await self._in_use(context)
-        return convert.nodes(term.core, term.presence.holders(), request.silent_ms / 1000)
+        term = await self._term_for_client(context)
+        return convert.nodes(term.context, term.node_liveness.holders(), request.silent_ms / 1000)
 
     async def FenceNode(self, request: pb.FenceNodeRequest, context: Context[Any, Any]) -> pb.FenceNodeReply:
-        term = await self._in_use(context)
-        await term.run(term.presence.fence(request.node, request.silent_ms / 1000, request.volumes, time_left(context)))
-        found = (term.core.tables.mounts.get(number) for number in request.mounts)
+        term = await self._term_for_client(context)
+        await term.run(
+            term.node_liveness.fence(request.node, request.silent_ms / 1000, request.volumes, time_left(context))
+        )
+        found = (term.context.tables.mounts.get(mount_id) for mount_id in request.mounts)
         mounts = [each for each in found if each is not None and each.node == request.node]
         return pb.FenceNodeReply(tokens={each.id: term.filesystems.token(each.filesystem, each) for each in mounts})
 
     async def RaiseFeatureLevel(self, request: pb.Empty, context: Context[Any, Any]) -> pb.FeatureLevel:
-        term = await self._confirmed(context)
-        await term.run(term.levels.raise_now())
-        return convert.feature_level(term.core, term.levels)
+        term = await self._confirmed_term(context)
+        await term.run(term.feature_levels.raise_now())
+        return convert.feature_level(term.context, term.feature_levels)
 
 
 def add_services(server: grpc.aio.Server, leadership: Leadership) -> None:

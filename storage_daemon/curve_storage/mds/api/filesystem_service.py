@@ -6,13 +6,13 @@ from typing import Any, cast
 
 from curve_storage.mds.api.base import Context, Service, calling_node
 from curve_storage.mds.filesystems.registry import check_published
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.state.records import FilesystemRecord, MountRecord
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import filesystems_pb2_grpc as rpc
 
 
-def _described(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[str, ...] = ()) -> pb.Filesystem:
+def _to_proto(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[str, ...] = ()) -> pb.Filesystem:
     return pb.Filesystem(
         id=record.id,
         name=record.name,
@@ -31,13 +31,13 @@ def _described(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple
     )
 
 
-def access(term: Term, record: FilesystemRecord, mount: MountRecord | None = None) -> pb.Access:
+def build_access(term: LeaderTerm, record: FilesystemRecord, mount: MountRecord | None = None) -> pb.Access:
     """Build the reply that gives access to a file system: its description, object store options and a token."""
     return pb.Access(
-        filesystem=_described(record, []),
+        filesystem=_to_proto(record, []),
         store_options=record.store_options,
         token=term.filesystems.token(record.id, mount),
-        token_ttl_ms=int(term.core.config.token_ttl * 1000),
+        token_ttl_ms=int(term.context.config.token_ttl * 1000),
     )
 
 
@@ -45,20 +45,20 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
     """Implements the `Filesystems` service of filesystems.proto."""
 
     async def Create(self, request: pb.CreateRequest, context: Context[Any, Any]) -> pb.Access:
-        term = await self._confirmed(context)
+        term = await self._confirmed_term(context)
         work = term.filesystems.create(request.name, request.store, request.store_options, request.poolset)
-        return access(term, await term.run(work))
+        return build_access(term, await term.run(work))
 
     async def FinishCreation(self, request: pb.IdRequest, context: Context[Any, Any]) -> pb.Filesystem:
-        return _described(await self._run(context, lambda term: term.filesystems.finish_creation(request.id)), [])
+        return _to_proto(await self._run(context, lambda term: term.filesystems.finish_creation(request.id)), [])
 
     async def CancelCreation(self, request: pb.IdRequest, context: Context[Any, Any]) -> pb.Empty:
         await self._run(context, lambda term: term.filesystems.cancel_creation(request.id))
         return pb.Empty()
 
     async def Delete(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Access:
-        term = await self._confirmed(context)
-        return access(term, await term.run(term.filesystems.delete(request.name)))
+        term = await self._confirmed_term(context)
+        return build_access(term, await term.run(term.filesystems.delete(request.name)))
 
     async def FinishDeletion(self, request: pb.IdRequest, context: Context[Any, Any]) -> pb.Empty:
         await self._run(context, lambda term: term.filesystems.finish_deletion(request.id))
@@ -69,37 +69,37 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
         return pb.Empty()
 
     async def Get(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Filesystem:
-        known = (await self._confirmed(context)).filesystems
+        known = (await self._confirmed_term(context)).filesystems
         record = known.find(request.name)
         if node := calling_node():
             own = [each for each in known.mounts(record.id) if each.node == node]
             if not own:
                 check_published(record, node)
-            return _described(record, own)
-        return _described(record, known.mounts(record.id), record.nodes)
+            return _to_proto(record, own)
+        return _to_proto(record, known.mounts(record.id), record.nodes)
 
     async def Publish(self, request: pb.PublishRequest, context: Context[Any, Any]) -> pb.Filesystem:
-        term = await self._confirmed(context)
+        term = await self._confirmed_term(context)
         record = await term.run(term.filesystems.publish(request.name, request.add, request.remove))
-        return _described(record, term.filesystems.mounts(record.id), record.nodes)
+        return _to_proto(record, term.filesystems.mounts(record.id), record.nodes)
 
     async def List(self, request: pb.ListRequest, context: Context[Any, Any]) -> pb.ListReply:
-        term = await self._confirmed(context)
-        records = sorted(term.core.tables.filesystems.values(), key=lambda record: record.name)
+        term = await self._confirmed_term(context)
+        records = sorted(term.context.tables.filesystems.values(), key=lambda record: record.name)
         return pb.ListReply(
-            filesystems=[_described(each, term.filesystems.mounts(each.id), each.nodes) for each in records]
+            filesystems=[_to_proto(each, term.filesystems.mounts(each.id), each.nodes) for each in records]
         )
 
     async def Administer(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Access:
-        term = await self._confirmed(context)
-        return access(term, term.filesystems.find(request.name))
+        term = await self._confirmed_term(context)
+        return build_access(term, term.filesystems.find(request.name))
 
     async def OpenMount(self, request: pb.MountRequest, context: Context[Any, Any]) -> pb.Access:
-        term = await (self._in_use if request.again else self._confirmed)(context)
+        term = await (self._term_for_client if request.again else self._confirmed_term)(context)
         work = term.filesystems.open_mount(request.name, request.mount, again=request.again, node=calling_node())
         record, mount = await term.run(work)
-        term.presence.hear(mount.node)
-        return access(term, record, mount)
+        term.node_liveness.record_contact(mount.node)
+        return build_access(term, record, mount)
 
     async def ReleaseMount(self, request: pb.ReleaseRequest, context: Context[Any, Any]) -> pb.Empty:
         await self._run(context, lambda term: term.filesystems.release_mount(request.mount_id, calling_node()))

@@ -10,18 +10,18 @@ from curve_storage.errors import NotFound
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.authorization import check_server
 from curve_storage.mds.api.base import Context, Service, calling_node, time_left
-from curve_storage.mds.leader_term import Term
+from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.restore import writer_claims
-from curve_storage.mds.state.records import Entry
-from curve_storage.mds.volumes.attachment import Opened, check_node
+from curve_storage.mds.state.records import EntryRecord
+from curve_storage.mds.volumes.attachment import OpenedVolume, check_node
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import mds_pb2_grpc as rpc
 from curve_storage.rpc import caller_identity
 
 
-def _narrow(term: Term, path: str, volume: int) -> None:
+def _restrict_server(term: LeaderTerm, path: str, volume: int) -> None:
     """Apply `check_server` if the volume exists. The handler itself decides how to treat a missing volume."""
-    if caller_identity.current.get().role is caller_identity.Role.SERVER:
+    if caller_identity.current.get().role is caller_identity.CallerRole.SERVER:
         with suppress(NotFound):
             check_server(term.namespace.find(path, volume))
 
@@ -30,10 +30,10 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     """Implements the `Namespace` service of mds.proto."""
 
     async def _entry(
-        self, context: Context[Any, Any], work: Callable[[Term], Coroutine[Any, Any, Entry]]
+        self, context: Context[Any, Any], work: Callable[[LeaderTerm], Coroutine[Any, Any, EntryRecord]]
     ) -> pb.VolumeReply:
-        term = await self._confirmed(context)
-        return pb.VolumeReply(volume=convert.volume(term.core, term.sessions, await term.run(work(term))))
+        term = await self._confirmed_term(context)
+        return pb.VolumeReply(volume=convert.volume(term.context, term.sessions, await term.run(work(term))))
 
     async def CreateVolume(self, request: pb.CreateVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
         return await self._entry(
@@ -59,22 +59,22 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         )
 
     async def GetVolume(self, request: pb.GetVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
-        term = await self._confirmed(context)
+        term = await self._confirmed_term(context)
         entry = term.namespace.find(request.volume.path, request.volume.id)
         check_node(entry, calling_node())
         check_server(entry)
-        now_ms = term.core.now_ms() if term.core.knows_time() else 0
-        return pb.VolumeReply(volume=convert.volume(term.core, term.sessions, entry), now_ms=now_ms)
+        now_ms = term.context.now_ms() if term.context.is_time_trusted() else 0
+        return pb.VolumeReply(volume=convert.volume(term.context, term.sessions, entry), now_ms=now_ms)
 
     async def ListDirectory(
         self, request: pb.ListDirectoryRequest, context: Context[Any, Any]
     ) -> pb.ListDirectoryReply:
-        term = await self._confirmed(context)
+        term = await self._confirmed_term(context)
         entries, more = term.namespace.list_directory(
             request.path or "/", recursive=request.recursive, limit=request.limit, start_after=request.start_after
         )
         return pb.ListDirectoryReply(
-            entries=[convert.volume(term.core, term.sessions, entry) for entry in entries], more=more
+            entries=[convert.volume(term.context, term.sessions, entry) for entry in entries], more=more
         )
 
     async def DeleteVolume(self, request: pb.DeleteVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
@@ -115,9 +115,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def ListRecycleBin(
         self, request: pb.ListRecycleBinRequest, context: Context[Any, Any]
     ) -> pb.ListDirectoryReply:
-        term = await self._confirmed(context)
-        entries = sorted(term.core.tables.recycled(), key=lambda entry: (entry.deleted_ms, entry.id))
-        return pb.ListDirectoryReply(entries=[convert.volume(term.core, term.sessions, e) for e in entries])
+        term = await self._confirmed_term(context)
+        entries = sorted(term.context.tables.recycled(), key=lambda entry: (entry.deleted_ms, entry.id))
+        return pb.ListDirectoryReply(entries=[convert.volume(term.context, term.sessions, e) for e in entries])
 
     async def PurgeRecycleBin(
         self, request: pb.PurgeRecycleBinRequest, context: Context[Any, Any]
@@ -127,9 +127,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         )
 
     async def AttachVolume(self, request: pb.AttachVolumeRequest, context: Context[Any, Any]) -> pb.AttachVolumeReply:
-        term = await self._confirmed(context)
-        _narrow(term, request.volume.path, request.volume.id)
-        entry: Entry = await term.run(
+        term = await self._confirmed_term(context)
+        _restrict_server(term, request.volume.path, request.volume.id)
+        entry: EntryRecord = await term.run(
             term.attachments.attach(
                 request.volume.path,
                 request.volume.id,
@@ -140,19 +140,19 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 by=request.by,
             )
         )
-        volume = convert.volume(term.core, term.sessions, entry)
+        volume = convert.volume(term.context, term.sessions, entry)
         return pb.AttachVolumeReply(volume=volume, epoch=entry.attach_epoch or entry.epoch)
 
     async def ReleaseVolume(self, request: pb.ReleaseVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
-        _narrow(await self._confirmed(context), request.volume.path, request.volume.id)
+        _restrict_server(await self._confirmed_term(context), request.volume.path, request.volume.id)
         return await self._entry(
             context, lambda term: term.attachments.release(request.volume.path, request.volume.id, node=request.node)
         )
 
     async def OpenVolume(self, request: pb.OpenVolumeRequest, context: Context[Any, Any]) -> pb.OpenVolumeReply:
-        term = await self._in_use(context)
-        _narrow(term, request.volume.path, request.volume.id)
-        opened: Opened = await term.run(
+        term = await self._term_for_client(context)
+        _restrict_server(term, request.volume.path, request.volume.id)
+        opened: OpenedVolume = await term.run(
             term.attachments.open(
                 request.volume.path,
                 request.volume.id,
@@ -167,11 +167,11 @@ class NamespaceService(Service, rpc.NamespaceServicer):
                 node=calling_node(),
             )
         )
-        term.presence.hear_session(opened.entry, opened.session)
+        term.node_liveness.record_session_contact(opened.entry, opened.session)
         return pb.OpenVolumeReply(
-            volume=convert.volume(term.core, term.sessions, opened.entry),
+            volume=convert.volume(term.context, term.sessions, opened.entry),
             session=opened.session.id,
-            session_ttl_ms=int(term.core.config.session_ttl * 1000),
+            session_ttl_ms=int(term.context.config.session_ttl * 1000),
             epoch=opened.session.epoch,
             generation=opened.session.generation,
             token=opened.token,
@@ -181,52 +181,52 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     async def RefreshSession(
         self, request: pb.RefreshSessionRequest, context: Context[Any, Any]
     ) -> pb.RefreshSessionReply:
-        if self._leadership.term().recovery.wants_claim(request.volume_id, request.session):
+        if self._leadership.term().restore.wants_claim(request.volume_id, request.session):
             return pb.RefreshSessionReply(claim_wanted=True)
-        return await self._refreshed(request.volume_id, request.session, context)
+        return await self._refresh(request.volume_id, request.session, context)
 
     async def ClaimVolume(self, request: pb.ClaimVolumeRequest, context: Context[Any, Any]) -> pb.RefreshSessionReply:
         term = self._leadership.term()
-        if not term.recovery.running:
-            await self._in_use(context)
-        claim = writer_claims.proven(term.core, term.sessions, request, calling_node())
-        _narrow(term, "", request.volume.id)
+        if not term.restore.running:
+            await self._term_for_client(context)
+        claim = writer_claims.validate_claim(term.context, term.sessions, request, calling_node())
+        _restrict_server(term, "", request.volume.id)
         check_server(claim.entry)
-        await term.run(term.recovery.claim(claim, time_left(context)))
-        return await self._refreshed(request.volume.id, request.session, context)
+        await term.run(term.restore.claim(claim, time_left(context)))
+        return await self._refresh(request.volume.id, request.session, context)
 
-    async def _of_volume(self, volume: int, context: Context[Any, Any]) -> Term:
+    async def _term_for_volume(self, volume: int, context: Context[Any, Any]) -> LeaderTerm:
         """Return the current term for a request about one volume.
 
         During a restore, a volume is served as soon as its own records are complete.
         """
         term = self._leadership.term()
-        if not term.recovery.running:
-            return await self._in_use(context)
-        term.core.state.check()
-        if not term.recovery.serves(volume):
-            raise term.lineage.not_restored_yet()
+        if not term.restore.running:
+            return await self._term_for_client(context)
+        term.context.state.check()
+        if not term.restore.serves(volume):
+            raise term.version_guard.restore_in_progress_error()
         return term
 
-    async def _refreshed(self, volume: int, session: str, context: Context[Any, Any]) -> pb.RefreshSessionReply:
-        term = await self._of_volume(volume, context)
-        _narrow(term, "", volume)
+    async def _refresh(self, volume: int, session: str, context: Context[Any, Any]) -> pb.RefreshSessionReply:
+        term = await self._term_for_volume(volume, context)
+        _restrict_server(term, "", volume)
         opened = await term.run(term.attachments.refresh(volume, session, calling_node()))
-        term.presence.hear_session(opened.entry, opened.session)
+        term.node_liveness.record_session_contact(opened.entry, opened.session)
         return pb.RefreshSessionReply(
-            volume=convert.volume(term.core, term.sessions, opened.entry),
+            volume=convert.volume(term.context, term.sessions, opened.entry),
             token=opened.token,
             token_expires_ms=opened.token_expires_ms,
         )
 
     async def CloseVolume(self, request: pb.CloseVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
-        _narrow(await self._confirmed(context), "", request.volume_id)
+        _restrict_server(await self._confirmed_term(context), "", request.volume_id)
         await self._run(context, lambda term: term.attachments.close(request.volume_id, request.session))
         return pb.Empty()
 
     async def GetSegment(self, request: pb.GetSegmentRequest, context: Context[Any, Any]) -> pb.GetSegmentReply:
-        term = await self._of_volume(request.volume_id, context)
-        _narrow(term, "", request.volume_id)
+        term = await self._term_for_volume(request.volume_id, context)
+        _restrict_server(term, "", request.volume_id)
         found = term.segments.get(request.volume_id, request.offset, calling_node())
         if found is None and request.allocate:
             found = await term.run(

@@ -7,39 +7,43 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from curve_storage.mds.restore.inventory import Survey
+from curve_storage.mds.restore.inventory import ClusterInventory
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import MountRecord, Record
+from curve_storage.mds.state.records import EtcdRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.proto import filesystems_pb2 as pb
-from curve_storage.wire.inventory import HeldPartition
+from curve_storage.wire.inventory import PartitionInventory
 
 
-def reconciled(tables: Tables, survey: Survey) -> tuple[list[Record], list[Record]]:
+def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord], list[EtcdRecord]]:
     """Return the records to store and the records to delete.
 
     A mount that is known only to the metaservers gets a record without a node. The node is filled in at its next token
     renewal.
     """
-    held: dict[int, list[tuple[CopysetKey, HeldPartition]]] = {}
+    held: dict[int, list[tuple[CopysetKey, PartitionInventory]]] = {}
     for key, partition in sorted(survey.partitions, key=lambda each: each[1].number):
         held.setdefault(partition.filesystem, []).append((key, partition))
-    puts: list[Record] = []
-    deletes: list[Record] = []
-    for number, partitions in sorted(held.items()):
-        record = tables.filesystems.get(number)
-        mounts = [each for each in tables.mounts.values() if each.filesystem == number]
+    puts: list[EtcdRecord] = []
+    deletes: list[EtcdRecord] = []
+    for filesystem_id, partitions in sorted(held.items()):
+        record = tables.filesystems.get(filesystem_id)
+        mounts = [each for each in tables.mounts.values() if each.filesystem == filesystem_id]
         if any(partition.dropped for _, partition in partitions):
             if record is not None and record.status != pb.FILESYSTEM_STATUS_DELETING:
-                puts.append(restore_findings.filesystem_deleted(number, record.name, f"{record.store}/{record.prefix}"))
+                puts.append(
+                    restore_findings.filesystem_deleted(filesystem_id, record.name, f"{record.store}/{record.prefix}")
+                )
                 deletes += [*mounts, record]
             continue
         ended = {mount for _, partition in partitions for mount in partition.ended}
         alive = {mount for _, partition in partitions for mount in partition.mounts} - ended
         deletes += [each for each in mounts if each.id in ended]
-        puts += [MountRecord(id=each, filesystem=number, node="", path="") for each in alive - tables.mounts.keys()]
+        puts += [
+            MountRecord(id=each, filesystem=filesystem_id, node="", path="") for each in alive - tables.mounts.keys()
+        ]
         if record is None:
-            puts.append(restore_findings.filesystem_found(number, tuple(key for key, _ in partitions)))
+            puts.append(restore_findings.filesystem_found(filesystem_id, tuple(key for key, _ in partitions)))
         elif record.status == pb.FILESYSTEM_STATUS_CREATING and (alive or ended):
             puts.append(replace(record, status=pb.FILESYSTEM_STATUS_READY))
     return puts, deletes

@@ -14,14 +14,14 @@ import msgspec
 from curve_storage.errors import CurveError
 from curve_storage.feature_level import Feature
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.state.records import Freed, Segment
+from curve_storage.mds.state.records import FreedSegmentRecord, SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.units import CHUNKS_PER_SEGMENT
-from curve_storage.wire.inventory import DELETED, HeldPartition, Inventory, InventoryRequest
+from curve_storage.wire.inventory import DELETED, Inventory, InventoryRequest, PartitionInventory
 from curve_storage.wire.messages import MessageType, group_id
 
-_OWNERS_AT_ONCE = 64
+_MAX_OWNER_LOOKUPS = 64
 """The maximum number of chunks whose volume is looked up in one request. Each lookup may need a disk read."""
 _TIMEOUT = 5.0
 
@@ -30,7 +30,7 @@ Writer = tuple[int, int]
 
 
 @dataclass(slots=True)
-class Traces:
+class VolumeTraces:
     """What the copysets know about one volume.
 
     Attributes:
@@ -47,7 +47,7 @@ class Traces:
 
 
 @dataclass(slots=True)
-class Survey:
+class ClusterInventory:
     """The combined inventory of the copysets.
 
     Attributes:
@@ -57,48 +57,50 @@ class Survey:
         unreached: The error for each copyset that did not respond.
     """
 
-    volumes: defaultdict[int, Traces] = field(default_factory=lambda: defaultdict(Traces))
-    partitions: list[tuple[CopysetKey, HeldPartition]] = field(default_factory=list)
+    volumes: defaultdict[int, VolumeTraces] = field(default_factory=lambda: defaultdict(VolumeTraces))
+    partitions: list[tuple[CopysetKey, PartitionInventory]] = field(default_factory=list)
     level: int = 0
     allocated: dict[tuple[CopysetKey, int], int] = field(default_factory=dict)
     complete: set[CopysetKey] = field(default_factory=set)
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
 
 
-def recorded(records: list[Segment | Freed]) -> Callable[[int], bool]:
+def chunk_predicate(records: list[SegmentRecord | FreedSegmentRecord]) -> Callable[[int], bool]:
     """Return a predicate that tests whether a chunk ID belongs to one of these segments."""
     spans = sorted((each.first_chunk, each.first_chunk + len(each.copysets) // 4) for each in records)
     firsts = [first for first, _ in spans]
     return lambda chunk: (at := bisect_right(firsts, chunk)) > 0 and chunk < spans[at - 1][1]
 
 
-async def take(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], survey: Survey) -> None:
+async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], inventory: ClusterInventory) -> None:
     """Query the given copysets and add their inventory. A copyset that fails is listed in `unreached` instead."""
-    known = recorded([*(s for mine in tables.segments.values() for s in mine.values()), *tables.freed.values()])
+    known = chunk_predicate(
+        [*(s for volume_segments in tables.segments.values() for s in volume_segments.values()), *tables.freed.values()]
+    )
 
     async def one(key: CopysetKey) -> None:
         try:
-            held = await _ask(caller, key, [])
+            held = await _request_inventory(caller, key, [])
             chunks = [chunk for chunk in array("Q", held.chunks) if not known(chunk)]
             owners: list[int] = []
-            for start in range(0, len(chunks), _OWNERS_AT_ONCE):
-                owners += (await _ask(caller, key, chunks[start : start + _OWNERS_AT_ONCE])).owners
+            for start in range(0, len(chunks), _MAX_OWNER_LOOKUPS):
+                owners += (await _request_inventory(caller, key, chunks[start : start + _MAX_OWNER_LOOKUPS])).owners
         except CurveError as error:
-            survey.unreached[key] = error.what
+            inventory.unreached[key] = error.what
             return
-        survey.unreached.pop(key, None)
-        survey.level = max(survey.level, held.level)
+        inventory.unreached.pop(key, None)
+        inventory.level = max(inventory.level, held.level)
         if (table := held.allocations) is not None:
-            survey.level = max(survey.level, Feature.CHUNK_ALLOCATIONS.level)
+            inventory.level = max(inventory.level, Feature.CHUNK_ALLOCATIONS.level)
             pairs = zip(array("Q", table.chunks), array("Q", table.volumes), strict=True)
-            survey.allocated.update({(key, chunk): volume for chunk, volume in pairs if not known(chunk)})
+            inventory.allocated.update({(key, chunk): volume for chunk, volume in pairs if not known(chunk)})
             if table.complete:
-                survey.complete.add(key)
-        survey.partitions += [(key, partition) for partition in held.partitions]
+                inventory.complete.add(key)
+        inventory.partitions += [(key, partition) for partition in held.partitions]
         for chunk, owner in zip(chunks, owners, strict=True):
-            survey.volumes[owner].chunks[chunk] = key
+            inventory.volumes[owner].chunks[chunk] = key
         for writer in held.writers:
-            traces = survey.volumes[writer.volume]
+            traces = inventory.volumes[writer.volume]
             if writer.fence == DELETED:
                 traces.deleted = True
             else:
@@ -106,25 +108,25 @@ async def take(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], su
                 traces.newest = max(traces.newest, (writer.fence, 0), traces.written)
 
     await asyncio.gather(*map(one, keys))
-    _find_owners(survey)
+    _find_owners(inventory)
 
 
-async def _ask(caller: CopysetCaller, key: CopysetKey, owners: list[int]) -> Inventory:
+async def _request_inventory(caller: CopysetCaller, key: CopysetKey, owners: list[int]) -> Inventory:
     request = msgspec.msgpack.encode(InventoryRequest(group_id(*key), owners))
-    return msgspec.msgpack.decode(await caller.ask(key, MessageType.INVENTORY, request, _TIMEOUT), type=Inventory)
+    return msgspec.msgpack.decode(await caller.request(key, MessageType.INVENTORY, request, _TIMEOUT), type=Inventory)
 
 
-def _find_owners(survey: Survey) -> None:
+def _find_owners(inventory: ClusterInventory) -> None:
     """Assign each chunk with a corrupt header to the volume that owns the other chunks of its segment."""
-    if 0 not in survey.volumes:
+    if 0 not in inventory.volumes:
         return
     owners = {
         chunk // CHUNKS_PER_SEGMENT: volume
-        for volume, traces in survey.volumes.items()
+        for volume, traces in inventory.volumes.items()
         for chunk in traces.chunks
         if volume and chunk_ids.index_of(chunk) is not None
     }
-    nameless = survey.volumes[0].chunks
+    nameless = inventory.volumes[0].chunks
     for chunk in list(nameless):
         if owner := owners.get(chunk // CHUNKS_PER_SEGMENT):
-            survey.volumes[owner].chunks[chunk] = nameless.pop(chunk)
+            inventory.volumes[owner].chunks[chunk] = nameless.pop(chunk)

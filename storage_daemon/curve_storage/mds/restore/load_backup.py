@@ -12,13 +12,13 @@ from msgspec.structs import replace
 
 from curve_storage.errors import Corruption, FailedPrecondition, InvalidArgument, NewerVersion, Unavailable
 from curve_storage.feature_level import LEVEL
-from curve_storage.mds.context import Core
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import (
     PREFIX,
     ClusterRecord,
-    Counter,
+    CounterRecord,
+    EtcdRecord,
     LevelRecord,
-    Record,
     RestoreRecord,
     decode,
     encode,
@@ -26,7 +26,7 @@ from curve_storage.mds.state.records import (
 from curve_storage.mds.state.store import MAX_CHANGES
 
 
-def interrupted() -> Unavailable:
+def interrupted_error() -> Unavailable:
     """Return the error with which requests fail while a backup is only partly loaded."""
     return Unavailable(
         "a metadata backup is being loaded into etcd, or loading it was interrupted",
@@ -34,7 +34,7 @@ def interrupted() -> Unavailable:
     )
 
 
-def check(pairs: Mapping[str, bytes], where: str = "the backup") -> ClusterRecord:
+def verify_backup(pairs: Mapping[str, bytes], where: str = "the backup") -> ClusterRecord:
     """Verify all records of a backup and return its cluster record.
 
     Raises:
@@ -67,7 +67,7 @@ def check(pairs: Mapping[str, bytes], where: str = "the backup") -> ClusterRecor
     return cluster
 
 
-def admit(core: Core, backup: str, disks: set[str], *, force: bool) -> None:
+def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force: bool) -> None:
     """Raise FailedPrecondition if the backup must not replace the current metadata.
 
     Args:
@@ -76,45 +76,47 @@ def admit(core: Core, backup: str, disks: set[str], *, force: bool) -> None:
         disks: The cluster IDs that the running chunkservers report.
         force: Allow replacing metadata that appears to be up to date.
     """
-    tables = core.tables
+    tables = context.tables
     assert tables.cluster is not None
     blank = not tables.pools and tables.restore is None
     # If the backup of the wrong cluster was loaded, allow a second restore to correct that.
     wrong = tables.restore is not None and tables.cluster.cluster_id not in disks
-    mine = disks if blank or wrong else {tables.cluster.cluster_id}
-    if core.config.cluster_id:
-        mine = {core.config.cluster_id}
-    if mine and backup not in mine:
+    cluster_ids = disks if blank or wrong else {tables.cluster.cluster_id}
+    if context.config.cluster_id:
+        cluster_ids = {context.config.cluster_id}
+    if cluster_ids and backup not in cluster_ids:
         raise FailedPrecondition(
-            f"the backup belongs to cluster {backup}, but this cluster is {' or '.join(sorted(mine))}",
+            f"the backup belongs to cluster {backup}, but this cluster is {' or '.join(sorted(cluster_ids))}",
             todo="Use a backup of this cluster; nothing was changed",
         )
-    if not (force or blank or tables.restore is not None or core.state.refusal is not None):
+    if not (force or blank or tables.restore is not None or context.state.refusal is not None):
         raise FailedPrecondition(
             "etcd already holds metadata of this cluster, and it does not appear to be outdated",
             todo="Nothing was changed. To replace it with the backup anyway, use --force",
         )
 
 
-async def load(core: Core, cluster: ClusterRecord, pairs: Mapping[str, bytes] | None, marker: RestoreRecord) -> None:
+async def load(
+    context: MdsContext, cluster: ClusterRecord, pairs: Mapping[str, bytes] | None, marker: RestoreRecord
+) -> None:
     """Write the verified records `pairs` and the restore marker to etcd, and end the leadership term.
 
     If `pairs` is None, the records in etcd are kept. The term ends even if loading fails.
     """
-    state = core.state
-    core.restoring = str(interrupted())
-    store = await state.surrender(interrupted())
+    state = context.state
+    context.restore_status = str(interrupted_error())
+    store = await state.surrender(interrupted_error())
     try:
         if pairs is not None:
-            wanted = {**pairs, **{record.key: encode(record) for record in _kept(core, pairs, cluster)}}
-            wanted.pop(marker.key, None)
-            first = {marker.key: encode(replace(marker, loading=True)), cluster.key: wanted.pop(cluster.key)}
+            desired = {**pairs, **{record.key: encode(record) for record in _records_to_keep(context, pairs, cluster)}}
+            desired.pop(marker.key, None)
+            first = {marker.key: encode(replace(marker, loading=True)), cluster.key: desired.pop(cluster.key)}
             await store.commit(first, ())
             present = {key: value async for key, value in store.load(PREFIX) if key not in first}
-            surplus = [key for key in present if key not in wanted]
+            surplus = [key for key in present if key not in desired]
             for start in range(0, len(surplus), MAX_CHANGES):
                 await store.commit({}, surplus[start : start + MAX_CHANGES])
-            changed = [(key, value) for key, value in wanted.items() if present.get(key) != value]
+            changed = [(key, value) for key, value in desired.items() if present.get(key) != value]
             for start in range(0, len(changed), MAX_CHANGES):
                 await store.commit(dict(changed[start : start + MAX_CHANGES]), ())
         await store.commit({marker.key: encode(marker)}, ())
@@ -122,15 +124,15 @@ async def load(core: Core, cluster: ClusterRecord, pairs: Mapping[str, bytes] | 
         state.abandon(Unavailable("a metadata backup was loaded into etcd"))
 
 
-def _kept(core: Core, pairs: Mapping[str, bytes], cluster: ClusterRecord) -> list[Record]:
+def _records_to_keep(context: MdsContext, pairs: Mapping[str, bytes], cluster: ClusterRecord) -> list[EtcdRecord]:
     """Return the counters and the feature level that must survive the restore, because they never decrease."""
-    tables = core.tables
+    tables = context.tables
     if tables.cluster is None or tables.cluster.cluster_id != cluster.cluster_id:
         return []
-    kept: list[Record] = []
+    kept: list[EtcdRecord] = []
     for name, reserved in tables.counters.items():
-        counter = Counter(name=name, reserved=reserved)
+        counter = CounterRecord(name=name, reserved=reserved)
         old = decode(counter.key, pairs[counter.key]) if counter.key in pairs else None
-        if not isinstance(old, Counter) or old.reserved < reserved:
+        if not isinstance(old, CounterRecord) or old.reserved < reserved:
             kept.append(counter)
     return [*kept, LevelRecord(level=LEVEL)] if tables.level == LEVEL else kept

@@ -7,18 +7,18 @@ from collections import Counter
 from msgspec.structs import replace
 
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import CopysetRecord, PoolRecord, Record
+from curve_storage.mds.state.records import CopysetRecord, EtcdRecord, PoolRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
-from curve_storage.mds.view.reports import Monitor
+from curve_storage.mds.view.reports import ClusterMonitor
 
 
-def unrecorded(tables: Tables, monitor: Monitor) -> list[CopysetKey]:
+def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
     """Return the copysets that chunkservers hold but that have no record."""
     held = (key for key, holders in monitor.holders.items() if holders and key[0] not in tables.deleted_pools)
     return sorted(key for key in held if key not in tables.copysets)
 
 
-def found(tables: Tables, monitor: Monitor) -> list[Record]:
+def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]:
     """Return records for the unrecorded copysets that have a leader, each pool before its copysets."""
     by_pool: dict[int, list[CopysetRecord]] = {}
     for key in unrecorded(tables, monitor):
@@ -26,23 +26,23 @@ def found(tables: Tables, monitor: Monitor) -> list[Record]:
             members = tuple(sorted(report.voters))
             copyset = CopysetRecord(pool=key[0], id=key[1], members=members, epoch=report.epoch, established=True)
             by_pool.setdefault(key[0], []).append(copyset)
-    records: list[Record] = []
-    for number, copysets in by_pool.items():
-        pool = tables.pools.get(number)
+    records: list[EtcdRecord] = []
+    for pool_id, copysets in by_pool.items():
+        pool = tables.pools.get(pool_id)
         if pool is None:
-            pool = _pool(tables, number, copysets, monitor.leaders[number, copysets[0].id].leader)
-            records.append(restore_findings.pool_found(number, pool.name))
-        count = len(tables.pool_copysets.get(number, ())) + len(copysets)
+            pool = _pool(tables, pool_id, copysets, monitor.leaders[pool_id, copysets[0].id].leader)
+            records.append(restore_findings.pool_found(pool_id, pool.name))
+        count = len(tables.pool_copysets.get(pool_id, ())) + len(copysets)
         whole = pool.complete or count >= pool.copysets
         records += [replace(pool, copysets=max(pool.copysets, count), complete=whole), *copysets]
     return records
 
 
-def _pool(tables: Tables, number: int, copysets: list[CopysetRecord], member: int) -> PoolRecord:
+def _pool(tables: Tables, pool_id: int, copysets: list[CopysetRecord], member: int) -> PoolRecord:
     one, known = tables.chunkservers[member], tables.chunkservers
     replicas = Counter(len(each.members) for each in copysets).most_common(1)[0][0]
     zones = max(len({known[m].zone if m in known else m for m in each.members}) for each in copysets)
     return PoolRecord(
-        id=number, name=f"found-{number}", physical_pool=one.physical_pool, poolset=one.poolset, replicas=replicas,
+        id=pool_id, name=f"found-{pool_id}", physical_pool=one.physical_pool, poolset=one.poolset, replicas=replicas,
         copysets=0, scatter_width=0, zones=min(zones, replicas), kind=one.kind,
     )  # fmt: skip

@@ -12,15 +12,22 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from curve_storage.mds.restore.inventory import Survey, Traces, recorded
-from curve_storage.mds.state.records import DELETING, Entry, Freed, Segment, Session, pack_ids
+from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces, chunk_predicate
+from curve_storage.mds.state.records import (
+    DELETING,
+    EntryRecord,
+    FreedSegmentRecord,
+    SegmentRecord,
+    SessionRecord,
+    pack_ids,
+)
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.units import CHUNKS_PER_SEGMENT
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class WriterClaim:
     """What a client reports about a volume that it has open.
 
     Attributes:
@@ -29,14 +36,14 @@ class Claim:
         segments: All segments that the client has requested, if it is a writer.
     """
 
-    session: Session
-    entry: Entry
+    session: SessionRecord
+    entry: EntryRecord
     path: str
-    segments: Sequence[Segment]
+    segments: Sequence[SegmentRecord]
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class SegmentLayout:
     """The segment records to store for a volume.
 
     Attributes:
@@ -45,12 +52,12 @@ class Layout:
         unplaced: How many of those chunks may contain data of the volume.
     """
 
-    segments: list[Segment]
-    freed: list[Freed]
+    segments: list[SegmentRecord]
+    freed: list[FreedSegmentRecord]
     unplaced: int
 
 
-def in_use(tables: Tables, volume: int, traces: Traces) -> bool:
+def is_in_use(tables: Tables, volume: int, traces: VolumeTraces) -> bool:
     """Return whether the volume may have a writer that knows more than the records do."""
     entry = tables.entries.get(volume)
     if not volume or traces.deleted or (entry is not None and entry.status == DELETING):
@@ -62,20 +69,20 @@ def in_use(tables: Tables, volume: int, traces: Traces) -> bool:
     return newer or written or bool(entry.attached_node) or entry.fenced_epoch < entry.epoch
 
 
-def claimed(entry: Entry, claim: Claim) -> Entry:
+def apply_claim(entry: EntryRecord, claim: WriterClaim) -> EntryRecord:
     """Return the volume's record updated from a claim, so that the writer can continue with its session."""
-    session, told = claim.session, claim.entry
+    session, claimed_entry = claim.session, claim.entry
     if session.epoch != entry.epoch or not entry.hosts:
-        attach_epoch = told.attach_epoch if told.attach_epoch < session.epoch else 0
+        attach_epoch = claimed_entry.attach_epoch if claimed_entry.attach_epoch < session.epoch else 0
         kept = entry.attach_epoch if session.epoch == entry.epoch else 0
-        entry = replace(entry, hosts=told.hosts if session.write else (), attach_epoch=attach_epoch or kept)
+        entry = replace(entry, hosts=claimed_entry.hosts if session.write else (), attach_epoch=attach_epoch or kept)
     return replace(
-        entry, epoch=session.epoch, generation=session.generation, fenced_epoch=0, size=max(entry.size, told.size),
-        attached_node=told.attached_node, read_only_attach=told.read_only_attach, labels=told.labels,
+        entry, epoch=session.epoch, generation=session.generation, fenced_epoch=0, size=max(entry.size, claimed_entry.size),
+        attached_node=claimed_entry.attached_node, read_only_attach=claimed_entry.read_only_attach, labels=claimed_entry.labels,
     )  # fmt: skip
 
 
-def superseded(entry: Entry, traces: Traces, epoch: int) -> Entry:
+def with_new_epoch(entry: EntryRecord, traces: VolumeTraces, epoch: int) -> EntryRecord:
     """Return the volume's record with a new epoch that fences all writers. Its node may still reopen it."""
     # The volume was attached to an unknown node after the backup.
     if traces.newest[0] > entry.epoch:
@@ -83,49 +90,55 @@ def superseded(entry: Entry, traces: Traces, epoch: int) -> Entry:
     return replace(entry, attach_epoch=entry.attach_epoch or entry.epoch, epoch=epoch, generation=0, fenced_epoch=0)
 
 
-def layout(tables: Tables, volume: int, traces: Traces, told: Sequence[Segment] = ()) -> Layout:
+def layout(
+    tables: Tables, volume: int, traces: VolumeTraces, claimed_segments: Sequence[SegmentRecord] = ()
+) -> SegmentLayout:
     """Work out the volume's segments from its records, its unrecorded chunks and the claimed segments.
 
     If several segments have the same index, the newest is kept, because the older ones must have been deallocated.
     """
     present = tables.segments.get(volume, {})
     freed = [each for each in tables.freed.values() if each.volume == volume]
-    known = recorded([*present.values(), *freed, *told])
+    known = chunk_predicate([*present.values(), *freed, *claimed_segments])
     found: dict[int, dict[int, CopysetKey]] = {}
     unplaced = []
     for chunk, key in sorted(traces.chunks.items()):
         if known(chunk):
             continue
         if chunk_ids.index_of(chunk) is None:
-            unplaced.append(Freed(volume=volume, first_chunk=chunk, pool=key[0], copysets=pack_ids([key[1]])))
+            unplaced.append(
+                FreedSegmentRecord(volume=volume, first_chunk=chunk, pool=key[0], copysets=pack_ids([key[1]]))
+            )
         else:
             found.setdefault(chunk - chunk % CHUNKS_PER_SEGMENT, {})[chunk % CHUNKS_PER_SEGMENT] = key
-    latest, given_back = dict(present), []
-    for segment in (*(_whole(volume, first, chunks) for first, chunks in found.items()), *told):
+    latest, deallocated = dict(present), []
+    for segment in (*(_rebuild_segment(volume, first, chunks) for first, chunks in found.items()), *claimed_segments):
         other = latest.setdefault(segment.index, segment)
         if other.first_chunk != segment.first_chunk:
             old, latest[segment.index] = sorted((other, segment), key=lambda each: each.first_chunk)
-            given_back.append(Freed(volume=volume, first_chunk=old.first_chunk, pool=old.pool, copysets=old.copysets))
+            deallocated.append(
+                FreedSegmentRecord(volume=volume, first_chunk=old.first_chunk, pool=old.pool, copysets=old.copysets)
+            )
     new = [segment for index, segment in sorted(latest.items()) if present.get(index) is not segment]
-    return Layout(new, [*given_back, *unplaced], len(unplaced))
+    return SegmentLayout(new, [*deallocated, *unplaced], len(unplaced))
 
 
-def _whole(volume: int, first: int, chunks: dict[int, CopysetKey]) -> Segment:
+def _rebuild_segment(volume: int, first: int, chunks: dict[int, CopysetKey]) -> SegmentRecord:
     """Rebuild a segment from its written chunks, assigning the unwritten ones to the same copysets."""
     used = sorted(set(chunks.values()))
     places = [chunks.get(number, used[number % len(used)])[1] for number in range(CHUNKS_PER_SEGMENT)]
     index = chunk_ids.index_of(first)
     assert index is not None
-    return Segment(volume=volume, index=index, pool=used[0][0], first_chunk=first, copysets=pack_ids(places))
+    return SegmentRecord(volume=volume, index=index, pool=used[0][0], first_chunk=first, copysets=pack_ids(places))
 
 
-def unrecorded(tables: Tables, volume: int, claimed: Sequence[Segment]) -> list[Segment]:
+def unrecorded(tables: Tables, volume: int, claimed: Sequence[SegmentRecord]) -> list[SegmentRecord]:
     """Return the claimed segments that the volume's records lack."""
     present = {(each.index, each.first_chunk) for each in tables.segments.get(volume, {}).values()}
     return [each for each in claimed if (each.index, each.first_chunk) not in present]
 
 
-def were_allocated(survey: Survey, volume: int, segments: Sequence[Segment]) -> bool:
+def were_allocated(inventory: ClusterInventory, volume: int, segments: Sequence[SegmentRecord]) -> bool:
     """Return whether the copysets confirm that segments without a record belong to the volume.
 
     A copyset whose allocation table is incomplete can only show that another volume has a chunk.
@@ -135,18 +148,18 @@ def were_allocated(survey: Survey, volume: int, segments: Sequence[Segment]) -> 
     for segment in segments:
         for chunk, copyset in segment.chunks():
             key = (segment.pool, copyset)
-            if survey.allocated.get((key, chunk), 0 if key in survey.complete else volume) != volume:
+            if inventory.allocated.get((key, chunk), 0 if key in inventory.complete else volume) != volume:
                 return False
-    covered = recorded([*segments])
-    others = (traces for owner, traces in survey.volumes.items() if owner not in (0, volume))
+    covered = chunk_predicate([*segments])
+    others = (traces for owner, traces in inventory.volumes.items() if owner not in (0, volume))
     return not any(covered(chunk) for traces in others for chunk in traces.chunks)
 
 
-def contradicts(tables: Tables, volume: int, told: Sequence[Segment]) -> bool:
+def contradicts(tables: Tables, volume: int, claimed_segments: Sequence[SegmentRecord]) -> bool:
     """Return whether claimed segments conflict with the records or overlap the chunks of another volume."""
     present = tables.segments.get(volume, {})
     new = []
-    for segment in told:
+    for segment in claimed_segments:
         other = present.get(segment.index)
         if other is None or other.first_chunk < segment.first_chunk:
             new.append(segment)
@@ -163,7 +176,15 @@ def contradicts(tables: Tables, volume: int, told: Sequence[Segment]) -> bool:
     # These IDs encode the segment index, so only segments with the same index can collide.
     if all(chunk_ids.index_of(each.first_chunk) is not None for each in new):
         indices = {each.index for each in new}
-        taken = recorded([mine[index] for mine in tables.segments.values() for index in mine.keys() & indices])
+        taken = chunk_predicate(
+            [
+                volume_segments[index]
+                for volume_segments in tables.segments.values()
+                for index in volume_segments.keys() & indices
+            ]
+        )
     else:
-        taken = recorded([each for mine in tables.segments.values() for each in mine.values()])
+        taken = chunk_predicate(
+            [each for volume_segments in tables.segments.values() for each in volume_segments.values()]
+        )
     return any(taken(each.first_chunk) or taken(each.first_chunk + CHUNKS_PER_SEGMENT - 1) for each in new)

@@ -6,9 +6,9 @@ The client's token proves only the volume ID, the epoch and the access rights. T
 from __future__ import annotations
 
 from curve_storage.errors import Fenced, InvalidArgument, PermissionDenied, Unauthenticated
-from curve_storage.mds.context import Core
-from curve_storage.mds.restore.volumes import Claim
-from curve_storage.mds.state.records import ROOT_ID, Entry, Segment, pack_ids
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.restore.volumes import WriterClaim
+from curve_storage.mds.state.records import ROOT_ID, EntryRecord, SegmentRecord, pack_ids
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.attachment import check_node
 from curve_storage.mds.volumes.sessions import Sessions
@@ -17,7 +17,9 @@ from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE
 from curve_storage.wire.token import VOLUME
 
 
-def proven(core: Core, sessions: Sessions, request: pb.ClaimVolumeRequest, node: str = "") -> Claim:
+def validate_claim(
+    context: MdsContext, sessions: Sessions, request: pb.ClaimVolumeRequest, node: str = ""
+) -> WriterClaim:
     """Validate a claim request and convert it to a `WriterClaim`. For `node`, see `check_node`.
 
     Raises:
@@ -25,45 +27,51 @@ def proven(core: Core, sessions: Sessions, request: pb.ClaimVolumeRequest, node:
         PermissionDenied: The token does not match the session.
         InvalidArgument: The session ID or a segment is malformed.
     """
-    told = request.volume
-    entry = Entry(
-        id=told.id, parent=ROOT_ID, name=str(told.id), owner=told.owner, created_ms=told.created_ms,
-        size=min(told.size, core.config.max_volume_size), poolset=told.poolset, attached_node=told.attached_node,
-        read_only_attach=told.read_only_attach, labels=dict(told.labels), iops=told.throttle.iops,
-        bytes_per_second=told.throttle.bytes_per_second, attach_epoch=request.attach_epoch,
+    claimed = request.volume
+    entry = EntryRecord(
+        id=claimed.id, parent=ROOT_ID, name=str(claimed.id), owner=claimed.owner, created_ms=claimed.created_ms,
+        size=min(claimed.size, context.config.max_volume_size), poolset=claimed.poolset, attached_node=claimed.attached_node,
+        read_only_attach=claimed.read_only_attach, labels=dict(claimed.labels), iops=claimed.throttle.iops,
+        bytes_per_second=claimed.throttle.bytes_per_second, attach_epoch=request.attach_epoch,
         hosts=(request.host,) if request.host else (),
     )  # fmt: skip
     session = sessions.parse(entry, request.session)
     try:
-        identity = core.signer.issued(request.token)
+        identity = context.signer.read_claims(request.token)
     # The client cannot obtain a better token, and it must not keep writing without the MDS knowing its segments.
     except Unauthenticated as error:
         raise Fenced(
             f"the metadata was restored, and the writer's token cannot be verified: {error.what}",
-            where=told.path,
+            where=claimed.path,
             todo="Reopen the volume on the node that should use it",
         ) from error
-    identity.check(VOLUME, told.id, write=session.write)
+    identity.check(VOLUME, claimed.id, write=session.write)
     if identity.epoch != session.epoch:
-        raise PermissionDenied("the epoch of the token does not match the epoch of the session", where=told.path)
+        raise PermissionDenied("the epoch of the token does not match the epoch of the session", where=claimed.path)
     check_node(entry, node)
-    known = core.tables.entries.get(told.id)
+    known = context.tables.entries.get(claimed.id)
     if known is not None and known.epoch == session.epoch and known.generation:
         # The records name the holder of this epoch. An old token must not undo a release.
         check_node(known, node)
-    if len({each.index for each in request.segments}) < len(request.segments):
-        raise InvalidArgument("the claim names several segments at the same index", where=told.path)
+    if len({segment.index for segment in request.segments}) < len(request.segments):
+        raise InvalidArgument("the claim names several segments at the same index", where=claimed.path)
     segments = []
-    for each in request.segments if session.write else ():
-        inside = each.index * SEGMENT_SIZE < core.config.max_volume_size
-        ends = (each.first_chunk, each.first_chunk + CHUNKS_PER_SEGMENT - 1)
-        placed = {chunk_ids.index_of(chunk) for chunk in ends} in ({None}, {each.index})
-        if not (inside and placed and len(each.copyset_ids) == CHUNKS_PER_SEGMENT):
+    for segment in request.segments if session.write else ():
+        inside = segment.index * SEGMENT_SIZE < context.config.max_volume_size
+        ends = (segment.first_chunk, segment.first_chunk + CHUNKS_PER_SEGMENT - 1)
+        placed = {chunk_ids.index_of(chunk) for chunk in ends} in ({None}, {segment.index})
+        if not (inside and placed and len(segment.copyset_ids) == CHUNKS_PER_SEGMENT):
             raise InvalidArgument(
-                f"the claimed segment {each.index} cannot have been allocated by an MDS", where=told.path
+                f"the claimed segment {segment.index} cannot have been allocated by an MDS", where=claimed.path
             )
-        places = pack_ids(each.copyset_ids)
+        places = pack_ids(segment.copyset_ids)
         segments.append(
-            Segment(volume=told.id, index=each.index, pool=each.pool_id, first_chunk=each.first_chunk, copysets=places)
+            SegmentRecord(
+                volume=claimed.id,
+                index=segment.index,
+                pool=segment.pool_id,
+                first_chunk=segment.first_chunk,
+                copysets=places,
+            )
         )
-    return Claim(session, entry, told.path, segments)
+    return WriterClaim(session, entry, claimed.path, segments)

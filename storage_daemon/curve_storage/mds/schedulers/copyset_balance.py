@@ -5,50 +5,58 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from curve_storage.mds.view.model import Group, Node, Step, StepKind, View
+from curve_storage.mds.view.model import ChunkServerView, ClusterView, CopysetView, Step, StepKind
 
 NAME = "copyset"
 
 
-def drain(view: View) -> list[Step]:
+def drain(view: ClusterView) -> list[Step]:
     """Return steps that move replicas off chunkservers that are being drained.
 
     Failed disks come first, because their copysets lack a replica, whereas a healthy draining disk still serves.
     """
     steps: list[Step] = []
     failed = {node.id for node in view.nodes.values() if node.failed}
-    for group in sorted(view.noticed(), key=lambda g: failed.isdisjoint(g.members) or bool(view.tried.get(g.key))):
-        if not view.idle(group):
+    for group in sorted(
+        view.suspect_groups(), key=lambda g: failed.isdisjoint(g.members) or bool(view.failed_attempts.get(g.key))
+    ):
+        if not view.is_idle(group):
             continue
         for member in sorted(group.members, key=lambda m: m not in failed):
             if member in view.nodes and view.nodes[member].draining and view.has_quorum(group):
                 target = view.target_for(group, [m for m in group.members if m != member])
                 if target:
-                    steps.append(view.take(_replace(view, group, member, target, "its chunkserver is being drained")))
+                    steps.append(
+                        view.add_step(_replace(view, group, member, target, "its chunkserver is being drained"))
+                    )
                     break
     return steps
 
 
-def stuck(view: View) -> dict[int, list[Group]]:
+def find_stuck_drains(view: ClusterView) -> dict[int, list[CopysetView]]:
     """Return, for each draining chunkserver, the copysets that no other chunkserver can take."""
-    found: dict[int, list[Group]] = {}
-    free = view.unhurried()
-    for group in view.noticed():
-        anywhere = replace(group, ghosts=frozenset())
+    result: dict[int, list[CopysetView]] = {}
+    free = view.without_copy_limits()
+    for group in view.suspect_groups():
+        anywhere = replace(group, stale_holders=frozenset())
         for member in group.members:
-            if not view.drains(member) or member in group.lost:
+            if not view.is_draining(member) or member in group.lost:
                 continue
             if not free.target_for(anywhere, [m for m in group.members if m != member]):
-                found.setdefault(member, []).append(group)
-    return found
+                result.setdefault(member, []).append(group)
+    return result
 
 
-def crowded(view: View) -> list[Group]:
+def find_zone_violations(view: ClusterView) -> list[CopysetView]:
     """Return the copysets that span fewer zones than their pool requires, as after a chunkserver's zone changed."""
-    return [group for group in view.noticed() if _whole(view, group) and _shared(view, group)]
+    return [
+        group
+        for group in view.suspect_groups()
+        if _has_all_replicas(view, group) and _members_sharing_zone(view, group)
+    ]
 
 
-def _shared(view: View, group: Group) -> list[int]:
+def _members_sharing_zone(view: ClusterView, group: CopysetView) -> list[int]:
     """Return the members that share a zone, with the leader last. Return none if the copyset spans enough zones."""
     zones = [view.nodes[member].zone for member in group.members]
     if len(set(zones)) >= min(group.zones, len(zones)):
@@ -57,22 +65,22 @@ def _shared(view: View, group: Group) -> list[int]:
     return sorted(shared, key=lambda member: (member == group.leader, -view.load[member]))
 
 
-def spread(view: View) -> list[Step]:
+def spread(view: ClusterView) -> list[Step]:
     """Return steps that move a replica out of each zone that holds two replicas of one copyset."""
     steps: list[Step] = []
-    for group in crowded(view):
-        if not view.idle(group):
+    for group in find_zone_violations(view):
+        if not view.is_idle(group):
             continue
-        member = _shared(view, group)[0]
+        member = _members_sharing_zone(view, group)[0]
         target = view.target_for(group, [m for m in group.members if m != member])
         if not target or not _keeps_servers(view, group, member, target):
             continue
         if view.nodes[target].zone not in {view.nodes[m].zone for m in group.members}:
-            steps.append(view.take(_replace(view, group, member, target, "two replicas are in one zone")))
+            steps.append(view.add_step(_replace(view, group, member, target, "two replicas are in one zone")))
     return steps
 
 
-def balance(view: View, tolerance: float) -> list[Step]:
+def balance(view: ClusterView, tolerance: float) -> list[Step]:
     """Return steps that move replicas from chunkservers with many copysets to those with few.
 
     A difference of up to max(1, tolerance × average) copysets is accepted. Each chunkserver gives up one replica at a
@@ -80,15 +88,15 @@ def balance(view: View, tolerance: float) -> list[Step]:
     """
     steps: list[Step] = []
     pools = {node.place for node in view.nodes.values()}
-    noticed = view.noticed()
+    noticed = view.suspect_groups()
     for pool in sorted(pools):
         nodes = [n for n in view.nodes.values() if n.place == pool and n.takes_replicas]
-        if len(nodes) >= 2 and all(_whole(view, g) for g in noticed if g.place == pool):
+        if len(nodes) >= 2 and all(_has_all_replicas(view, g) for g in noticed if g.place == pool):
             steps += _balance_pool(view, nodes, tolerance)
     return steps
 
 
-def _balance_pool(view: View, nodes: list[Node], tolerance: float) -> list[Step]:
+def _balance_pool(view: ClusterView, nodes: list[ChunkServerView], tolerance: float) -> list[Step]:
     spread = max(1.0, tolerance * sum(view.load[n.id] for n in nodes) / len(nodes))
     emptiest: dict[str, int] = {}
     for node in nodes:
@@ -98,18 +106,20 @@ def _balance_pool(view: View, nodes: list[Node], tolerance: float) -> list[Step]
     for source in sorted(nodes, key=lambda n: (-view.load[n.id], n.id)):
         if source.id in leaving:
             continue
-        least = view.places(source.place).least()
+        least = view.targets(source.place).min_load()
         if least is None or view.load[source.id] - least <= spread:
             # The remaining chunkservers are balanced, or no target can take another replica now.
             break
         step = _move(view, source, spread, emptiest, least)
         if step is not None:
-            steps.append(view.take(step))
+            steps.append(view.add_step(step))
             leaving.add(source.id)
     return steps
 
 
-def _move(view: View, source: Node, spread: float, emptiest: Mapping[str, int], least: int) -> Step | None:
+def _move(
+    view: ClusterView, source: ChunkServerView, spread: float, emptiest: Mapping[str, int], least: int
+) -> Step | None:
     """Return the move from `source` to the least loaded eligible chunkserver, or None.
 
     Copysets that `source` leads are moved last.
@@ -121,11 +131,11 @@ def _move(view: View, source: Node, spread: float, emptiest: Mapping[str, int], 
         emptiest: The lowest load in each zone at the start of the run, used to skip zones without a target.
         least: The lowest load of any chunkserver that can take a replica.
     """
-    best: tuple[int, bool, Group, int] | None = None
+    best: tuple[int, bool, CopysetView, int] | None = None
     # A move is worthwhile only if the target has fewer copysets than this.
     floor = view.load[source.id] - spread
     for group in view.groups_on(source.id):
-        if not view.idle(group) or group.place != source.place:
+        if not view.is_idle(group) or group.place != source.place:
             continue
         remaining = [m for m in group.members if m != source.id]
         used = {view.nodes[m].zone for m in remaining if m in view.nodes}
@@ -147,25 +157,27 @@ def _move(view: View, source: Node, spread: float, emptiest: Mapping[str, int], 
     return _replace(view, best[2], source.id, best[3], "balancing copysets")
 
 
-def _replace(view: View, group: Group, old: int, target: int, why: str) -> Step:
+def _replace(view: ClusterView, group: CopysetView, old: int, target: int, why: str) -> Step:
     """Return the step that replaces member `old` with `target`.
 
     If `old` is the leader, return a leader transfer first, so that writes do not have to wait for an election.
     """
     if group.leader == old:
-        heirs = [m for m in view.alive(group) if m != old and not view.nodes[m].draining]
-        if heirs:
-            heir = min(heirs, key=lambda m: (m in group.unreached, not view.nodes[m].settled, m))
-            return Step(group.key, StepKind.TRANSFER_LEADER, heir, scheduler=NAME, why=why)
+        successors = [m for m in view.alive(group) if m != old and not view.nodes[m].draining]
+        if successors:
+            successor = min(successors, key=lambda m: (m in group.unreached, not view.nodes[m].warmed_up, m))
+            return Step(group.key, StepKind.TRANSFER_LEADER, successor, scheduler=NAME, why=why)
     return Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, why)
 
 
-def _keeps_zones(view: View, group: Group, source: Node, remaining: Sequence[int], target: int) -> bool:
+def _keeps_zones(
+    view: ClusterView, group: CopysetView, source: ChunkServerView, remaining: Sequence[int], target: int
+) -> bool:
     zones = {view.nodes[m].zone for m in remaining if m in view.nodes}
     return len(zones | {view.nodes[target].zone}) >= min(group.zones, len(zones | {source.zone}))
 
 
-def _keeps_servers(view: View, group: Group, old: int, target: int) -> bool:
+def _keeps_servers(view: ClusterView, group: CopysetView, old: int, target: int) -> bool:
     """Return whether the copyset spans at least as many machines after the move as before it."""
 
     def count(members: Iterable[int]) -> int:
@@ -174,7 +186,7 @@ def _keeps_servers(view: View, group: Group, old: int, target: int) -> bool:
     return count({*group.members, target} - {old}) >= count(group.members)
 
 
-def _whole(view: View, group: Group) -> bool:
+def _has_all_replicas(view: ClusterView, group: CopysetView) -> bool:
     return len(group.members) >= group.replicas and all(
         m in view.nodes and not view.nodes[m].offline and m not in group.lost for m in group.members
     )

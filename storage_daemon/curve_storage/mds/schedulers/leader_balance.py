@@ -11,19 +11,19 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
-from curve_storage.mds.view.model import Group, Step, StepKind, View
+from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "leader"
 
 
-def leaders(view: View, limit: int, pool: int = 0) -> list[Step]:
+def balance_leaders(view: ClusterView, limit: int, pool: int = 0) -> list[Step]:
     """Return leader transfers, keeping at most `limit` in progress per pool. If `pool` is 0, balance all pools."""
-    assert view.led is not None
+    assert view.by_leader is not None
     counts: dict[int, dict[int, int]] = {}
-    for node, keys in view.led.items():
+    for node, keys in view.by_leader.items():
         if node in view.nodes and view.nodes[node].online:
-            for number, _ in keys:
-                count = counts.setdefault(number, {})
+            for pool_id, _ in keys:
+                count = counts.setdefault(pool_id, {})
                 count[node] = count.get(node, 0) + 1
     running: dict[int, int] = {}
     for step in view.steps.values():
@@ -34,26 +34,26 @@ def leaders(view: View, limit: int, pool: int = 0) -> list[Step]:
             if former:
                 count[former] -= 1
             count[step.target] = count.get(step.target, 0) + 1
-    _idle_nodes(view, counts)
+    _add_zero_counts(view, counts)
     steps: list[Step] = []
-    for number, count in sorted(counts.items()):
-        if pool in (0, number):
-            steps += _even_out(view, number, count, limit - running.get(number, 0))
+    for pool_id, count in sorted(counts.items()):
+        if pool in (0, pool_id):
+            steps += _balance_pool(view, pool_id, count, limit - running.get(pool_id, 0))
     return steps
 
 
-def _idle_nodes(view: View, counts: dict[int, dict[int, int]]) -> None:
+def _add_zero_counts(view: ClusterView, counts: dict[int, dict[int, int]]) -> None:
     """Add a count of 0 for chunkservers that could lead copysets of a pool but lead none."""
-    assert view.on is not None
-    for node, keys in view.on.items():
-        if _wanted(view, node) and view.nodes[node].settled:
+    assert view.by_member is not None
+    for node, keys in view.by_member.items():
+        if _may_keep_leaders(view, node) and view.nodes[node].warmed_up:
             missing = [pool for pool, count in counts.items() if node not in count]
             if missing and keys:
                 for pool in {key[0] for key in keys}.intersection(missing):
                     counts[pool][node] = 0
 
 
-def _even_out(view: View, pool: int, count: dict[int, int], limit: int) -> list[Step]:
+def _balance_pool(view: ClusterView, pool: int, count: dict[int, int], limit: int) -> list[Step]:
     steps: list[Step] = []
     exhausted: set[int] = set()
     while len(steps) < limit:
@@ -61,74 +61,78 @@ def _even_out(view: View, pool: int, count: dict[int, int], limit: int) -> list[
         if not sources:
             break
         # A chunkserver that is draining or has an unwritable disk gives up its leaders regardless of the counts.
-        source = max(sources, key=lambda n: (not _wanted(view, n) and count[n] > 0, count[n], -n))
-        if _wanted(view, source) and count[source] - min(count.values()) < 2:
+        source = max(sources, key=lambda n: (not _may_keep_leaders(view, n) and count[n] > 0, count[n], -n))
+        if _may_keep_leaders(view, source) and count[source] - min(count.values()) < 2:
             # The other sources have no more leaders than this one, so they are balanced too.
             break
-        chain, reached = _chain(view, pool, count, source)
+        chain, reached = _find_chain(view, pool, count, source)
         if not chain:
             # The chunkservers reachable from this source cannot reach any others, so they have no useful chain either.
-            exhausted.update(n for n in reached if n == source or (_wanted(view, n) and count[n] <= count[source]))
+            exhausted.update(
+                n for n in reached if n == source or (_may_keep_leaders(view, n) and count[n] <= count[source])
+            )
             continue
         if len(steps) + len(chain) > max(limit, len(chain) if not steps else 0):
             exhausted.add(source)
             continue
-        for group, _, there in chain:
+        for group, _, target in chain:
             steps.append(
-                view.take(Step(group.key, StepKind.TRANSFER_LEADER, there, scheduler=NAME, why="balancing leaders"))
+                view.add_step(
+                    Step(group.key, StepKind.TRANSFER_LEADER, target, scheduler=NAME, why="balancing leaders")
+                )
             )
         count[source] -= 1
         count[chain[-1][2]] += 1
     return steps
 
 
-def _chain(
-    view: View, pool: int, count: dict[int, int], source: int
-) -> tuple[list[tuple[Group, int, int]], Iterable[int]]:
+def _find_chain(
+    view: ClusterView, pool: int, count: dict[int, int], source: int
+) -> tuple[list[tuple[CopysetView, int, int]], Iterable[int]]:
     """Find the shortest chain of transfers from `source` to a chunkserver with at least two fewer leaders.
 
     Returns:
         The chain as (copyset, from, to) tuples. If there is none, an empty chain and the chunkservers visited.
     """
-    forced = not _wanted(view, source)
+    forced = not _may_keep_leaders(view, source)
     goal = count[source] - 2
-    came: dict[int, tuple[Group, int]] = {}
+    predecessors: dict[int, tuple[CopysetView, int]] = {}
     queue = deque([source])
     while queue:
-        here = queue.popleft()
+        current = queue.popleft()
         neighbours = sorted(
-            ((count[m], m, group) for group in _movable(view, pool, here) for m in group.members
-             if m != here and m != source and m not in came and _can_lead(view, group, m)),
+            ((count[m], m, group) for group in _movable(view, pool, current) for m in group.members
+             if m != current and m != source and m not in predecessors and _can_lead(view, group, m)),
             key=lambda item: item[:2],
         )  # fmt: skip
         for load, node, group in neighbours:
-            if node in came:
+            if node in predecessors:
                 continue
-            came[node] = (group, here)
+            predecessors[node] = (group, current)
             if load <= goal or forced:
-                chain: list[tuple[Group, int, int]] = []
+                chain: list[tuple[CopysetView, int, int]] = []
                 while node != source:
-                    via, previous = came[node]
+                    via, previous = predecessors[node]
                     chain.append((via, previous, node))
                     node = previous
                 return list(reversed(chain)), ()
             queue.append(node)
-    return [], (source, *came)
+    return [], (source, *predecessors)
 
 
-def _movable(view: View, pool: int, node: int) -> Iterable[Group]:
-    return (g for g in view.groups_led(node) if g.key[0] == pool and g.leader == node and view.idle(g))
+def _movable(view: ClusterView, pool: int, node: int) -> Iterable[CopysetView]:
+    return (g for g in view.groups_led(node) if g.key[0] == pool and g.leader == node and view.is_idle(g))
 
 
-def _wanted(view: View, node: int) -> bool:
+def _may_keep_leaders(view: ClusterView, node: int) -> bool:
     known = view.nodes.get(node)
     return known is not None and known.online and not known.draining and known.writable
 
 
-def _can_lead(view: View, group: Group, member: int) -> bool:
+def _can_lead(view: ClusterView, group: CopysetView, member: int) -> bool:
     return (
-        _wanted(view, member)
-        and view.nodes[member].settled
+        _may_keep_leaders(view, member)
+        and view.nodes[member].warmed_up
         and member not in group.lost
         # A client's I/O would stall until leadership moved to a member that it can reach.
         and member not in group.unreached

@@ -4,62 +4,66 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from curve_storage.mds.view.model import Group, Step, StepKind, View
+from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "recover"
 
 
-def recover(view: View) -> list[Step]:
+def recover(view: ClusterView) -> list[Step]:
     """Return replacement steps, starting with the copysets that are closest to losing data."""
     steps: list[Step] = []
-    for group in sorted(damaged(view), key=lambda g: len(view.alive(g)) - len(g.members)):
-        dead = [m for m in group.members if _dead(view, group, m)]
+    for group in sorted(find_damaged(view), key=lambda g: len(view.alive(g)) - len(g.members)):
+        dead = [m for m in group.members if _is_dead(view, group, m)]
         if not view.has_quorum(group):
             # Without a quorum the membership cannot be changed, so wait for members to return.
             continue
         replaceable = (m for m in dead if view.target_for(group, set(group.members) - {m}))
-        in_place = [m for m in dead if _renewable(view, group, m)]
+        in_place = [m for m in dead if _can_recreate_in_place(view, group, m)]
         old = dead[0] if len(dead) == 1 else next(replaceable, (in_place or dead)[0])
         remaining = [m for m in group.members if m != old]
         if len(group.members) > group.replicas:
-            steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="surplus, offline")))
+            steps.append(
+                view.add_step(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="surplus, offline"))
+            )
             continue
         target = view.target_for(group, remaining)
         if target:
             steps.append(
-                view.take(Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, "its chunkserver is offline"))
+                view.add_step(Step(group.key, StepKind.CHANGE_PEER, target, old, NAME, "its chunkserver is offline"))
             )
         elif old in in_place and len(remaining) > 1:
             # There is no other target. Remove the replica from the copyset, so that it is deleted and the replica count
             # scheduler adds it again. Do this even on a full disk, because this replica may be what fills it.
-            steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="replica is lost")))
+            steps.append(
+                view.add_step(Step(group.key, StepKind.REMOVE_PEER, old, scheduler=NAME, why="replica is lost"))
+            )
     return steps
 
 
-def damaged(view: View) -> list[Group]:
+def find_damaged(view: ClusterView) -> list[CopysetView]:
     """Return the copysets that have a lost or offline member and can be changed now."""
-    return [g for g in view.noticed() if view.idle(g) and any(_dead(view, g, m) for m in g.members)]
+    return [g for g in view.suspect_groups() if view.is_idle(g) and any(_is_dead(view, g, m) for m in g.members)]
 
 
-def _dead(view: View, group: Group, member: int) -> bool:
+def _is_dead(view: ClusterView, group: CopysetView, member: int) -> bool:
     node = view.nodes.get(member)
     return node is None or node.offline or member in group.lost
 
 
-def _renewable(view: View, group: Group, member: int) -> bool:
+def _can_recreate_in_place(view: ClusterView, group: CopysetView, member: int) -> bool:
     """Return whether the member's replica is lost and can be recreated on the same chunkserver."""
     node = view.nodes.get(member)
     return member in group.lost and node is not None and node.online and not node.draining
 
 
-def stuck(view: View) -> list[Group]:
+def find_stuck_recoveries(view: ClusterView) -> list[CopysetView]:
     """Return the damaged copysets for which no replacement chunkserver exists."""
-    found = []
-    free = view.unhurried()
-    for group in damaged(view):
-        dead = next(m for m in group.members if _dead(view, group, m))
+    result = []
+    free = view.without_copy_limits()
+    for group in find_damaged(view):
+        dead = next(m for m in group.members if _is_dead(view, group, m))
         remaining = [m for m in group.members if m != dead]
-        anywhere = replace(group, ghosts=frozenset())
+        anywhere = replace(group, stale_holders=frozenset())
         if len(group.members) <= group.replicas and not free.target_for(anywhere, remaining):
-            found.append(group)
-    return found
+            result.append(group)
+    return result

@@ -3,37 +3,37 @@
 from __future__ import annotations
 
 from curve_storage.feature_level import OLDEST
-from curve_storage.mds.view.model import Group, Step, StepKind, View
+from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "replica"
 
 
-def replica(view: View) -> list[Step]:
+def adjust_replica_counts(view: ClusterView) -> list[Step]:
     """Return steps that add a missing replica, or remove a surplus replica or learner."""
     steps: list[Step] = []
-    for group in view.noticed():
-        if not view.idle(group):
+    for group in view.suspect_groups():
+        if not view.is_idle(group):
             continue
         if len(group.members) < group.replicas and view.has_quorum(group):
             target = view.target_for(group, group.members)
             if target:
                 steps.append(
-                    view.take(Step(group.key, StepKind.ADD_PEER, target, scheduler=NAME, why="too few replicas"))
+                    view.add_step(Step(group.key, StepKind.ADD_PEER, target, scheduler=NAME, why="too few replicas"))
                 )
         elif len(group.members) > group.replicas and view.has_quorum(group):
             surplus = _surplus(view, group)
-            steps.append(view.take(Step(group.key, StepKind.REMOVE_PEER, surplus, scheduler=NAME, why="surplus")))
-        elif group.learners and len(view.alive(group)) == len(group.members) and _ends_copies(view, group):
+            steps.append(view.add_step(Step(group.key, StepKind.REMOVE_PEER, surplus, scheduler=NAME, why="surplus")))
+        elif group.learners and len(view.alive(group)) == len(group.members) and _can_remove_learners(view, group):
             # The learner was left behind when the leader changed during a membership change. It is kept while any
             # member is down, because its data may still be useful.
             learner = min(group.learners)
             steps.append(
-                view.take(Step(group.key, StepKind.REMOVE_PEER, learner, scheduler=NAME, why="leftover learner"))
+                view.add_step(Step(group.key, StepKind.REMOVE_PEER, learner, scheduler=NAME, why="leftover learner"))
             )
     return steps
 
 
-def _ends_copies(view: View, group: Group) -> bool:
+def _can_remove_learners(view: ClusterView, group: CopysetView) -> bool:
     """Return whether the copyset's leader supports removing a learner.
 
     Release 0.1 ignores the order, and the pending operation would block the replacement of a lost member.
@@ -42,7 +42,7 @@ def _ends_copies(view: View, group: Group) -> bool:
     return leader is not None and leader.level > OLDEST
 
 
-def _surplus(view: View, group: Group) -> int:
+def _surplus(view: ClusterView, group: CopysetView) -> int:
     """Choose the member to remove.
 
     Prefer one that is not online, then one that is draining, then one that shares its zone, then a follower, and then

@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from contextlib import suppress
 
 from curve_storage.coordination.etcd import EtcdClient
-from curve_storage.coordination.fenced_store import GuardedStore
+from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import Corruption, NoSpace
-from curve_storage.mds.state.store import Copy
+from curve_storage.mds.state.store import MemberCopy
 from curve_storage.telemetry import logs
 
 log = logs.get("mds.records")
@@ -21,7 +21,7 @@ log = logs.get("mds.records")
 class EtcdStore:
     """Stores the records of the MDS in etcd. See `store.Store` for the contract."""
 
-    def __init__(self, client: EtcdClient, guarded: GuardedStore) -> None:
+    def __init__(self, client: EtcdClient, guarded: FencedStore) -> None:
         self._client = client
         self._guarded = guarded
         self._marked = False
@@ -43,8 +43,8 @@ class EtcdStore:
                 hint="Remove the etcd member that differs from the others and add it again with an empty data "
 "directory",
             )  # fmt: skip
-            if not most(len(pairs), counts.values()):
-                self.turn_away()
+            if not is_majority(len(pairs), counts.values()):
+                self.switch_member()
                 raise Corruption(
                     f"cannot load the metadata: the etcd member that was read has {len(pairs)} records, but the "
                     "others have a different number",
@@ -61,14 +61,14 @@ class EtcdStore:
             {key.encode(): value for key, value in puts.items()}, [key.encode() for key in deletes]
         )
 
-    async def copies(self, key: str) -> list[Copy]:
+    async def copies(self, key: str) -> list[MemberCopy]:
         found = await self._client.get_from_each(key.encode())
-        return [Copy(member, pair.mod_revision, pair.value) for member, pair in found]
+        return [MemberCopy(member, pair.mod_revision, pair.value) for member, pair in found]
 
-    def turn_away(self) -> None:
-        self._client.leave(self._client.current)
+    def switch_member(self) -> None:
+        self._client.fail_over(self._client.current)
 
 
-def most(number: int, counts: Collection[int]) -> bool:
+def is_majority(number: int, counts: Collection[int]) -> bool:
     """Return whether more than half of the responding members reported this number of records."""
     return 2 * sum(count == number for count in counts) > len(counts)

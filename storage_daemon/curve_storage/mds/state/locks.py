@@ -32,14 +32,14 @@ class KeyedLocks:
         try:
             await lock.acquire()
         except BaseException:
-            self._forget(key)
+            self._drop_reference(key)
             raise
 
     def _release(self, key: int) -> None:
         self._locks[key][0].release()
-        self._forget(key)
+        self._drop_reference(key)
 
-    def _forget(self, key: int) -> None:
+    def _drop_reference(self, key: int) -> None:
         lock, users = self._locks[key]
         if users == 1:
             del self._locks[key]

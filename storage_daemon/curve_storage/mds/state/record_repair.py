@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from curve_storage.errors import Corruption, NewerVersion, ResourceExhausted
-from curve_storage.mds.state.records import Record, decode
-from curve_storage.mds.state.store import Copy, Store
+from curve_storage.mds.state.records import EtcdRecord, decode
+from curve_storage.mds.state.store import MemberCopy, Store
 from curve_storage.telemetry import logs, metrics
 
 log = logs.get("mds.records")
@@ -20,7 +20,7 @@ _repaired = metrics.counter(
 )
 
 
-def intact(key: str, copy: Copy) -> bool:
+def is_intact(key: str, copy: MemberCopy) -> bool:
     try:
         decode(key, copy.value)
     except (Corruption, NewerVersion):
@@ -28,16 +28,16 @@ def intact(key: str, copy: Copy) -> bool:
     return True
 
 
-def choose(key: str, copies: Sequence[Copy]) -> Copy | None:
+def choose(key: str, copies: Sequence[MemberCopy]) -> MemberCopy | None:
     """Return an intact copy that has the newest revision, or None.
 
     The revisions of corrupt copies count too, because an older copy would undo an acknowledged change.
     """
     newest = max((copy.revision for copy in copies), default=0)
-    return next((copy for copy in copies if copy.revision == newest and intact(key, copy)), None)
+    return next((copy for copy in copies if copy.revision == newest and is_intact(key, copy)), None)
 
 
-async def repair(store: Store, key: str, damage: Corruption | NewerVersion) -> Record:
+async def repair(store: Store, key: str, damage: Corruption | NewerVersion) -> EtcdRecord:
     """Rewrite a corrupt record on all etcd members and return it.
 
     `damage` can be NewerVersion, because corruption can make a record look like one from a newer version. It is raised
@@ -48,9 +48,9 @@ async def repair(store: Store, key: str, damage: Corruption | NewerVersion) -> R
     if good is None:
         if len(copies) < 2 and isinstance(damage, Corruption):
             # No other member has this key, so the key itself is corrupt. Read from another member next time.
-            store.turn_away()
+            store.switch_member()
         raise damage
-    damaged = [copy.member for copy in copies if not intact(key, copy)]
+    damaged = [copy.member for copy in copies if not is_intact(key, copy)]
     try:
         await store.commit({key: good.value}, [])
     # etcd rejected the write, but the intact copy can still be used.

@@ -40,7 +40,7 @@ Place = tuple[int, str]
 """A pool kind and a physical pool. Replicas move only between daemons that have both in common."""
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True):
+class EtcdRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The base class of all records. A record is immutable and is always replaced as a whole.
 
     Attributes:
@@ -54,7 +54,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         raise NotImplementedError
 
 
-class Entry(Record, frozen=True, kw_only=True):
+class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     """A volume or directory. Its path is derived from `parent` and `name`.
 
     Times are in milliseconds since 1970, and sizes are in bytes.
@@ -96,7 +96,7 @@ class Entry(Record, frozen=True, kw_only=True):
         return f"{PREFIX}entry/{self.id:016x}"
 
 
-class Segment(Record, frozen=True, kw_only=True):
+class SegmentRecord(EtcdRecord, frozen=True, kw_only=True):
     """An allocated segment of a volume.
 
     Its chunks have consecutive IDs, starting at `first_chunk`. `copysets` holds the copyset ID of each chunk as a
@@ -129,7 +129,7 @@ def unpack_ids(packed: bytes) -> tuple[int, ...]:
     return struct.unpack(f"<{len(packed) // 4}I", packed)
 
 
-class Freed(Record, frozen=True, kw_only=True):
+class FreedSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
     """A segment that was deallocated. Its chunks are deleted once more when the volume is removed."""
 
     volume: int
@@ -142,7 +142,7 @@ class Freed(Record, frozen=True, kw_only=True):
         return f"{PREFIX}freed/{self.volume:016x}/{self.first_chunk:016x}"
 
 
-class Session(Record, frozen=True, kw_only=True):
+class SessionRecord(EtcdRecord, frozen=True, kw_only=True):
     """A client's session on an open volume. See `volumes.sessions`."""
 
     id: str
@@ -161,7 +161,7 @@ class Session(Record, frozen=True, kw_only=True):
         return f"{PREFIX}session/{self.volume:016x}/{self.id}"
 
 
-class ChunkServerRecord(Record, frozen=True, kw_only=True):
+class ChunkServerRecord(EtcdRecord, frozen=True, kw_only=True):
     """A registered chunkserver or metaserver, which corresponds to one disk.
 
     Attributes:
@@ -208,15 +208,15 @@ class ChunkServerRecord(Record, frozen=True, kw_only=True):
         A server belongs to exactly one zone, so a machine that simulates several zones registers as `<machine>-zone1`
         in `zone1`, and so on.
         """
-        pretended = self.zone.startswith("zone") and self.zone[4:].isdecimal()
-        return self.server.removesuffix(f"-{self.zone}") if pretended else self.server
+        simulated = self.zone.startswith("zone") and self.zone[4:].isdecimal()
+        return self.server.removesuffix(f"-{self.zone}") if simulated else self.server
 
     @property
     def key(self) -> str:
         return f"{PREFIX}chunkserver/{self.id:08x}"
 
 
-class PoolRecord(Record, frozen=True, kw_only=True):
+class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
     """A logical pool: a set of copysets with the same number of replicas.
 
     Attributes:
@@ -249,7 +249,7 @@ class PoolRecord(Record, frozen=True, kw_only=True):
         return f"{PREFIX}pool/{self.id:08x}"
 
 
-class CopysetRecord(Record, frozen=True, kw_only=True):
+class CopysetRecord(EtcdRecord, frozen=True, kw_only=True):
     """A copyset: one Raft group in a pool.
 
     Attributes:
@@ -270,7 +270,7 @@ class CopysetRecord(Record, frozen=True, kw_only=True):
         return f"{PREFIX}copyset/{self.pool:08x}/{self.id:08x}"
 
 
-class FilesystemRecord(Record, frozen=True, kw_only=True):
+class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
     """A file system.
 
     Attributes:
@@ -296,7 +296,7 @@ class FilesystemRecord(Record, frozen=True, kw_only=True):
         return f"{PREFIX}filesystem/{self.id:08x}"
 
 
-class MountRecord(Record, frozen=True, kw_only=True):
+class MountRecord(EtcdRecord, frozen=True, kw_only=True):
     """One mount of a file system on a node. The client chooses the ID."""
 
     id: int
@@ -311,7 +311,7 @@ class MountRecord(Record, frozen=True, kw_only=True):
         return f"{PREFIX}mount/{self.id:016x}"
 
 
-class Counter(Record, frozen=True, kw_only=True):
+class CounterRecord(EtcdRecord, frozen=True, kw_only=True):
     """A persistent counter. IDs below `reserved` may already have been issued."""
 
     name: str
@@ -322,7 +322,7 @@ class Counter(Record, frozen=True, kw_only=True):
         return f"{PREFIX}counter/{self.name}"
 
 
-class ClusterRecord(Record, frozen=True, kw_only=True):
+class ClusterRecord(EtcdRecord, frozen=True, kw_only=True):
     """The identity and the version history of the cluster. See `topology.metadata_version`.
 
     Attributes:
@@ -344,7 +344,7 @@ class ClusterRecord(Record, frozen=True, kw_only=True):
         return f"{PREFIX}cluster/id"
 
 
-class LevelRecord(Record, frozen=True, kw_only=True):
+class LevelRecord(EtcdRecord, frozen=True, kw_only=True):
     """The cluster's feature level, if it is above the oldest. Release 0.1 refuses to lead if this record exists."""
 
     level: int
@@ -354,7 +354,7 @@ class LevelRecord(Record, frozen=True, kw_only=True):
         return f"{PREFIX}level/cluster"
 
 
-class SchedulerRecord(Record, frozen=True, kw_only=True):
+class SchedulerRecord(EtcdRecord, frozen=True, kw_only=True):
     """An administrator's override that enables or disables a scheduler, regardless of the configuration."""
 
     name: str
@@ -365,7 +365,7 @@ class SchedulerRecord(Record, frozen=True, kw_only=True):
         return f"{PREFIX}scheduler/{self.name}"
 
 
-class RestoreRecord(Record, frozen=True, kw_only=True):
+class RestoreRecord(EtcdRecord, frozen=True, kw_only=True):
     """Marks the other records as coming from a backup and not yet safe to serve. See `mds.restore`.
 
     Attributes:
@@ -382,7 +382,7 @@ class RestoreRecord(Record, frozen=True, kw_only=True):
         return f"{PREFIX}restore/cluster"
 
 
-class Finding(Record, frozen=True, kw_only=True):
+class FindingRecord(EtcdRecord, frozen=True, kw_only=True):
     """Something that a restore has found and an administrator must review. See `restore_findings`.
 
     Attributes:
@@ -400,22 +400,22 @@ class Finding(Record, frozen=True, kw_only=True):
         return f"{PREFIX}finding/{self.kind}/{self.id:016x}"
 
 
-TABLES: dict[str, type[Record]] = {
-    "entry": Entry,
-    "segment": Segment,
-    "freed": Freed,
-    "session": Session,
+TABLES: dict[str, type[EtcdRecord]] = {
+    "entry": EntryRecord,
+    "segment": SegmentRecord,
+    "freed": FreedSegmentRecord,
+    "session": SessionRecord,
     "chunkserver": ChunkServerRecord,
     "pool": PoolRecord,
     "copyset": CopysetRecord,
     "filesystem": FilesystemRecord,
     "mount": MountRecord,
-    "counter": Counter,
+    "counter": CounterRecord,
     "cluster": ClusterRecord,
     "level": LevelRecord,
     "scheduler": SchedulerRecord,
     "restore": RestoreRecord,
-    "finding": Finding,
+    "finding": FindingRecord,
 }
 
 _encoder = msgspec.msgpack.Encoder()
@@ -425,7 +425,7 @@ _decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
 _FIELDS = {name: len(cls.__struct_fields__) - 1 for name, cls in TABLES.items()}
 
 
-def _fields(body: memoryview) -> int:
+def _count_fields(body: memoryview) -> int:
     """Return the number of entries in an encoded MessagePack map."""
     return body[0] & 0x0F if body[0] >> 4 == 8 else int.from_bytes(body[1:3], "big")
 
@@ -439,7 +439,7 @@ def _checksum(version: int, key: str, body: bytes | memoryview) -> int:
     return int(crc32c.crc32c(body, crc32c.crc32c(key.encode(), seed)))
 
 
-def encode(record: Record) -> bytes:
+def encode(record: EtcdRecord) -> bytes:
     """Encode a record as an etcd value, including any fields that a newer version has added."""
     if isinstance(record.newer, dict):
         fields = msgspec.structs.asdict(record)
@@ -450,7 +450,7 @@ def encode(record: Record) -> bytes:
     return _ENVELOPE.pack(_MAGIC, _VERSION, crc) + body
 
 
-def decode(key: str, value: bytes) -> Record:
+def decode(key: str, value: bytes) -> EtcdRecord:
     """Decode and verify an etcd value.
 
     Raises:
@@ -488,8 +488,8 @@ def decode(key: str, value: bytes) -> Record:
     if table not in _decoders:
         raise newer(f"a table {table!r}")
     try:
-        record: Record = _decoders[table].decode(body)
-        if _fields(body) > _FIELDS[table]:
+        record: EtcdRecord = _decoders[table].decode(body)
+        if _count_fields(body) > _FIELDS[table]:
             known = record.__struct_fields__
             every = msgspec.msgpack.decode(body)
             record = msgspec.structs.replace(record, newer={k: v for k, v in every.items() if k not in known})

@@ -5,110 +5,110 @@ The cluster is degraded until each finding is accepted with `curve metadata acce
 
 from __future__ import annotations
 
-from curve_storage.mds.state.records import Finding
+from curve_storage.mds.state.records import FindingRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.units import format_size
 
-FOLDER = "/lost+found"
+LOST_AND_FOUND = "/lost+found"
 """The directory for volumes whose path is unknown or taken."""
 VOLUME, RECYCLED, FILESYSTEM = "volume_found", "volume_recycled", "filesystem_found"
 
 
-def volume_found(volume: int, path: str, *, told: bool) -> Finding:
+def volume_found(volume: int, path: str, *, claimed: bool) -> FindingRecord:
     """Report a volume that was created after the backup. `claimed` means that its writer has described it."""
-    if told:
+    if claimed:
         text = f"volume {volume} was created after the backup. It was recovered from its writer's information as {path}"
     else:
         text = (
             f"volume {volume} was created after the backup, and is now {path}. Its name and size are unknown. To "
             f"keep it: curve metadata adopt {volume} PATH --size SIZE. To remove it: curve volume delete {volume}"
         )
-    return Finding(kind=VOLUME, id=volume, message=text)
+    return FindingRecord(kind=VOLUME, id=volume, message=text)
 
 
-def volume_grown(volume: int, path: str, size: int) -> Finding:
+def volume_grown(volume: int, path: str, size: int) -> FindingRecord:
     text = (
         f"{path} was extended after the backup. Its size is now {format_size(size)}, which covers all of its data. "
         f"If it was larger, run: curve volume extend {volume} SIZE"
     )
-    return Finding(kind="volume_grown", id=volume, message=text)
+    return FindingRecord(kind="volume_grown", id=volume, message=text)
 
 
-def attachment_lost(volume: int, path: str) -> Finding:
+def attachment_lost(volume: int, path: str) -> FindingRecord:
     text = (
         f"{path} was used after the backup, but no node has claimed it. If a node is using it, attach it there "
         "again. On Kubernetes, stop its pod until the VolumeAttachment is gone"
     )
-    return Finding(kind="attachment_lost", id=volume, message=text)
+    return FindingRecord(kind="attachment_lost", id=volume, message=text)
 
 
-def volume_recycled(volume: int, path: str) -> Finding:
+def volume_recycled(volume: int, path: str) -> FindingRecord:
     text = (
         f"{path} is in the recycle bin, but may have been recovered after the backup. It is kept until this finding "
         f"is accepted. If it is needed, run: curve volume recover {volume}"
     )
-    return Finding(kind=RECYCLED, id=volume, message=text)
+    return FindingRecord(kind=RECYCLED, id=volume, message=text)
 
 
-def data_unplaced(volume: int, path: str, chunks: int) -> Finding:
+def data_unplaced(volume: int, path: str, chunks: int) -> FindingRecord:
     text = (
         f"{path} LACKS DATA: {chunks} chunks were allocated after the backup by an earlier version of the MDS. Their "
         "position in the volume is unknown, so those ranges read as zeros. Restore a later backup, or restore the "
         "volume's contents from a copy"
     )
-    return Finding(kind="data_unplaced", id=volume, message=text)
+    return FindingRecord(kind="data_unplaced", id=volume, message=text)
 
 
-def chunks_invented(volume: int, chunks: int) -> Finding:
+def chunks_invented(volume: int, chunks: int) -> FindingRecord:
     text = (
         f"volume {volume} has written {chunks} chunks with ids that the MDS cannot have allocated. The restore did not "
         "raise its counters to them. Check the MDS's clock, and whether a node that used the volume is compromised"
     )
-    return Finding(kind="chunks_invented", id=volume, message=text)
+    return FindingRecord(kind="chunks_invented", id=volume, message=text)
 
 
-def chunks_nameless(chunks: int) -> Finding:
+def chunks_nameless(chunks: int) -> FindingRecord:
     text = (
         f"{chunks} chunks were written after the backup, but their volume cannot be identified, so that volume LACKS "
         "DATA. The chunks are kept. Restore a later backup, or check the contents of the volumes"
     )
-    return Finding(kind="chunks_nameless", id=0, message=text)
+    return FindingRecord(kind="chunks_nameless", id=0, message=text)
 
 
-def copysets_skipped(pool: int, names: str) -> Finding:
+def copysets_skipped(pool: int, names: str) -> FindingRecord:
     text = (
         f"copysets {names} did not respond and were skipped. Any volume may LACK DATA that it wrote to them after "
         "the backup"
     )
-    return Finding(kind="copysets_skipped", id=pool, message=text)
+    return FindingRecord(kind="copysets_skipped", id=pool, message=text)
 
 
-def pool_found(pool: int, name: str) -> Finding:
-    return Finding(
+def pool_found(pool: int, name: str) -> FindingRecord:
+    return FindingRecord(
         kind="pool_found", id=pool, message=f"pool {pool} was created after the backup; it is now in use as {name}"
     )
 
 
-def chunkserver_gone(chunkserver: int, name: str) -> Finding:
+def chunkserver_gone(chunkserver: int, name: str) -> FindingRecord:
     text = (
         f"{name} sends no heartbeats and holds no copysets. If it was retired after the backup, retire it again: "
         f"curve chunkserver drain {chunkserver}"
     )
-    return Finding(kind="chunkserver_gone", id=chunkserver, message=text)
+    return FindingRecord(kind="chunkserver_gone", id=chunkserver, message=text)
 
 
-def filesystem_found(filesystem: int, partitions: tuple[CopysetKey, ...]) -> Finding:
+def filesystem_found(filesystem: int, partitions: tuple[CopysetKey, ...]) -> FindingRecord:
     text = (
         f"file system {filesystem} was created after the backup; its name and object store are unknown. To keep it: "
         f"curve metadata adopt-fs {filesystem} NAME --store STORE. To remove it, adopt it and then run curve fs "
         "delete"
     )
-    return Finding(kind=FILESYSTEM, id=filesystem, message=text, partitions=partitions)
+    return FindingRecord(kind=FILESYSTEM, id=filesystem, message=text, partitions=partitions)
 
 
-def filesystem_deleted(filesystem: int, name: str, objects: str) -> Finding:
+def filesystem_deleted(filesystem: int, name: str, objects: str) -> FindingRecord:
     text = (
         f"file system {name} was deleted after the backup. If the deletion was interrupted, objects may remain "
         f"in {objects}"
     )
-    return Finding(kind="filesystem_deleted", id=filesystem, message=text)
+    return FindingRecord(kind="filesystem_deleted", id=filesystem, message=text)

@@ -16,7 +16,7 @@ MAX_CHANGES = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class MemberCopy:
     """One etcd member's copy of a value. `revision` is that of its last change, and is equal on all intact members."""
 
     member: str
@@ -37,10 +37,10 @@ class Store(Protocol):
         unknown. The caller must then resign and reload, because the change may still take effect.
         """
 
-    async def copies(self, key: str) -> list[Copy]:
+    async def copies(self, key: str) -> list[MemberCopy]:
         """Return each member's own copy of a value, omitting members that do not respond or lack the key."""
 
-    def turn_away(self) -> None:
+    def switch_member(self) -> None:
         """Make the next `load` read from a different member."""
 
 
@@ -55,8 +55,8 @@ class MemoryStore:
         self.pairs: dict[str, bytes] = {} if pairs is None else pairs
         self.leader = True
         self.commits = 0
-        self.others: dict[str, list[Copy]] = {}
-        self.turns = 0
+        self.others: dict[str, list[MemberCopy]] = {}
+        self.member_switches = 0
 
     async def load(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
         for key in sorted(key for key in self.pairs if key.startswith(prefix)):
@@ -73,9 +73,9 @@ class MemoryStore:
             self.pairs.pop(key, None)
             self.others.pop(key, None)
 
-    async def copies(self, key: str) -> list[Copy]:
-        mine = [Copy("memory", 1, self.pairs[key])] if key in self.pairs else []
+    async def copies(self, key: str) -> list[MemberCopy]:
+        mine = [MemberCopy("memory", 1, self.pairs[key])] if key in self.pairs else []
         return mine + self.others.get(key, [])
 
-    def turn_away(self) -> None:
-        self.turns += 1
+    def switch_member(self) -> None:
+        self.member_switches += 1

@@ -33,19 +33,19 @@ from curve_storage.mds.state.records import (
     ChunkServerRecord,
     ClusterRecord,
     CopysetRecord,
-    Counter,
-    Entry,
+    CounterRecord,
+    EntryRecord,
+    EtcdRecord,
     FilesystemRecord,
-    Finding,
-    Freed,
+    FindingRecord,
+    FreedSegmentRecord,
     LevelRecord,
     MountRecord,
     PoolRecord,
-    Record,
     RestoreRecord,
     SchedulerRecord,
-    Segment,
-    Session,
+    SegmentRecord,
+    SessionRecord,
     decode,
     encode,
 )
@@ -60,11 +60,11 @@ CopysetKey = tuple[int, int]
 class Tables:
     """All records by ID, with secondary indices that `put` and `remove` keep up to date."""
 
-    entries: dict[int, Entry] = field(default_factory=dict)
+    entries: dict[int, EntryRecord] = field(default_factory=dict)
     children: dict[int, dict[str, int]] = field(default_factory=dict)
-    segments: dict[int, dict[int, Segment]] = field(default_factory=dict)
-    freed: dict[tuple[int, int], Freed] = field(default_factory=dict)
-    sessions: dict[int, dict[str, Session]] = field(default_factory=dict)
+    segments: dict[int, dict[int, SegmentRecord]] = field(default_factory=dict)
+    freed: dict[tuple[int, int], FreedSegmentRecord] = field(default_factory=dict)
+    sessions: dict[int, dict[str, SessionRecord]] = field(default_factory=dict)
     chunkservers: dict[int, ChunkServerRecord] = field(default_factory=dict)
     by_uuid: dict[str, int] = field(default_factory=dict)
     pools: dict[int, PoolRecord] = field(default_factory=dict)
@@ -76,7 +76,7 @@ class Tables:
     counters: dict[str, int] = field(default_factory=dict)
     cluster: ClusterRecord | None = None
     restore: RestoreRecord | None = None
-    findings: dict[tuple[str, int], Finding] = field(default_factory=dict)
+    findings: dict[tuple[str, int], FindingRecord] = field(default_factory=dict)
     level: int = OLDEST
     """The cluster's feature level."""
     schedulers: dict[str, bool] = field(default_factory=dict)
@@ -87,11 +87,11 @@ class Tables:
     members_in: dict[int, Tally[int]] = field(default_factory=dict)
     pool_copysets: dict[int, dict[CopysetKey, None]] = field(default_factory=dict)
     # Copysets with more or fewer members than their pool's replica count.
-    unsized: set[CopysetKey] = field(default_factory=set)
+    wrong_replica_count: set[CopysetKey] = field(default_factory=set)
     # Copysets that are not established yet.
-    fresh: set[CopysetKey] = field(default_factory=set)
+    unestablished: set[CopysetKey] = field(default_factory=set)
     # Copysets that span fewer zones than their pool requires.
-    crowded: set[CopysetKey] = field(default_factory=set)
+    zone_violations: set[CopysetKey] = field(default_factory=set)
     volume_copysets: dict[int, Tally[CopysetKey]] = field(default_factory=dict)
     pool_segments: Tally[int] = field(default_factory=Tally)
     # The total size of the volumes outside the recycle bin, by poolset.
@@ -101,16 +101,16 @@ class Tables:
     # For each chunkserver, increases whenever the membership of one of its copysets changes.
     versions: Tally[int] = field(default_factory=Tally)
 
-    def find(self, record: Record) -> Record | None:
+    def find(self, record: EtcdRecord) -> EtcdRecord | None:
         """Return the stored record with the same key, or None. Only record types that can be removed are supported."""
         match record:
-            case Entry():
+            case EntryRecord():
                 return self.entries.get(record.id)
-            case Segment():
+            case SegmentRecord():
                 return self.segments.get(record.volume, {}).get(record.index)
-            case Freed():
+            case FreedSegmentRecord():
                 return self.freed.get((record.volume, record.first_chunk))
-            case Session():
+            case SessionRecord():
                 return self.sessions.get(record.volume, {}).get(record.id)
             case ChunkServerRecord():
                 return self.chunkservers.get(record.id)
@@ -122,11 +122,11 @@ class Tables:
                 return self.mounts.get(record.id)
             case RestoreRecord():
                 return self.restore
-            case Finding():
+            case FindingRecord():
                 return self.findings.get((record.kind, record.id))
         return None
 
-    def put(self, record: Record) -> None:
+    def put(self, record: EtcdRecord) -> None:
         if isinstance(record, CopysetRecord):
             self._put_copyset(record)
             return
@@ -137,12 +137,12 @@ class Tables:
         if old is not None:
             self.remove(old)
         match record:
-            case Entry():
+            case EntryRecord():
                 self.entries[record.id] = record
                 self.children.setdefault(record.parent, {})[record.name] = record.id
                 if not record.directory and record.parent != RECYCLE_ID:
                     self.live_bytes[record.poolset] += record.size
-            case Segment():
+            case SegmentRecord():
                 self.segments.setdefault(record.volume, {})[record.index] = record
                 self.pool_segments[record.pool] += 1
                 tally = self.volume_copysets.setdefault(record.volume, Tally())
@@ -150,9 +150,9 @@ class Tables:
                     tally[record.pool, copyset] += 1
                     self.chunks_in[record.pool, copyset] += 1
                 self._count_chunks(record, 1)
-            case Freed():
+            case FreedSegmentRecord():
                 self.freed[record.volume, record.first_chunk] = record
-            case Session():
+            case SessionRecord():
                 self.sessions.setdefault(record.volume, {})[record.id] = record
             case PoolRecord() if record.deleted:
                 self.pools.pop(record.id, None)
@@ -165,7 +165,7 @@ class Tables:
                 self.filesystems[record.id] = record
             case MountRecord():
                 self.mounts[record.id] = record
-            case Counter():
+            case CounterRecord():
                 self.counters[record.name] = record.reserved
             case ClusterRecord():
                 self.cluster = record
@@ -175,12 +175,12 @@ class Tables:
                 self.schedulers[record.name] = record.enabled
             case RestoreRecord():
                 self.restore = record
-            case Finding():
+            case FindingRecord():
                 self.findings[record.kind, record.id] = record
 
-    def remove(self, record: Record) -> None:
+    def remove(self, record: EtcdRecord) -> None:
         match record:
-            case Entry():
+            case EntryRecord():
                 del self.entries[record.id]
                 siblings = self.children[record.parent]
                 del siblings[record.name]
@@ -188,9 +188,9 @@ class Tables:
                     del self.children[record.parent]
                 if not record.directory and record.parent != RECYCLE_ID:
                     self.live_bytes[record.poolset] -= record.size
-            case Segment():
-                mine = self.segments[record.volume]
-                del mine[record.index]
+            case SegmentRecord():
+                volume_segments = self.segments[record.volume]
+                del volume_segments[record.index]
                 self.pool_segments[record.pool] -= 1
                 tally = self.volume_copysets[record.volume]
                 for copyset in record.copyset_ids():
@@ -199,14 +199,14 @@ class Tables:
                         if not counts[record.pool, copyset]:
                             del counts[record.pool, copyset]
                 self._count_chunks(record, -1)
-                if not mine:
+                if not volume_segments:
                     del self.segments[record.volume], self.volume_copysets[record.volume]
-            case Freed():
+            case FreedSegmentRecord():
                 del self.freed[record.volume, record.first_chunk]
-            case Session():
-                mine_ = self.sessions[record.volume]
-                del mine_[record.id]
-                if not mine_:
+            case SessionRecord():
+                volume_sessions = self.sessions[record.volume]
+                del volume_sessions[record.id]
+                if not volume_sessions:
                     del self.sessions[record.volume]
             case ChunkServerRecord():
                 del self.chunkservers[record.id]
@@ -216,16 +216,16 @@ class Tables:
                 key = (record.pool, record.id)
                 self._move(key, record.members, ())
                 del self.copysets[key], self.pool_copysets[record.pool][key]
-                self.unsized.discard(key)
-                self.crowded.discard(key)
-                self.fresh.discard(key)
+                self.wrong_replica_count.discard(key)
+                self.zone_violations.discard(key)
+                self.unestablished.discard(key)
             case FilesystemRecord():
                 del self.filesystems[record.id]
             case MountRecord():
                 del self.mounts[record.id]
             case RestoreRecord():
                 self.restore = None
-            case Finding():
+            case FindingRecord():
                 del self.findings[record.kind, record.id]
 
     def _put_chunkserver(self, record: ChunkServerRecord) -> None:
@@ -254,7 +254,7 @@ class Tables:
         pool = self.pools.get(record.pool)
         if pool is not None:
             self._check_members(key, pool)
-        (self.fresh.discard if record.established else self.fresh.add)(key)
+        (self.unestablished.discard if record.established else self.unestablished.add)(key)
 
     def _move(self, key: CopysetKey, before: tuple[int, ...], after: tuple[int, ...]) -> None:
         chunks, pool = self.chunks_in.get(key, 0), self.members_in.setdefault(key[0], Tally())
@@ -273,21 +273,21 @@ class Tables:
                 pool[member] += 1
                 self.versions[member] += 1
 
-    def _count_chunks(self, segment: Segment, each: int) -> None:
+    def _count_chunks(self, segment: SegmentRecord, delta: int) -> None:
         for copyset in segment.copyset_ids():
             record = self.copysets.get((segment.pool, copyset))
             for member in record.members if record is not None else ():
-                self.chunks_on[member] += each
+                self.chunks_on[member] += delta
 
     def _check_members(self, key: CopysetKey, pool: PoolRecord) -> None:
         members = self.copysets[key].members
-        (self.unsized.discard if len(members) == pool.replicas else self.unsized.add)(key)
+        (self.wrong_replica_count.discard if len(members) == pool.replicas else self.wrong_replica_count.add)(key)
         zones = {known.zone for member in members if (known := self.chunkservers.get(member)) is not None}
-        (self.crowded.add if len(zones) < min(pool.zones, len(members)) else self.crowded.discard)(key)
+        (self.zone_violations.add if len(zones) < min(pool.zones, len(members)) else self.zone_violations.discard)(key)
 
     # ---- Queries
 
-    def path(self, entry: Entry) -> str:
+    def path(self, entry: EntryRecord) -> str:
         names = [entry.name]
         parent = entry.parent
         while parent != ROOT_ID:
@@ -311,10 +311,10 @@ class Tables:
         """Return the bytes of all chunks that are allocated on a chunkserver, whether written or not."""
         return self.chunks_on[chunkserver] * CHUNK_SIZE
 
-    def recycled(self) -> list[Entry]:
+    def recycled(self) -> list[EntryRecord]:
         return [self.entries[i] for i in self.children.get(RECYCLE_ID, {}).values()]
 
-    def deleting(self) -> list[Entry]:
+    def deleting(self) -> list[EntryRecord]:
         return [entry for entry in self.recycled() if entry.status == DELETING]
 
     def address_of(self, chunkserver: int) -> str:
@@ -322,7 +322,7 @@ class Tables:
         return record.address if record else ""
 
 
-def _without_half_a_backup(pairs: list[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
+def _drop_partial_backup(pairs: list[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
     """Keep only the cluster-wide records if a backup is partly loaded.
 
     The other records would be a mixture of two histories and could be inconsistent with each other.
@@ -353,7 +353,7 @@ class ClusterState:
         self.refusal: CurveError | None = None
         self.commits = 0
         self.surrendered = False
-        self._under_way = 0
+        self._commits_in_flight = 0
         self._floored: set[str] = set()
         self._next: dict[str, int] = {}
         self.tables = Tables()
@@ -366,7 +366,7 @@ class ClusterState:
             NewerVersion: A record needs a newer version of the MDS.
         """
         count = 0
-        for key, value in _without_half_a_backup([pair async for pair in self._store.load(PREFIX)]):
+        for key, value in _drop_partial_backup([pair async for pair in self._store.load(PREFIX)]):
             try:
                 record = decode(key, value)
             except (Corruption, NewerVersion) as damage:
@@ -376,7 +376,7 @@ class ClusterState:
         self._next = dict(self.tables.counters)
         return count
 
-    async def stored(self, *records: Record) -> bool:
+    async def matches_store(self, *records: EtcdRecord) -> bool:
         """Return False if the store holds a different version of any of these records."""
         for record in records:
             async for key, value in self._store.load(record.key):
@@ -384,7 +384,7 @@ class ClusterState:
                     return False
         return True
 
-    async def commit(self, *puts: Record, delete: Iterable[Record] = ()) -> None:
+    async def commit(self, *puts: EtcdRecord, delete: Iterable[EtcdRecord] = ()) -> None:
         """Atomically store and delete up to `MAX_CHANGES` records. The change is durable when this returns.
 
         Raises:
@@ -403,7 +403,7 @@ class ClusterState:
         self.check()
         # Encode before sending, so that an encoding error cannot leave the outcome unknown.
         encoded = {r.key: encode(r) for r in puts}
-        self._under_way += 1
+        self._commits_in_flight += 1
         try:
             await self._store.commit(encoded, [r.key for r in deletes])
         except NotLeader as error:
@@ -423,7 +423,7 @@ class ClusterState:
             self.abandon(Unavailable(f"a metadata transaction was interrupted: {error!r}"))
             raise
         finally:
-            self._under_way -= 1
+            self._commits_in_flight -= 1
         self.commits += 1
         for record in puts:
             self.tables.put(record)
@@ -439,7 +439,7 @@ class ClusterState:
     async def surrender(self, error: CurveError) -> Store:
         """Stop serving with `error`, wait for running commits, and return the store so that it can be overwritten."""
         self.refusal, self.surrendered = error, True
-        while self._under_way:
+        while self._commits_in_flight:
             await asyncio.sleep(0.01)
         return self._store
 
@@ -457,7 +457,7 @@ class ClusterState:
     async def skip(self, name: str, first: int) -> None:
         """Advance a counter so that it never issues an ID below `first`."""
         self._next[name] = max(self._next.get(name, 0), first)
-        await self.commit(Counter(name=name, reserved=max(self.tables.counters.get(name, 0), first)))
+        await self.commit(CounterRecord(name=name, reserved=max(self.tables.counters.get(name, 0), first)))
 
     async def reserve(self, name: str, count: int = 1, batch: int = 1000, floor: int = 0) -> int:
         """Reserve `count` consecutive IDs from a counter and return the first.
@@ -475,4 +475,4 @@ class ClusterState:
             if first + count <= bound:
                 self._next[name] = first + count
                 return first
-            await self.commit(Counter(name=name, reserved=max(bound, first) + max(batch, count)))
+            await self.commit(CounterRecord(name=name, reserved=max(bound, first) + max(batch, count)))

@@ -17,23 +17,23 @@ import msgspec
 from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.state.records import ChunkServerRecord
 
-_REMEMBER_EVERY_MS: Final = 1_800_000
+_STORE_INTERVAL_MS: Final = 1_800_000
 """The stored age is updated when the reported age is this many milliseconds ahead of it."""
-_SET_BACK_MS: Final = 3_600_000
+_ROLLBACK_THRESHOLD_MS: Final = 3_600_000
 """A disk is rejected if its age is more than this many milliseconds behind the stored age."""
 
 
-def remembered(record: ChunkServerRecord, kept_ms: int) -> ChunkServerRecord:
+def with_disk_age(record: ChunkServerRecord, kept_ms: int) -> ChunkServerRecord:
     """Return the record with the reported age if that has advanced enough to be worth storing."""
-    if kept_ms - record.kept_ms >= _REMEMBER_EVERY_MS:
+    if kept_ms - record.kept_ms >= _STORE_INTERVAL_MS:
         return msgspec.structs.replace(record, kept_ms=kept_ms)
     return record
 
 
-def refuse_set_back(record: ChunkServerRecord, kept_ms: int) -> None:
+def check_not_rolled_back(record: ChunkServerRecord, kept_ms: int) -> None:
     """Raise FailedPrecondition if the disk of a registering chunkserver was rolled back."""
     behind = record.kept_ms - kept_ms
-    if kept_ms and behind > _SET_BACK_MS:
+    if kept_ms and behind > _ROLLBACK_THRESHOLD_MS:
         raise FailedPrecondition(
             f"the disk of chunkserver {record.id} was rolled back by {behind / 3_600_000:.1f} hours, probably to a "
             "snapshot or a copy, and has lost acknowledged writes",

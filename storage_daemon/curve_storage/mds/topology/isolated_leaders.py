@@ -9,28 +9,37 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from curve_storage.mds.context import Core
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.view.reports import Online
+from curve_storage.mds.view.reports import OnlineState
 
 INTERVAL: Final = 5.0
 """Seconds between checks for isolated leaders."""
 
 
-async def depose(core: Core) -> None:
+async def replace_isolated_leaders(context: MdsContext) -> None:
     """Request a leader transfer in each copyset that may be led by an offline chunkserver."""
-    if core.fencer is not None:
-        await asyncio.gather(*(core.fencer.hand_over(key, heirs) for key, heirs in _heirs(core).items()))
+    if context.fencer is not None:
+        await asyncio.gather(
+            *(
+                context.fencer.request_leader_transfer(key, successors)
+                for key, successors in _find_successors(context).items()
+            )
+        )
 
 
-def _heirs(core: Core) -> dict[CopysetKey, list[int]]:
+def _find_successors(context: MdsContext) -> dict[CopysetKey, list[int]]:
     """Return the online members of each copyset that has an offline member and a quorum, but no online leader."""
-    tables, monitor, now = core.tables, core.monitor, core.clock.monotonic()
-    lost = [keys for number, keys in tables.copysets_of.items() if monitor.online(number, now) is Online.OFFLINE]
-    found = {}
+    tables, monitor, now = context.tables, context.monitor, context.clock.monotonic()
+    lost = [
+        keys
+        for chunkserver_id, keys in tables.copysets_of.items()
+        if monitor.online(chunkserver_id, now) is OnlineState.OFFLINE
+    ]
+    result = {}
     for key in sorted({key for keys in lost for key in keys if not monitor.leader(key, now)}):
         members = tables.copysets[key].members
-        online = [member for member in members if monitor.online(member, now) is Online.ONLINE]
+        online = [member for member in members if monitor.online(member, now) is OnlineState.ONLINE]
         if len(online) > len(members) // 2:
-            found[key] = online
-    return found
+            result[key] = online
+    return result

@@ -26,9 +26,9 @@ from typing import NamedTuple
 import msgspec
 
 from curve_storage.errors import CurveError, NoSpace, Unavailable
-from curve_storage.mds.context import Core
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import Transport
-from curve_storage.mds.state.records import Counter
+from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType
@@ -38,23 +38,23 @@ STAMP_INTERVAL = 2.0
 """Seconds between stamps while the metadata changes. The loss of changes after the last stamp is not detected."""
 KEPT_TERMS = 512
 """The number of recent leadership terms that the cluster record lists."""
-WITNESSES = 32
+MAX_WITNESSES = 32
 """This many chunkservers suffice to confirm the metadata, because every online one knows the newest stamp."""
-PATIENCE = 1.0
+FULL_CONFIRMATION_TIMEOUT = 1.0
 """Seconds for which a new leader waits for all required chunkservers.
 
 After that, half of them suffice, and after the grace period one does. Once all of them count as offline, none is
 needed, so that new disks can join.
 """
-JUMP = 1 << 20
+STAMP_JUMP = 1 << 20
 """How far the stamp jumps to pass an abandoned history. This covers more than three weeks of continuous changes."""
-_LOOK_AGAIN = 0.1
-_ASK_TIMEOUT = 1.0
+_POLL_INTERVAL = 0.1
+_REQUEST_TIMEOUT = 1.0
 
 log = logs.get("mds.metadata_version")
 
 
-class Mark(NamedTuple):
+class MetadataMark(NamedTuple):
     """A version of the metadata, as stored on a chunkserver's disk. All fields are empty if there is none.
 
     Attributes:
@@ -68,10 +68,10 @@ class Mark(NamedTuple):
     stamp: int = 0
 
 
-NO_MARK = Mark()
+NO_MARK = MetadataMark()
 
 
-def missing(terms: Sequence[tuple[int, int]], newest: int, mark: Mark, settled: int = 0) -> bool:
+def is_from_lost_history(terms: Sequence[tuple[int, int]], newest: int, mark: MetadataMark, settled: int = 0) -> bool:
     """Return whether `mark` comes from a history that the metadata lacks and that has not been abandoned.
 
     Args:
@@ -90,14 +90,14 @@ def missing(terms: Sequence[tuple[int, int]], newest: int, mark: Mark, settled: 
     return not forgotten
 
 
-class Lineage:
+class MetadataVersionGuard:
     """Stamps the metadata, checks the marks of chunkservers, and blocks requests until the metadata is confirmed.
 
     `on_confirmed` is called once per term, when the MDS starts serving volumes.
     """
 
-    def __init__(self, core: Core, transport: Transport, on_confirmed: Callable[[], None]) -> None:
-        self._core = core
+    def __init__(self, context: MdsContext, transport: Transport, on_confirmed: Callable[[], None]) -> None:
+        self._context = context
         self._transport = transport
         self._on_confirmed = on_confirmed
         self._begun = False
@@ -105,12 +105,12 @@ class Lineage:
         self._stamped = 0
         self.latest = 0
         """The highest stamp that any chunkserver has presented."""
-        self._heard: set[int] = set()
-        self._strangers = False
+        self._witnesses: set[int] = set()
+        self._saw_unknown_disks = False
         """Whether a disk of this cluster that is not in the metadata has contacted the MDS."""
         self._new: set[int] = set()
         """Chunkservers that first registered in this term, and so cannot have seen newer metadata."""
-        self._looked = float("-inf")
+        self._checked_at = float("-inf")
         self._confirmation = asyncio.Event()
 
     # ---- Stamps
@@ -128,63 +128,63 @@ class Lineage:
             )
 
     async def _begin(self) -> None:
-        cluster = self._core.tables.cluster
+        cluster = self._context.tables.cluster
         assert cluster is not None
-        first = self._core.tables.counters.get(STAMP, 0) + 1
-        terms = (*cluster.terms, (self._core.rng.getrandbits(63) or 1, first))[-KEPT_TERMS:]
-        await self._core.state.commit(
-            msgspec.structs.replace(cluster, terms=terms), Counter(name=STAMP, reserved=first)
+        first = self._context.tables.counters.get(STAMP, 0) + 1
+        terms = (*cluster.terms, (self._context.rng.getrandbits(63) or 1, first))[-KEPT_TERMS:]
+        await self._context.state.commit(
+            msgspec.structs.replace(cluster, terms=terms), CounterRecord(name=STAMP, reserved=first)
         )
         self._begun = True
-        self._stamped = self._core.state.commits
+        self._stamped = self._context.state.commits
 
     async def stamp(self) -> None:
         """Store a new stamp if the metadata has changed since the last one."""
-        state = self._core.state
+        state = self._context.state
         if not self._begun:
             return await self._begin()
         if not self._settled and self._may_settle():
             return await self._settle()
         if state.commits == self._stamped:
             return
-        await state.commit(Counter(name=STAMP, reserved=self._core.tables.counters[STAMP] + 1))
+        await state.commit(CounterRecord(name=STAMP, reserved=self._context.tables.counters[STAMP] + 1))
         self._stamped = state.commits
 
     def _may_settle(self) -> bool:
-        config = self._core.config
+        config = self._context.config
         if not self._confirmation.is_set():
             return False
-        age = self._core.clock.monotonic() - self._core.monitor.started
+        age = self._context.clock.monotonic() - self._context.monitor.started
         known = self._known()
-        most = 2 * len(self._heard & known) > len(known)
+        most = 2 * len(self._witnesses & known) > len(known)
         return most and (config.serve_older_metadata or age >= config.heartbeat.offline_after)
 
     async def _settle(self) -> None:
         """Abandon all other histories by moving the stamp past them."""
-        cluster = self._core.tables.cluster
+        cluster = self._context.tables.cluster
         assert cluster is not None
-        settled = max(self._core.tables.counters[STAMP], self.latest) + JUMP
-        await self._core.state.commit(
-            msgspec.structs.replace(cluster, settled=settled), Counter(name=STAMP, reserved=settled + 1)
+        settled = max(self._context.tables.counters[STAMP], self.latest) + STAMP_JUMP
+        await self._context.state.commit(
+            msgspec.structs.replace(cluster, settled=settled), CounterRecord(name=STAMP, reserved=settled + 1)
         )
         self._settled = True
-        self._stamped = self._core.state.commits
+        self._stamped = self._context.state.commits
 
-    def mark(self) -> Mark:
+    def mark(self) -> MetadataMark:
         """Return the mark to send to chunkservers. It is already durable in etcd.
 
         The mark is empty until the metadata is confirmed. A mark of metadata that is rejected a moment later would make
         the newest metadata look outdated.
         """
-        cluster = self._core.tables.cluster
+        cluster = self._context.tables.cluster
         assert cluster is not None
         if not (self._begun and self._confirmation.is_set()):
             return NO_MARK
-        return Mark(cluster.cluster_id, cluster.terms[-1][0], self._core.tables.counters[STAMP])
+        return MetadataMark(cluster.cluster_id, cluster.terms[-1][0], self._context.tables.counters[STAMP])
 
     # ---- Marks presented by chunkservers
 
-    def hear(self, chunkserver: int, mark: Mark, *, witness: bool = True) -> None:
+    def check_mark(self, chunkserver: int, mark: MetadataMark, *, witness: bool = True) -> None:
         """Check the mark of a registered chunkserver. An empty mark, or one of another cluster, reveals no conflict.
 
         If `witness` is true, the chunkserver has presented all that it knows and counts towards the confirmation.
@@ -192,38 +192,40 @@ class Lineage:
         Raises:
             Unavailable: This mark or an earlier one shows that the metadata is outdated.
         """
-        cluster = self._core.tables.cluster
+        cluster = self._context.tables.cluster
         assert cluster is not None
-        newest = self._core.tables.counters.get(STAMP, 0)
+        newest = self._context.tables.counters.get(STAMP, 0)
         if mark.term and mark.cluster == cluster.cluster_id:
             self.latest = max(self.latest, mark.stamp)
-            if self._core.tables.restore is None and missing(cluster.terms, newest, mark, cluster.settled):
+            if self._context.tables.restore is None and is_from_lost_history(
+                cluster.terms, newest, mark, cluster.settled
+            ):
                 self._refuse(f"chunkserver {chunkserver} has seen later changes")
-        self._core.state.check()
-        if witness and chunkserver not in self._heard:
-            self._heard.add(chunkserver)
-            self._look()
+        self._context.state.check()
+        if witness and chunkserver not in self._witnesses:
+            self._witnesses.add(chunkserver)
+            self._check_confirmation()
 
-    def hear_stranger(self, address: str, mark: Mark) -> None:
+    def check_unknown_disk(self, address: str, mark: MetadataMark) -> None:
         """Check the mark of a disk that belongs to a cluster but is not in the metadata."""
-        mine = self._core.tables.cluster
+        mine = self._context.tables.cluster
         if mine is None or not mark.cluster:
             return
         if mark.cluster != mine.cluster_id:
-            self._core.orphans[mark.cluster] = self._core.clock.monotonic()
-        elif self.restored_over(mark):
-            self._strangers = True
+            self._context.foreign_clusters[mark.cluster] = self._context.clock.monotonic()
+        elif self.is_superseded_by_restore(mark):
+            self._saw_unknown_disks = True
             self.latest = max(self.latest, mark.stamp)
         elif not 0 < mark.stamp <= mine.settled:
-            self._strangers = True
+            self._saw_unknown_disks = True
             self._refuse(
                 f"the disk of the chunkserver at {address} belongs to this cluster, but is not in the metadata"
             )
-            self._core.state.check()
+            self._context.state.check()
 
-    def restored_over(self, mark: Mark) -> bool:
+    def is_superseded_by_restore(self, mark: MetadataMark) -> bool:
         """Return whether the mark comes from a history that a restore has replaced."""
-        tables = self._core.tables
+        tables = self._context.tables
         if tables.cluster is None or mark.cluster != tables.cluster.cluster_id:
             return False
         return tables.restore is not None or (bool(tables.cluster.restored_ms) and mark.stamp <= tables.cluster.settled)
@@ -233,28 +235,28 @@ class Lineage:
 
         At the start of a term, wait up to the grace period for the first report.
         """
-        core = self._core
-        assert core.tables.cluster is not None
-        while not ((mine := self._heard or self._strangers or self.latest) or core.orphans):
-            if core.clock.monotonic() - core.monitor.started >= core.config.heartbeat.grace:
+        context = self._context
+        assert context.tables.cluster is not None
+        while not ((mine := self._witnesses or self._saw_unknown_disks or self.latest) or context.foreign_clusters):
+            if context.clock.monotonic() - context.monitor.started >= context.config.heartbeat.grace:
                 break
-            await asyncio.sleep(_LOOK_AGAIN)
-        return {*core.orphans, *([core.tables.cluster.cluster_id] if mine else ())}
+            await asyncio.sleep(_POLL_INTERVAL)
+        return {*context.foreign_clusters, *([context.tables.cluster.cluster_id] if mine else ())}
 
-    def not_restored_yet(self) -> Unavailable:
+    def restore_in_progress_error(self) -> Unavailable:
         """Return the error for requests that must wait until the restore has finished."""
-        return Unavailable(f"the metadata is being restored: {self._core.restoring}", todo="Retry the request")
+        return Unavailable(f"the metadata is being restored: {self._context.restore_status}", todo="Retry the request")
 
-    def welcome(self, chunkserver: int) -> None:
+    def note_new_disk(self, chunkserver: int) -> None:
         """Note a newly initialized disk, which cannot help to confirm the metadata."""
         self._new.add(chunkserver)
 
     def _refuse(self, why: str) -> None:
         """Stop serving and changing the metadata for the rest of the term, unless `serve_older_metadata` is set."""
-        core = self._core
-        if core.state.refusal is not None:
+        context = self._context
+        if context.state.refusal is not None:
             return
-        if core.config.serve_older_metadata:
+        if context.config.serve_older_metadata:
             log.warning(
                 "serving outdated metadata because serve_older_metadata is set; recently written data may be lost",
                 why=why,
@@ -262,24 +264,24 @@ class Lineage:
             return
         error = Unavailable(
             f"the metadata in etcd is older than the data of this cluster: {why}. Serving it would destroy data",
-            where=",".join(core.config.etcd.endpoints),
+            where=",".join(context.config.etcd.endpoints),
             todo="Do not erase any chunkserver disk. Start etcd from the newest data directory of any member. If "
             "there is none, run `curve metadata restore --in-place`, or restore the FILE of a later backup",
         )
         log.error("the metadata in etcd is outdated; refusing to serve requests", error=str(error))
-        core.state.refuse(error)
+        context.state.refuse(error)
 
-    async def look_again(self) -> None:
+    async def recheck_rejected(self) -> None:
         """End the term if etcd now holds different metadata from what was rejected, so that the next term loads it.
 
         Replacing etcd's data quickly does not end the term by itself, because this leader's lease may exist in the new
         data too. The term is not simply restarted on every check, because enough new terms would make the outdated
         metadata look like the newest.
         """
-        state, tables = self._core.state, self._core.tables
+        state, tables = self._context.state, self._context.tables
         assert tables.cluster is not None
-        if not state.surrendered and not await state.stored(
-            tables.cluster, Counter(name=STAMP, reserved=tables.counters.get(STAMP, 0))
+        if not state.surrendered and not await state.matches_store(
+            tables.cluster, CounterRecord(name=STAMP, reserved=tables.counters.get(STAMP, 0))
         ):
             state.abandon(Unavailable("the outdated metadata in etcd has been replaced"))
 
@@ -287,62 +289,62 @@ class Lineage:
 
     def _needed(self, known: int, waited: float) -> int:
         """Return how many of `known` chunkservers must have presented marks, `waited` seconds into the term."""
-        all_of_them, beat = min(known, WITNESSES), self._core.config.heartbeat
-        if waited < PATIENCE:
+        all_of_them, beat = min(known, MAX_WITNESSES), self._context.config.heartbeat
+        if waited < FULL_CONFIRMATION_TIMEOUT:
             return all_of_them
         if waited < beat.grace:
             return (all_of_them + 1) // 2
         return min(known, 1) if waited < beat.offline_after else 0
 
     def _known(self) -> set[int]:
-        servers = self._core.tables.chunkservers.values()
+        servers = self._context.tables.chunkservers.values()
         return {record.id for record in servers if record.admin != RETIRED} - self._new
 
-    def _look(self) -> None:
-        if self._confirmation.is_set() or self._core.tables.restore is not None:
+    def _check_confirmation(self) -> None:
+        if self._confirmation.is_set() or self._context.tables.restore is not None:
             return
-        self._looked = self._core.clock.monotonic()
+        self._checked_at = self._context.clock.monotonic()
         known = self._known()
-        if len(self._heard & known) >= self._needed(len(known), self._looked - self._core.monitor.started):
+        if len(self._witnesses & known) >= self._needed(len(known), self._checked_at - self._context.monitor.started):
             self._confirmation.set()
             self._on_confirmed()
 
-    async def confirmed(self, timeout: float) -> None:
+    async def wait_confirmed(self, timeout: float) -> None:
         """Wait until enough chunkservers have presented matching marks.
 
         Raises:
             Unavailable: That has not happened within `timeout` seconds, or the metadata was rejected as outdated.
         """
-        deadline = self._core.clock.monotonic() + timeout
+        deadline = self._context.clock.monotonic() + timeout
         while True:
-            self._core.state.check()
-            now = self._core.clock.monotonic()
+            self._context.state.check()
+            now = self._context.clock.monotonic()
             # Concurrent waiters share one check per interval.
-            if now - self._looked >= _LOOK_AGAIN or timeout == 0:
-                self._look()
+            if now - self._checked_at >= _POLL_INTERVAL or timeout == 0:
+                self._check_confirmation()
             if self._confirmation.is_set():
                 return
             if now >= deadline:
-                if self._core.tables.restore is not None:
-                    raise self.not_restored_yet()
+                if self._context.tables.restore is not None:
+                    raise self.restore_in_progress_error()
                 known = self._known()
                 raise Unavailable(
                     "this MDS has just become leader and cannot confirm that its metadata is up to date: only "
-                    f"{len(self._heard & known)} of {len(known)} chunkservers have reported",
+                    f"{len(self._witnesses & known)} of {len(known)} chunkservers have reported",
                     todo="Start the chunkservers that are down",
                 )
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(_LOOK_AGAIN, deadline - now)):
+                async with asyncio.timeout(min(_POLL_INTERVAL, deadline - now)):
                     await self._confirmation.wait()
 
-    async def ask(self) -> None:
+    async def request_reports(self) -> None:
         """Request an immediate heartbeat from a sample of chunkservers, because idle ones may wait several seconds."""
-        known = [r.address for r in self._core.tables.chunkservers.values() if r.admin != RETIRED and r.address]
-        chosen = known if len(known) <= 2 * WITNESSES else self._core.rng.sample(known, 2 * WITNESSES)
+        known = [r.address for r in self._context.tables.chunkservers.values() if r.admin != RETIRED and r.address]
+        chosen = known if len(known) <= 2 * MAX_WITNESSES else self._context.rng.sample(known, 2 * MAX_WITNESSES)
 
         async def one(address: str) -> None:
             # The chunkserver may be down, or too old to support this request.
             with suppress(CurveError):
-                await self._transport.call(address, MessageType.REPORT, b"", _ASK_TIMEOUT)
+                await self._transport.call(address, MessageType.REPORT, b"", _REQUEST_TIMEOUT)
 
         await asyncio.gather(*(one(address) for address in chosen))

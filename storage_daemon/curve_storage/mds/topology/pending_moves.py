@@ -2,53 +2,53 @@
 
 from __future__ import annotations
 
-from curve_storage.mds.context import Core
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.view.builder import RETIRED
-from curve_storage.mds.view.operations import Change
+from curve_storage.mds.view.operations import ChangeState
 
 
-def reports_missing(core: Core, chunkserver: int) -> bool:
+def reports_missing(context: MdsContext, chunkserver: int) -> bool:
     """Return whether a new leader still awaits the reports of other chunkservers, which would reveal a move."""
-    others = [r.id for r in core.tables.chunkservers.values() if r.admin != RETIRED and r.id != chunkserver]
-    return core.monitor.in_grace(others, core.clock.monotonic())
+    others = [r.id for r in context.tables.chunkservers.values() if r.admin != RETIRED and r.id != chunkserver]
+    return context.monitor.in_grace(others, context.clock.monotonic())
 
 
-def untold(core: Core, chunkserver: int) -> bool:
+def may_have_unreported_move(context: MdsContext, chunkserver: int) -> bool:
     """Return whether a move to this chunkserver may be known only to a chunkserver that has not reported.
 
     That is possible if a copyset in the same physical pool has no known leader and a member without a full report. The
     member may never return, so this blocks only automatic retirement, not an administrator's request.
     """
-    tables, monitor = core.tables, core.monitor
+    tables, monitor = context.tables, context.monitor
     place = tables.chunkservers[chunkserver].place
     return any(
         key not in monitor.leaders
         for other in tables.chunkservers.values()
-        if other.place == place and not (monitor.heard(other.id) and monitor.servers[other.id].full)
+        if other.place == place and not (monitor.has_reported(other.id) and monitor.servers[other.id].has_full_report)
         for key in tables.copysets_of.get(other.id, ())
     )
 
 
-def receives(core: Core, chunkserver: int) -> bool:
+def is_move_target(context: MdsContext, chunkserver: int) -> bool:
     """Return whether the chunkserver may be about to join a copyset.
 
     The leaders' reports are checked too, because a membership change continues after its operation times out or the MDS
     leader changes.
     """
-    if chunkserver in core.operators.by_target or _awaited(core, chunkserver):
+    if chunkserver in context.operations.by_target or _is_needed_for_election(context, chunkserver):
         return True
     return any(
-        report.change is Change.RUNNING and chunkserver in report.voters + report.learners
-        for report in core.monitor.leaders.values()
+        report.change is ChangeState.RUNNING and chunkserver in report.voters + report.learners
+        for report in context.monitor.leaders.values()
     )
 
 
-def _awaited(core: Core, chunkserver: int) -> bool:
+def _is_needed_for_election(context: MdsContext, chunkserver: int) -> bool:
     """Return whether a copyset that lost its leader during a membership change may need this chunkserver's vote."""
-    monitor, records = core.monitor, core.tables.copysets
+    monitor, records = context.monitor, context.tables.copysets
     return any(
         chunkserver in replica.voters and replica.epoch >= records[key].epoch
-        for key in monitor.unled & records.keys()
+        for key in monitor.leaderless & records.keys()
         for holder in monitor.holders.get(key, ())
         if (replica := monitor.servers[holder].replicas.get(key)) is not None
     )

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 
 from curve_storage.errors import FailedPrecondition
 
-CONSIDERED = 32
+MAX_COMPARED = 32
 """The maximum number of equally loaded chunkservers that are compared by their effect on the scatter width."""
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class PlacementCandidate:
     """A chunkserver that can hold replicas of the new pool."""
 
     id: int
@@ -38,11 +38,11 @@ class Placement:
     scatter: dict[int, int]
 
     @property
-    def least_scatter(self) -> int:
+    def min_scatter_width(self) -> int:
         return min(self.scatter.values(), default=0)
 
 
-def require(candidates: Sequence[Candidate], *, replicas: int, zones: int, where: str) -> None:
+def check_candidates(candidates: Sequence[PlacementCandidate], *, replicas: int, zones: int, where: str) -> None:
     """Raise FailedPrecondition if there are too few zones or chunkservers for the pool."""
     counts: dict[str, int] = {}
     for candidate in candidates:
@@ -69,13 +69,13 @@ def copyset_count(chunkservers: int, replicas: int, per_chunkserver: int, scatte
 
 
 def generate(
-    candidates: Sequence[Candidate], *, replicas: int, zones: int, count: int, rng: random.Random
+    candidates: Sequence[PlacementCandidate], *, replicas: int, zones: int, count: int, rng: random.Random
 ) -> Placement:
     """Generate `count` copysets, each with `replicas` chunkservers in at least `zones` zones.
 
     The members are on different servers where possible. The candidates must have passed `check_candidates`.
     """
-    members: dict[str, list[Candidate]] = {}
+    members: dict[str, list[PlacementCandidate]] = {}
     for candidate in sorted(candidates, key=lambda c: c.id):
         members.setdefault(candidate.zone, []).append(candidate)
     load = {candidate.id: 0 for candidate in candidates}
@@ -83,7 +83,7 @@ def generate(
     partners: dict[int, set[int]] = {candidate.id: set() for candidate in candidates}
     copysets: list[tuple[int, ...]] = []
     for _ in range(count):
-        chosen: list[Candidate] = []
+        chosen: list[PlacementCandidate] = []
         # The number of members chosen from each zone.
         taken: dict[str, int] = {}
         while len(chosen) < replicas:
@@ -109,12 +109,12 @@ def generate(
 
 
 def _choose(
-    zone: Sequence[Candidate],
-    chosen: Sequence[Candidate],
+    zone: Sequence[PlacementCandidate],
+    chosen: Sequence[PlacementCandidate],
     load: Mapping[int, int],
     partners: Mapping[int, set[int]],
     rng: random.Random,
-) -> Candidate:
+) -> PlacementCandidate:
     """Choose a member from a zone, preferring an unused server, then a low load, then a wider scatter."""
     available = [c for c in zone if c not in chosen] if any(c.zone == zone[0].zone for c in chosen) else zone
     servers = {c.server for c in chosen if c.server}
@@ -122,13 +122,13 @@ def _choose(
         available = [c for c in available if c.server not in servers] or available
     least = min(load[c.id] for c in available)
     equal = [c for c in available if load[c.id] == least]
-    if len(equal) > CONSIDERED:
-        equal = rng.sample(equal, CONSIDERED)
+    if len(equal) > MAX_COMPARED:
+        equal = rng.sample(equal, MAX_COMPARED)
     return min(equal, key=lambda c: (-sum(other.id not in partners[c.id] for other in chosen), rng.random()))
 
 
 def plan(
-    candidates: Sequence[Candidate],
+    candidates: Sequence[PlacementCandidate],
     *,
     replicas: int,
     zones: int,
@@ -143,7 +143,7 @@ def plan(
     Raises:
         FailedPrecondition: There are too few chunkservers or zones, or the scatter width cannot be reached.
     """
-    require(candidates, replicas=replicas, zones=zones, where=where)
+    check_candidates(candidates, replicas=replicas, zones=zones, where=where)
     zone_sizes: dict[str, int] = {}
     for candidate in candidates:
         zone_sizes[candidate.zone] = zone_sizes.get(candidate.zone, 0) + 1
@@ -155,16 +155,16 @@ def plan(
             where=where,
             todo=f"Ask for {reachable} or less, or add chunkservers",
         )
-    number = count or copyset_count(len(candidates), replicas, per_chunkserver, scatter_width)
-    limit = 10 * number
+    total = count or copyset_count(len(candidates), replicas, per_chunkserver, scatter_width)
+    limit = 10 * total
     while True:
-        placement = generate(candidates, replicas=replicas, zones=zones, count=number, rng=rng)
-        if placement.least_scatter >= scatter_width:
+        placement = generate(candidates, replicas=replicas, zones=zones, count=total, rng=rng)
+        if placement.min_scatter_width >= scatter_width:
             return placement
-        if count or number >= limit:
+        if count or total >= limit:
             raise FailedPrecondition(
-                f"{number} copysets give a scatter width of {placement.least_scatter}, not {scatter_width}",
+                f"{total} copysets give a scatter width of {placement.min_scatter_width}, not {scatter_width}",
                 where=where,
                 todo="Ask for more copysets or a smaller scatter width",
             )
-        number += max(1, number // 10)
+        total += max(1, total // 10)

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from curve_storage.errors import FailedPrecondition, InUse, NotFound
 from curve_storage.feature_level import Feature, FeatureLevel
-from curve_storage.mds.context import Core
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import BLOCK, PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.units import format_size
 
 
-async def delete_pool(core: Core, name: str) -> None:
+async def delete_pool(context: MdsContext, name: str) -> None:
     """Delete the pool, or resume an interrupted deletion.
 
     Raises:
@@ -24,33 +24,33 @@ async def delete_pool(core: Core, name: str) -> None:
         InUse: Volumes or file systems need the pool.
         FailedPrecondition: A restore is unfinished, or the feature level is too low.
     """
-    tables = core.tables
+    tables = context.tables
     FeatureLevel(tables.level).require(Feature.POOL_DELETION)
-    async with core.topology:
+    async with context.topology_lock:
         pool = next((each for each in tables.pools.values() if each.name == name), None)
         if pool is None:
             if any(each.name == name for each in tables.deleted_pools.values()):
                 return
             raise NotFound("there is no such pool", where=f"pool {name}", todo="List the pools: curve pool list")
-        _check_empty(core, pool)
+        _check_empty(context, pool)
         # There is no await between the check and this mark, so no allocation can start in between.
-        core.closing_pools.add(pool.id)
+        context.closing_pools.add(pool.id)
         try:
             pool = replace(pool, complete=False, deleting=True)
-            await core.state.commit(pool)
+            await context.state.commit(pool)
         finally:
-            core.closing_pools.discard(pool.id)
+            context.closing_pools.discard(pool.id)
         keys = list(tables.pool_copysets.get(pool.id, ()))
         for start in range(0, len(keys), MAX_CHANGES):
             batch = keys[start : start + MAX_CHANGES]
-            await core.state.commit(delete=[tables.copysets[key] for key in batch])
-            core.operators.cancel(batch, "the pool was deleted", core.clock.monotonic())
-        await core.state.commit(replace(pool, copysets=0, deleted=True))
-        core.on_event("pool_deleted", {"pool": name, "id": pool.id})
+            await context.state.commit(delete=[tables.copysets[key] for key in batch])
+            context.operations.cancel(batch, "the pool was deleted", context.clock.monotonic())
+        await context.state.commit(replace(pool, copysets=0, deleted=True))
+        context.on_event("pool_deleted", {"pool": name, "id": pool.id})
 
 
-def _check_empty(core: Core, pool: PoolRecord) -> None:
-    tables, where = core.tables, f"pool {pool.name}"
+def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
+    tables, where = context.tables, f"pool {pool.name}"
     if tables.findings or tables.restore is not None:
         raise FailedPrecondition(
             "cannot delete a pool before a restore has been accepted, because the restore may find data in it",
@@ -58,7 +58,7 @@ def _check_empty(core: Core, pool: PoolRecord) -> None:
             todo="Finish the restore first: curve metadata status",
         )
     if (
-        core.allocating[pool.id]
+        context.allocating[pool.id]
         or tables.pool_segments[pool.id]
         or any(f.pool == pool.id for f in tables.freed.values())
     ):
@@ -74,10 +74,10 @@ def _check_empty(core: Core, pool: PoolRecord) -> None:
             todo="Delete its file systems first",
         )
     if pool.kind == BLOCK and pool.complete:
-        pools = core.pools_of(pool.poolset)
-        remaining, _ = core.space_of(each for each in pools if each.id != pool.id)
-        promised = core.promised(pool.poolset)
-        if remaining < core.space_of(pools)[0] and promised > remaining * core.config.over_provisioning:
+        pools = context.pools_of(pool.poolset)
+        remaining, _ = context.space_of(each for each in pools if each.id != pool.id)
+        promised = context.provisioned_bytes(pool.poolset)
+        if remaining < context.space_of(pools)[0] and promised > remaining * context.config.over_provisioning:
             raise InUse(
                 f"cannot delete the pool: the volumes of poolset {pool.poolset} may grow to {format_size(promised)}, "
                 f"and its other pools hold {format_size(remaining)}",

@@ -22,23 +22,23 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.feature_level import Feature, FeatureLevel
-from curve_storage.mds.context import DEFAULT_POOLSET, Core
+from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.feature_level import check_chunkserver
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord, CopysetRecord, Place, PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.topology import pending_moves, placement
-from curve_storage.mds.topology.disk_rollback import refuse_set_back, remembered
-from curve_storage.mds.topology.metadata_version import NO_MARK, Lineage, Mark
+from curve_storage.mds.topology.disk_rollback import check_not_rolled_back, with_disk_age
+from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark, MetadataVersionGuard
 from curve_storage.mds.view import failing_disks
 from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
-from curve_storage.mds.view.reports import Beat, Disk, Online
+from curve_storage.mds.view.reports import DiskState, OnlineState, ServerReport
 
 DEFAULT_PHYSICAL_POOL = "default"
 DEFAULT_REPLICAS = 3
 MAX_COPYSETS = 100_000
-PER_METASERVER = 6
+COPYSETS_PER_METASERVER = 6
 """The default number of copysets per metaserver. It is low because each one is a database with its own buffers."""
-_FORGOTTEN = 1000
+_SKIPPED_IDS = 1000
 """The number of chunkserver IDs to skip when serving outdated metadata, which may not know the latest IDs."""
 
 
@@ -58,7 +58,7 @@ class Registration:
     capacity: int = 0
     version: str = ""
     level: int = 0
-    mark: Mark = NO_MARK
+    mark: MetadataMark = NO_MARK
     """The metadata version stored on the disk. Its cluster ID is empty for a new disk."""
     kind: int = BLOCK
     kept_ms: int = 0
@@ -67,18 +67,18 @@ class Registration:
     """The chunkserver ID stored on the disk, or 0 for a new disk."""
 
 
-class Topology:
+class TopologyRegistry:
     """Maintains the records of chunkservers and pools."""
 
-    def __init__(self, core: Core, lineage: Lineage) -> None:
-        self._core = core
-        self._lineage = lineage
+    def __init__(self, context: MdsContext, version_guard: MetadataVersionGuard) -> None:
+        self._context = context
+        self._version_guard = version_guard
 
     # ---- Chunkservers
 
     def authenticate(self, chunkserver: int, secret: str) -> ChunkServerRecord:
         """Return a chunkserver's record. Raise NotFound if it is unknown, or Unauthenticated if the secret is wrong."""
-        record = self._core.tables.chunkservers.get(chunkserver)
+        record = self._context.tables.chunkservers.get(chunkserver)
         if record is None:
             raise NotFound(
                 f"chunkserver {chunkserver} is not known to this cluster",
@@ -97,73 +97,75 @@ class Topology:
             "registers as a new chunkserver",
         )
 
-    def knows(self, uuid: str) -> bool:
-        return uuid in self._core.tables.by_uuid
+    def is_registered(self, uuid: str) -> bool:
+        return uuid in self._context.tables.by_uuid
 
-    async def register(self, wish: Registration) -> ChunkServerRecord:
+    async def register(self, registration: Registration) -> ChunkServerRecord:
         """Register a new or returning chunkserver and return its record.
 
         A first registration can be repeated without the secret, in case its reply was lost. Once the secret has been
         presented, it is always required.
         """
         for what, value in (
-            ("uuid", wish.uuid),
-            ("address", wish.address),
-            ("server", wish.server),
-            ("zone", wish.zone),
+            ("uuid", registration.uuid),
+            ("address", registration.address),
+            ("server", registration.server),
+            ("zone", registration.zone),
         ):
             if not value:
                 raise InvalidArgument(
                     f"cannot register the chunkserver: the {what} is missing",
-                    where=wish.address,
+                    where=registration.address,
                     todo="Correct the chunkserver's configuration",
                 )
-        check_chunkserver(self._core, wish.level, wish.address)
-        async with self._core.topology:
-            known = self._core.tables.by_uuid.get(wish.uuid)
+        check_chunkserver(self._context, registration.level, registration.address)
+        async with self._context.topology_lock:
+            known = self._context.tables.by_uuid.get(registration.uuid)
             if known is None:
-                if wish.secret:
-                    self._lineage.hear_stranger(wish.address, wish.mark)
-                if wish.secret and not self._is_forgotten(wish):
+                if registration.secret:
+                    self._version_guard.check_unknown_disk(registration.address, registration.mark)
+                if registration.secret and not self._is_missing_from_metadata(registration):
                     raise Unauthenticated(
-                        f"this cluster does not know the uuid {wish.uuid}",
-                        where=wish.address,
+                        f"this cluster does not know the uuid {registration.uuid}",
+                        where=registration.address,
                         todo="The disk belongs to another cluster; use it there. If this cluster has lost its "
                         "etcd data instead, do not erase the disk, and restore a metadata backup",
                     )
-                if lost := self._core.lost_clusters():
+                if lost := self._context.lost_clusters():
                     raise Unavailable(f"etcd has lost the metadata of cluster {lost[0]}", todo="See `curve status`")
-                record = await self._new(wish)
-                if not self._lineage.restored_over(wish.mark):
-                    self._lineage.welcome(record.id)
+                record = await self._register_new(registration)
+                if not self._version_guard.is_superseded_by_restore(registration.mark):
+                    self._version_guard.note_new_disk(record.id)
             else:
-                record = await self._returning(self._core.tables.chunkservers[known], wish)
-            self._lineage.hear(record.id, wish.mark)
+                record = await self._register_returning(self._context.tables.chunkservers[known], registration)
+            self._version_guard.check_mark(record.id, registration.mark)
             await self._take_address(record)
-            self._heard_of(record)
+            self._count_as_heartbeat(record)
             return record
 
-    def _is_forgotten(self, wish: Registration) -> bool:
+    def _is_missing_from_metadata(self, registration: Registration) -> bool:
         """Return whether the disk belongs to this cluster but is missing from restored or outdated metadata.
 
         Such a disk is accepted, because copysets may need its replicas.
         """
-        cluster, tables = self._core.tables.cluster, self._core.tables
-        mine = cluster is not None and wish.mark.cluster == cluster.cluster_id
-        wanted = self._core.config.serve_older_metadata or self._lineage.restored_over(wish.mark)
-        return wanted and mine and wish.id > 0 and wish.id not in tables.chunkservers
+        cluster, tables = self._context.tables.cluster, self._context.tables
+        mine = cluster is not None and registration.mark.cluster == cluster.cluster_id
+        accepted = self._context.config.serve_older_metadata or self._version_guard.is_superseded_by_restore(
+            registration.mark
+        )
+        return accepted and mine and registration.id > 0 and registration.id not in tables.chunkservers
 
-    def _heard_of(self, record: ChunkServerRecord) -> None:
+    def _count_as_heartbeat(self, record: ChunkServerRecord) -> None:
         """Count a registration as a heartbeat, so that a pool can be created without waiting for the first one.
 
         This does not apply to a chunkserver that holds copysets and has reported before. One that crashes at every
         start while loading its replicas must still be declared offline.
         """
-        state = self._core.monitor.servers.get(record.id)
-        if state is not None and self._core.tables.copysets_of.get(record.id):
+        state = self._context.monitor.servers.get(record.id)
+        if state is not None and self._context.tables.copysets_of.get(record.id):
             return
-        beat = state.beat if state is not None else Beat(capacity=record.capacity, version=record.version)
-        self._core.monitor.beat(record.id, beat, self._core.clock.monotonic(), self._core.clock.wall())
+        beat = state.beat if state is not None else ServerReport(capacity=record.capacity, version=record.version)
+        self._context.monitor.on_heartbeat(record.id, beat, self._context.clock.monotonic(), self._context.clock.wall())
 
     def _check_kind(self, kind: int) -> None:
         """Raise FailedPrecondition if the feature level does not allow this kind of pool.
@@ -171,91 +173,91 @@ class Topology:
         An MDS that does not know pool kinds would treat every pool as a block pool.
         """
         if kind != BLOCK:
-            FeatureLevel(self._core.tables.level).require(Feature.POOL_KINDS)
+            FeatureLevel(self._context.tables.level).require(Feature.POOL_KINDS)
 
-    async def _new(self, wish: Registration) -> ChunkServerRecord:
-        self._check_kind(wish.kind)
+    async def _register_new(self, registration: Registration) -> ChunkServerRecord:
+        self._check_kind(registration.kind)
         record = ChunkServerRecord(
-            id=wish.id if wish.secret else await self._free_id(),
-            uuid=wish.uuid,
-            secret=wish.secret or f"{self._core.rng.getrandbits(192):048x}",
-            confirmed=bool(wish.secret),
-            address=wish.address,
-            server=wish.server,
-            zone=wish.zone,
-            physical_pool=wish.physical_pool or DEFAULT_PHYSICAL_POOL,
-            poolset=wish.poolset or DEFAULT_POOLSET,
-            disk_type=wish.disk_type,
-            disk_path=wish.disk_path,
-            capacity=wish.capacity,
-            version=wish.version,
-            kind=wish.kind,
-            level=wish.level,
+            id=registration.id if registration.secret else await self._free_id(),
+            uuid=registration.uuid,
+            secret=registration.secret or f"{self._context.rng.getrandbits(192):048x}",
+            confirmed=bool(registration.secret),
+            address=registration.address,
+            server=registration.server,
+            zone=registration.zone,
+            physical_pool=registration.physical_pool or DEFAULT_PHYSICAL_POOL,
+            poolset=registration.poolset or DEFAULT_POOLSET,
+            disk_type=registration.disk_type,
+            disk_path=registration.disk_path,
+            capacity=registration.capacity,
+            version=registration.version,
+            kind=registration.kind,
+            level=registration.level,
         )
         self._check_place(record)
-        await self._core.state.commit(record)
-        self._core.on_event("chunkserver_registered", {"chunkserver": record.id, "address": record.address})
+        await self._context.state.commit(record)
+        self._context.on_event("chunkserver_registered", {"chunkserver": record.id, "address": record.address})
         return record
 
     async def _free_id(self) -> int:
         """Reserve an unused chunkserver ID, skipping IDs that outdated metadata may have lost track of."""
-        tables = self._core.tables
-        floor = max(tables.chunkservers, default=0) + _FORGOTTEN if self._core.config.serve_older_metadata else 0
+        tables = self._context.tables
+        floor = max(tables.chunkservers, default=0) + _SKIPPED_IDS if self._context.config.serve_older_metadata else 0
         while True:
-            number = await self._core.state.reserve("chunkserver", batch=1, floor=floor)
+            number = await self._context.state.reserve("chunkserver", batch=1, floor=floor)
             if number not in tables.chunkservers and number not in tables.copysets_of:
                 return number
 
-    async def _returning(self, record: ChunkServerRecord, wish: Registration) -> ChunkServerRecord:
-        if wish.secret:
-            self.authenticate(record.id, wish.secret)
+    async def _register_returning(self, record: ChunkServerRecord, registration: Registration) -> ChunkServerRecord:
+        if registration.secret:
+            self.authenticate(record.id, registration.secret)
         elif record.confirmed:
             raise self._wrong_secret(record)
         if record.admin == RETIRED:
             raise FailedPrecondition(
                 f"chunkserver {record.id} was retired",
-                where=wish.address,
+                where=registration.address,
                 todo="Empty its data directory to reuse the disk as a new chunkserver",
             )
-        refuse_set_back(record, wish.kept_ms)
-        if wish.kind != record.kind:
+        check_not_rolled_back(record, registration.kept_ms)
+        if registration.kind != record.kind:
             raise FailedPrecondition(
-                f"the disk of daemon {record.id} was registered for pools of kind {record.kind}, not {wish.kind}",
-                where=wish.address,
+                f"the disk of daemon {record.id} was registered for pools of kind {record.kind}, not {registration.kind}",
+                where=registration.address,
                 todo="Start the kind of daemon (chunkserver or metaserver) that wrote the data, or empty the "
                 "data directory",
             )
         changed = msgspec.structs.replace(
             record,
-            address=wish.address,
-            server=wish.server,
-            zone=wish.zone,
-            physical_pool=wish.physical_pool or DEFAULT_PHYSICAL_POOL,
-            poolset=wish.poolset or DEFAULT_POOLSET,
-            disk_type=wish.disk_type,
-            disk_path=wish.disk_path,
-            capacity=wish.capacity or record.capacity,
-            version=wish.version,
-            level=wish.level,
+            address=registration.address,
+            server=registration.server,
+            zone=registration.zone,
+            physical_pool=registration.physical_pool or DEFAULT_PHYSICAL_POOL,
+            poolset=registration.poolset or DEFAULT_POOLSET,
+            disk_type=registration.disk_type,
+            disk_path=registration.disk_path,
+            capacity=registration.capacity or record.capacity,
+            version=registration.version,
+            level=registration.level,
             # A disk that reports no age restarts its counter, so reset the stored one too.
-            kept_ms=record.kept_ms if wish.kept_ms else 0,
+            kept_ms=record.kept_ms if registration.kept_ms else 0,
         )
         moved = (changed.physical_pool, changed.poolset) != (record.physical_pool, record.poolset)
-        if moved and self._core.tables.copysets_of.get(record.id):
+        if moved and self._context.tables.copysets_of.get(record.id):
             raise FailedPrecondition(
                 f"chunkserver {record.id} holds copysets of physical pool {record.physical_pool} and cannot change to "
                 f"{changed.physical_pool}",
-                where=wish.address,
+                where=registration.address,
                 todo="Set its physical_pool and poolset back, or drain it first",
             )
         self._check_place(changed)
         if changed != record:
-            await self._core.state.commit(changed)
+            await self._context.state.commit(changed)
         return changed
 
     def _check_place(self, record: ChunkServerRecord) -> None:
         """Raise FailedPrecondition if the record puts a server in two zones or a physical pool in two poolsets."""
-        for other in self._core.tables.chunkservers.values():
+        for other in self._context.tables.chunkservers.values():
             if other.id == record.id or other.admin == RETIRED or other.physical_pool != record.physical_pool:
                 continue
             if other.server == record.server and other.zone != record.zone:
@@ -275,19 +277,19 @@ class Topology:
         """Remove this chunkserver's address from any other record, because pod IP addresses are reused."""
         former = [
             msgspec.structs.replace(other, address="")
-            for other in self._core.tables.chunkservers.values()
+            for other in self._context.tables.chunkservers.values()
             if other.id != record.id and other.address == record.address
         ]
         for start in range(0, len(former), MAX_CHANGES):
-            await self._core.state.commit(*former[start : start + MAX_CHANGES])
+            await self._context.state.commit(*former[start : start + MAX_CHANGES])
 
-    async def learn(
+    async def update_from_heartbeat(
         self, record: ChunkServerRecord, *, address: str, capacity: int, version: str, level: int = 0, kept_ms: int = 0
     ) -> ChunkServerRecord:
         """Store the changes in a heartbeat that a future MDS leader needs before it receives a heartbeat itself."""
         grown = abs(capacity - record.capacity) * 50 > record.capacity if capacity else False
         same = version in ("", record.version) and level == record.level
-        kept_ms = remembered(record, kept_ms).kept_ms
+        kept_ms = with_disk_age(record, kept_ms).kept_ms
         same = same and kept_ms == record.kept_ms
         if record.confirmed and not grown and address in ("", record.address) and same:
             return record
@@ -299,47 +301,49 @@ class Topology:
             version=version or record.version,
             level=level,
         )
-        async with self._core.topology:
-            present = self._core.tables.chunkservers[record.id]
+        async with self._context.topology_lock:
+            present = self._context.tables.chunkservers[record.id]
             changed = msgspec.structs.replace(
                 present, confirmed=True, address=changed.address, capacity=changed.capacity, version=changed.version,
                 level=level, kept_ms=kept_ms,
             )  # fmt: skip
-            await self._core.state.commit(changed)
+            await self._context.state.commit(changed)
             if changed.address != record.address:
                 await self._take_address(changed)
-                self._core.on_event("chunkserver_moved", {"chunkserver": record.id, "address": changed.address})
+                self._context.on_event("chunkserver_moved", {"chunkserver": record.id, "address": changed.address})
         return changed
 
-    async def learn_failure(self, chunkserver: int, beat: Beat) -> None:
+    async def record_disk_failure(self, chunkserver: int, beat: ServerReport) -> None:
         """Record a disk failure that a heartbeat reports, and start draining a disk that fails repeatedly."""
 
         def changed() -> ChunkServerRecord:
-            record = self._core.tables.chunkservers[chunkserver]
-            every = self._core.tables.chunkservers.values()
-            return failing_disks.failed(record, beat.failed_ms, beat.failure, self._core.now_ms(), every)
+            record = self._context.tables.chunkservers[chunkserver]
+            every = self._context.tables.chunkservers.values()
+            return failing_disks.record_failure(record, beat.failed_ms, beat.failure, self._context.now_ms(), every)
 
-        if changed() is self._core.tables.chunkservers[chunkserver]:
+        if changed() is self._context.tables.chunkservers[chunkserver]:
             return
-        async with self._core.topology:
-            record, after = self._core.tables.chunkservers[chunkserver], changed()
+        async with self._context.topology_lock:
+            record, after = self._context.tables.chunkservers[chunkserver], changed()
             if after is record:
                 return
-            await self._core.state.commit(after)
+            await self._context.state.commit(after)
         event = "disk_failed" if after.admin == record.admin else "draining_repeatedly_failing_disk"
-        self._core.on_event(event, {"chunkserver": chunkserver, "why": beat.failure, "count": len(after.disk_failures)})
+        self._context.on_event(
+            event, {"chunkserver": chunkserver, "why": beat.failure, "count": len(after.disk_failures)}
+        )
 
     async def set_state(self, chunkserver: int, admin: int) -> None:
         """Activate, drain or retire a chunkserver. Activating it also clears its failure history and disk age."""
-        async with self._core.topology:
-            record = self._core.tables.chunkservers.get(chunkserver)
+        async with self._context.topology_lock:
+            record = self._context.tables.chunkservers.get(chunkserver)
             if record is None:
                 raise NotFound(
                     "no such chunkserver", where=f"chunkserver {chunkserver}", todo="List them: curve chunkserver list"
                 )
             if record.admin == admin and not (admin == READWRITE and (record.disk_failures or record.kept_ms)):
                 return
-            copysets = len(self._core.tables.copysets_of.get(chunkserver, ()))
+            copysets = len(self._context.tables.copysets_of.get(chunkserver, ()))
             if record.admin == RETIRED:
                 raise FailedPrecondition(
                     f"chunkserver {chunkserver} is permanently retired",
@@ -352,14 +356,14 @@ class Topology:
                     where=record.address,
                     todo="Drain it first (state pending) and wait until it is empty",
                 )
-            if admin == RETIRED and pending_moves.reports_missing(self._core, chunkserver):
+            if admin == RETIRED and pending_moves.reports_missing(self._context, chunkserver):
                 raise Unavailable(
                     f"cannot retire chunkserver {chunkserver} yet: this MDS has just become leader and does not know "
                     "whether a replica is being moved to it",
                     where=record.address,
                     todo="Retry in a few seconds",
                 )
-            if admin == RETIRED and pending_moves.receives(self._core, chunkserver):
+            if admin == RETIRED and pending_moves.is_move_target(self._context, chunkserver):
                 raise FailedPrecondition(
                     f"a copyset is being moved to chunkserver {chunkserver}",
                     where=record.address,
@@ -368,9 +372,9 @@ class Topology:
             if admin not in (READWRITE, PENDING, RETIRED):
                 raise InvalidArgument(f"state {admin} is not known", where=record.address, todo="")
             if admin == READWRITE:
-                record = msgspec.structs.replace(failing_disks.forgiven(record), kept_ms=0)
-            await self._core.state.commit(msgspec.structs.replace(record, admin=admin))
-            self._core.on_event("chunkserver_state_changed", {"chunkserver": chunkserver, "admin": admin})
+                record = msgspec.structs.replace(failing_disks.clear_failures(record), kept_ms=0)
+            await self._context.state.commit(msgspec.structs.replace(record, admin=admin))
+            self._context.on_event("chunkserver_state_changed", {"chunkserver": chunkserver, "admin": admin})
 
     async def retire_drained(self) -> list[int]:
         """Retire the draining chunkservers that are empty, and return their IDs.
@@ -379,12 +383,20 @@ class Topology:
         because of repeated failures may turn out to be healthy, and its chunkserver must be able to start again.
         """
         retired = []
-        for record in list(self._core.tables.chunkservers.values()):
-            if record.admin != PENDING or failing_disks.failing(record) or self._core.tables.copysets_of.get(record.id):
+        for record in list(self._context.tables.chunkservers.values()):
+            if (
+                record.admin != PENDING
+                or failing_disks.is_failing(record)
+                or self._context.tables.copysets_of.get(record.id)
+            ):
                 continue
             if any(
-                doubt(self._core, record.id)
-                for doubt in (pending_moves.reports_missing, pending_moves.untold, pending_moves.receives)
+                check(self._context, record.id)
+                for check in (
+                    pending_moves.reports_missing,
+                    pending_moves.may_have_unreported_move,
+                    pending_moves.is_move_target,
+                )
             ):
                 continue
             await self.set_state(record.id, RETIRED)
@@ -423,8 +435,8 @@ class Topology:
             )
         if copysets > MAX_COPYSETS:
             raise InvalidArgument(f"{copysets} copysets are too many", where=name, todo=f"At most {MAX_COPYSETS}")
-        async with self._core.topology:
-            pool = next((p for p in self._core.tables.pools.values() if p.name == name), None)
+        async with self._context.topology_lock:
+            pool = next((p for p in self._context.tables.pools.values() if p.name == name), None)
             if pool is not None:
                 if pool.deleting:
                     raise FailedPrecondition(
@@ -443,45 +455,47 @@ class Topology:
                 zones=zones,
                 count=copysets,
                 scatter_width=scatter_width,
-                per_chunkserver=self._core.config.copysets_per_chunkserver if kind == BLOCK else PER_METASERVER,
+                per_chunkserver=self._context.config.copysets_per_chunkserver
+                if kind == BLOCK
+                else COPYSETS_PER_METASERVER,
                 where=f"physical pool {physical_pool}",
-                rng=self._core.rng,
+                rng=self._context.rng,
             )
-            actual = self._core.tables.chunkservers[candidates[0].id].poolset
+            actual = self._context.tables.chunkservers[candidates[0].id].poolset
             if poolset and poolset != actual:
                 raise FailedPrecondition(
                     f"physical pool {physical_pool} belongs to poolset {actual}", where=name, todo="Correct the poolset"
                 )
             if pool is None:
                 pool = PoolRecord(
-                    id=await self._core.state.reserve("pool", batch=1),
+                    id=await self._context.state.reserve("pool", batch=1),
                     name=name,
                     physical_pool=physical_pool,
                     poolset=actual,
                     replicas=replicas,
                     copysets=len(plan.copysets),
-                    scatter_width=plan.least_scatter,
+                    scatter_width=plan.min_scatter_width,
                     zones=zones,
                     requested_copysets=copysets,
                     requested_scatter=scatter_width,
                     kind=kind,
                 )
-                await self._core.state.commit(pool)
-            return await self._fill(pool, plan)
+                await self._context.state.commit(pool)
+            return await self._store_copysets(pool, plan)
 
-    async def _fill(self, pool: PoolRecord, plan: placement.Placement) -> PoolRecord:
+    async def _store_copysets(self, pool: PoolRecord, plan: placement.Placement) -> PoolRecord:
         """Store the planned copysets that do not exist yet, and mark the pool as complete."""
-        present = {copyset for pool_id, copyset in self._core.tables.copysets if pool_id == pool.id}
+        present = {copyset for pool_id, copyset in self._context.tables.copysets if pool_id == pool.id}
         missing = [
             CopysetRecord(pool=pool.id, id=number, members=members)
             for number, members in enumerate(plan.copysets, start=1)
             if number not in present
         ]
         for start in range(0, len(missing), MAX_CHANGES):
-            await self._core.state.commit(*missing[start : start + MAX_CHANGES])
+            await self._context.state.commit(*missing[start : start + MAX_CHANGES])
         pool = msgspec.structs.replace(pool, complete=True, copysets=len(plan.copysets))
-        await self._core.state.commit(pool)
-        self._core.on_event("pool_created", {"pool": pool.name, "id": pool.id, "copysets": pool.copysets})
+        await self._context.state.commit(pool)
+        self._context.on_event("pool_created", {"pool": pool.name, "id": pool.id, "copysets": pool.copysets})
         return pool
 
     def _check_same(
@@ -515,23 +529,26 @@ class Topology:
                 todo="Choose another name",
             )
 
-    def _candidates(self, place: Place) -> Sequence[placement.Candidate]:
-        now = self._core.clock.monotonic()
-        found = []
-        for record in self._core.tables.chunkservers.values():
-            state = self._core.monitor.servers.get(record.id)
+    def _candidates(self, place: Place) -> Sequence[placement.PlacementCandidate]:
+        now = self._context.clock.monotonic()
+        result = []
+        for record in self._context.tables.chunkservers.values():
+            state = self._context.monitor.servers.get(record.id)
             if record.place != place or record.admin != READWRITE or state is None:
                 continue
-            if self._core.monitor.online(record.id, now) is Online.ONLINE and state.beat.disk is not Disk.ERROR:
-                found.append(placement.Candidate(record.id, record.zone, record.server))
-        return found
+            if (
+                self._context.monitor.online(record.id, now) is OnlineState.ONLINE
+                and state.beat.disk is not DiskState.ERROR
+            ):
+                result.append(placement.PlacementCandidate(record.id, record.zone, record.server))
+        return result
 
     async def wait_for_leaders(self, pool: PoolRecord, timeout: float) -> None:
         """Wait until every copyset of the pool has a leader, or until `timeout` seconds have passed."""
-        keys = [key for key in self._core.tables.copysets if key[0] == pool.id]
-        deadline = self._core.clock.monotonic() + timeout
+        keys = [key for key in self._context.tables.copysets if key[0] == pool.id]
+        deadline = self._context.clock.monotonic() + timeout
         while True:
-            now = self._core.clock.monotonic()
-            if now >= deadline or all(self._core.monitor.leader(key, now) for key in keys):
+            now = self._context.clock.monotonic()
+            if now >= deadline or all(self._context.monitor.leader(key, now) for key in keys):
                 return
             await asyncio.sleep(0.1)

@@ -8,7 +8,7 @@ from curve_storage.errors import PoolsetFull
 from curve_storage.units import format_size
 
 
-def usable(zone_capacities: Sequence[int], replicas: int, zones: int) -> int:
+def usable_bytes(zone_capacities: Sequence[int], replicas: int, zones: int) -> int:
     """Return how many bytes fit into the zones when each byte is stored `replicas` times.
 
     No zone may hold more than `replicas - zones + 1` copies of a byte. With as many zones as replicas, the result is
@@ -28,22 +28,24 @@ def usable(zone_capacities: Sequence[int], replicas: int, zones: int) -> int:
     return low
 
 
-def left(*, capacity: int, promised: int, over_provisioning: float) -> int:
+def unprovisioned_bytes(*, capacity: int, provisioned: int, over_provisioning: float) -> int:
     """Return the bytes that can still be provisioned to volumes.
 
     Volume creation, volume expansion and the reported free capacity all use this value.
     """
-    return max(0, int(capacity * over_provisioning) - promised)
+    return max(0, int(capacity * over_provisioning) - provisioned)
 
 
-def check_promise(*, poolset: str, capacity: int, promised: int, wanted: int, over_provisioning: float) -> None:
+def check_provisioning(
+    *, poolset: str, capacity: int, provisioned: int, requested: int, over_provisioning: float
+) -> None:
     """Raise PoolsetFull if the poolset has too little unprovisioned space for the requested number of bytes."""
-    remaining = left(capacity=capacity, promised=promised, over_provisioning=over_provisioning)
-    if wanted <= remaining:
+    remaining = unprovisioned_bytes(capacity=capacity, provisioned=provisioned, over_provisioning=over_provisioning)
+    if requested <= remaining:
         return
     raise PoolsetFull(
-        f"cannot provision {format_size(wanted)}: poolset {poolset} has a usable capacity of "
-        f"{format_size(capacity)}, of which {format_size(promised)} is provisioned to volumes and "
+        f"cannot provision {format_size(requested)}: poolset {poolset} has a usable capacity of "
+        f"{format_size(capacity)}, of which {format_size(provisioned)} is provisioned to volumes and "
         f"{format_size(remaining)} is left"
         + (f" (over-provisioning {over_provisioning:g})" if over_provisioning != 1 else ""),
         where=f"poolset {poolset}",
@@ -51,7 +53,7 @@ def check_promise(*, poolset: str, capacity: int, promised: int, wanted: int, ov
     )
 
 
-def counted(
+def counted_disks(
     present: Mapping[int, tuple[str, int]], lost: Mapping[int, tuple[str, int]], zones: int
 ) -> Mapping[int, tuple[str, int]]:
     """Return the disks that count towards a pool's capacity. Each mapping is chunkserver ID → (zone, capacity).
@@ -62,10 +64,10 @@ def counted(
     serving = {zone for zone, _ in present.values()}
     if not zones // 2 < len(serving) < zones:
         return present
-    return {**present, **{number: disk for number, disk in lost.items() if disk[0] not in serving}}
+    return {**present, **{chunkserver_id: disk for chunkserver_id, disk in lost.items() if disk[0] not in serving}}
 
 
-def by_zone(capacities: Mapping[int, tuple[str, int]]) -> list[int]:
+def sum_by_zone(capacities: Mapping[int, tuple[str, int]]) -> list[int]:
     """Return the total capacity of each zone, given a mapping of chunkserver ID → (zone, capacity)."""
     zones: dict[str, int] = {}
     for zone, capacity in capacities.values():

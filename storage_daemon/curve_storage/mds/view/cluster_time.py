@@ -15,33 +15,33 @@ from curve_storage.clock import Clock
 
 TOLERANCE: Final = 30.0
 """Seconds by which clocks may differ and still agree. This includes the latency of a heartbeat."""
-_LASTS: Final = 600.0
+_SAMPLE_TTL: Final = 600.0
 """Seconds for which a server's clock sample is used."""
-_MANY: Final = 32
+_LARGE_CLUSTER_SERVERS: Final = 32
 """Above this number of servers, the correction is not recalculated for every heartbeat."""
-_LOOK_EVERY: Final = 1.0
+_RECALCULATE_INTERVAL: Final = 1.0
 
 
-class CommonTime:
+class ClusterClock:
     """A `Clock` whose wall time is corrected by the times that servers report in their heartbeats."""
 
     def __init__(self, own: Clock) -> None:
-        self._own = own
+        self._local = own
         # By server: the seconds by which its clock is ahead of the local one, and when that was measured.
         self._offsets: dict[str, tuple[float, float]] = {}
-        self._looked = float("-inf")
+        self._calculated_at = float("-inf")
         self.correction = 0.0
         """Seconds by which the local clock is behind the majority."""
         self.disputed = False
         """Whether too few servers have reported to form a majority, and at least one of them disagrees."""
 
     def monotonic(self) -> float:
-        return self._own.monotonic()
+        return self._local.monotonic()
 
     def wall(self) -> float:
-        return self._own.wall() + self.correction
+        return self._local.wall() + self.correction
 
-    def hear(self, server: str, wall: float, count: Callable[[], int] = lambda: 1) -> None:
+    def record_sample(self, server: str, wall: float, count: Callable[[], int] = lambda: 1) -> None:
         """Record the current wall time of a server and update the correction.
 
         The correction changes only after more than half of the servers have reported; older versions do not report
@@ -52,26 +52,26 @@ class CommonTime:
             wall: Its time, in seconds since 1970.
             count: Returns the number of servers in the cluster.
         """
-        now = self._own.monotonic()
-        self._offsets[server] = wall - self._own.wall(), now
-        if len(self._offsets) > _MANY and now - self._looked < _LOOK_EVERY:
+        now = self._local.monotonic()
+        self._offsets[server] = wall - self._local.wall(), now
+        if len(self._offsets) > _LARGE_CLUSTER_SERVERS and now - self._calculated_at < _RECALCULATE_INTERVAL:
             return
-        self._looked, servers = now, count()
-        self._offsets = {name: heard for name, heard in self._offsets.items() if now - heard[1] < _LASTS}
+        self._calculated_at, servers = now, count()
+        self._offsets = {name: sample for name, sample in self._offsets.items() if now - sample[1] < _SAMPLE_TTL}
         offsets = [offset for offset, _ in self._offsets.values()]
         enough = 2 * len(offsets) > servers
         if enough:
-            self.correction = agreed(offsets, servers)
+            self.correction = majority_offset(offsets, servers)
         self.disputed = not enough and any(abs(offset - self.correction) > TOLERANCE for offset in offsets)
 
-    def wrong(self) -> dict[str, float]:
+    def skewed_servers(self) -> dict[str, float]:
         """Return the servers whose clock is wrong, with the seconds by which it is ahead. "" is the local machine."""
-        found = {server: offset - self.correction for server, (offset, _) in self._offsets.items()}
-        found[""] = -self.correction
-        return {server: ahead for server, ahead in found.items() if abs(ahead) > 2 * TOLERANCE}
+        result = {server: offset - self.correction for server, (offset, _) in self._offsets.items()}
+        result[""] = -self.correction
+        return {server: ahead for server, ahead in result.items() if abs(ahead) > 2 * TOLERANCE}
 
 
-def agreed(offsets: list[float], servers: int = 1) -> float:
+def majority_offset(offsets: list[float], servers: int = 1) -> float:
     """Return the clock offset on which more than half of all servers agree.
 
     The result is 0 if there is no such majority, or if it agrees with the local clock.

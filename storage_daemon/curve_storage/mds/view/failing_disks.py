@@ -17,18 +17,18 @@ import msgspec
 from curve_storage.mds.state.records import ChunkServerRecord
 from curve_storage.mds.view.builder import PENDING, READWRITE
 
-FAILURES: Final = 3
+MAX_FAILURES: Final = 3
 """A disk is drained after this many failures within `WITHIN_DAYS` days."""
 WITHIN_DAYS: Final = 7
 _WITHIN_MS: Final = WITHIN_DAYS * 86_400_000
-_TOGETHER_MS: Final = 600_000
+_SIMULTANEOUS_MS: Final = 600_000
 """Failures within this many milliseconds count as simultaneous. A restart backoff can last up to five minutes."""
-_MANY: Final = 2
+_MIN_CORRELATED_DISKS: Final = 2
 """Failures are correlated if at least this many other disks failed at the same time."""
 
 
-def failed(
-    record: ChunkServerRecord, at_ms: int, message: str, now_ms: int, every: Iterable[ChunkServerRecord] = ()
+def record_failure(
+    record: ChunkServerRecord, at_ms: int, message: str, now_ms: int, all_chunkservers: Iterable[ChunkServerRecord] = ()
 ) -> ChunkServerRecord:
     """Add a disk failure to a chunkserver's record, and start draining the disk if it has failed too often.
 
@@ -41,35 +41,36 @@ def failed(
     """
     if not at_ms or at_ms <= record.forgiven_ms or at_ms in record.disk_failures:
         return record
-    lately = tuple(sorted(at for at in (*record.disk_failures, at_ms) if now_ms - at < _WITHIN_MS))
-    if at_ms not in lately[-FAILURES:]:
+    recent = tuple(sorted(at for at in (*record.disk_failures, at_ms) if now_ms - at < _WITHIN_MS))
+    if at_ms not in recent[-MAX_FAILURES:]:
         return record
-    changed = msgspec.structs.replace(record, disk_failures=lately[-FAILURES:], disk_failure=message)
-    if failing(changed) and record.admin == READWRITE and not _shared(changed, every):
+    changed = msgspec.structs.replace(record, disk_failures=recent[-MAX_FAILURES:], disk_failure=message)
+    if is_failing(changed) and record.admin == READWRITE and not _is_correlated(changed, all_chunkservers):
         changed = msgspec.structs.replace(changed, admin=PENDING)
     return changed
 
 
-def failing(record: ChunkServerRecord) -> bool:
+def is_failing(record: ChunkServerRecord) -> bool:
     """Return whether the disk has reached the number of failures at which it is drained."""
-    return len(record.disk_failures) >= FAILURES
+    return len(record.disk_failures) >= MAX_FAILURES
 
 
-def spared(record: ChunkServerRecord, now_ms: int) -> bool:
+def is_exempt_from_drain(record: ChunkServerRecord, now_ms: int) -> bool:
     """Return whether a repeatedly failing disk stays in use because other disks failed at the same time."""
-    return failing(record) and record.admin == READWRITE and now_ms - record.disk_failures[0] < _WITHIN_MS
+    return is_failing(record) and record.admin == READWRITE and now_ms - record.disk_failures[0] < _WITHIN_MS
 
 
-def _shared(record: ChunkServerRecord, every: Iterable[ChunkServerRecord]) -> bool:
+def _is_correlated(record: ChunkServerRecord, all_chunkservers: Iterable[ChunkServerRecord]) -> bool:
     """Return whether at least one failure of this disk coincided with failures of several other disks."""
-    others = [each.disk_failures for each in every if each.disk_failures and each.id != record.id]
+    others = [each.disk_failures for each in all_chunkservers if each.disk_failures and each.id != record.id]
     return any(
-        sum(any(abs(at - other) < _TOGETHER_MS for other in failures) for failures in others) >= _MANY
+        sum(any(abs(at - other) < _SIMULTANEOUS_MS for other in failures) for failures in others)
+        >= _MIN_CORRELATED_DISKS
         for at in record.disk_failures
     )
 
 
-def forgiven(record: ChunkServerRecord) -> ChunkServerRecord:
+def clear_failures(record: ChunkServerRecord) -> ChunkServerRecord:
     """Return the record without its failure history, after an administrator has declared the disk healthy."""
     latest = max(record.disk_failures, default=record.forgiven_ms)
     return msgspec.structs.replace(record, disk_failures=(), disk_failure="", forgiven_ms=latest)

@@ -15,7 +15,7 @@ from curve_storage.feature_level import LEVEL
 from curve_storage.mds.state.records import BLOCK, Place
 from curve_storage.mds.state.tables import CopysetKey
 
-_DOUBTS_PER_TURN = 4
+_PENALTIES_PER_TIER = 4
 """After this many penalties, a target ranks below one in a zone or on a server that the copyset already uses."""
 
 
@@ -57,7 +57,7 @@ class Step:
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class ChunkServerView:
     """A chunkserver or metaserver, as the schedulers see it.
 
     Attributes:
@@ -82,7 +82,7 @@ class Node:
     offline: bool = False
     draining: bool = False
     writable: bool = True
-    settled: bool = True
+    warmed_up: bool = True
     level: int = LEVEL
     free: int | None = None
     capacity: int | None = None
@@ -94,7 +94,7 @@ class Node:
     def takes_replicas(self) -> bool:
         return self.online and not self.draining and self.writable
 
-    def size_of(self, group: Group) -> int:
+    def size_of(self, group: CopysetView) -> int:
         """Estimate the bytes of this chunkserver's replica of a copyset from its share of the allocated chunks."""
         if not self.chunks or self.capacity is None or self.free is None:
             return self.per_copyset
@@ -102,7 +102,7 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class CopysetView:
     """A copyset, as the schedulers see it.
 
     Attributes:
@@ -122,7 +122,7 @@ class Group:
     place: Place = (BLOCK, "default")
     changing: bool = False
     lost: frozenset[int] = frozenset()
-    ghosts: frozenset[int] = frozenset()
+    stale_holders: frozenset[int] = frozenset()
     learners: frozenset[int] = frozenset()
     unreached: frozenset[int] = frozenset()
     chunks: int = 0
@@ -132,7 +132,7 @@ Keys = Collection[CopysetKey]
 
 
 @dataclass(slots=True)
-class View:
+class ClusterView:
     """The chunkservers and copysets of the cluster at one moment, and the steps that are in progress.
 
     The two indices are computed from `groups` if they are not given. For a large cluster they are given, and `groups`
@@ -149,22 +149,22 @@ class View:
         copying: The number of replicas that are being copied to each chunkserver.
     """
 
-    nodes: dict[int, Node]
-    groups: Mapping[CopysetKey, Group]
+    nodes: dict[int, ChunkServerView]
+    groups: Mapping[CopysetKey, CopysetView]
     steps: dict[CopysetKey, Step] = field(default_factory=dict)
     per_node: int = 1
-    on: Mapping[int, Keys] | None = None
-    led: Mapping[int, Keys] | None = None
-    attention: Keys | None = None
+    by_member: Mapping[int, Keys] | None = None
+    by_leader: Mapping[int, Keys] | None = None
+    suspects: Keys | None = None
     # The number of copysets on each chunkserver once all steps have finished.
     load: dict[int, int] = field(default_factory=dict)
     copying: dict[int, int] = field(default_factory=dict)
     # See `Operations.failed_attempts`.
-    tried: Mapping[CopysetKey, Mapping[int, int]] = field(default_factory=dict)
-    _places: dict[Place, Places] = field(default_factory=dict)
+    failed_attempts: Mapping[CopysetKey, Mapping[int, int]] = field(default_factory=dict)
+    _targets: dict[Place, ReplicaTargets] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        if self.on is None or self.led is None:
+        if self.by_member is None or self.by_leader is None:
             on: dict[int, list[CopysetKey]] = {}
             led: dict[int, list[CopysetKey]] = {}
             for group in self.groups.values():
@@ -172,9 +172,9 @@ class View:
                     on.setdefault(member, []).append(group.key)
                 if group.leader:
                     led.setdefault(group.leader, []).append(group.key)
-            self.on, self.led = on, led
+            self.by_member, self.by_leader = on, led
         self.load = dict.fromkeys(self.nodes, 0)
-        for node, keys in self.on.items():
+        for node, keys in self.by_member.items():
             self.load[node] = len(keys)
         self.copying = {}
         for step in self.steps.values():
@@ -189,67 +189,74 @@ class View:
         if step.kind is StepKind.CHANGE_PEER:
             self._add(step.old, -1)
 
-    def _add(self, number: int, change: int) -> None:
-        before = self.load.get(number, 0)
-        self.load[number] = before + change
-        node = self.nodes.get(number)
-        places = self._places.get(node.place) if node is not None else None
+    def _add(self, chunkserver_id: int, change: int) -> None:
+        before = self.load.get(chunkserver_id, 0)
+        self.load[chunkserver_id] = before + change
+        node = self.nodes.get(chunkserver_id)
+        places = self._targets.get(node.place) if node is not None else None
         if node is not None and places is not None:
-            places.move(node, before, self.load[number], self._takes(node))
+            places.move(node, before, self.load[chunkserver_id], self._takes(node))
 
-    def _takes(self, node: Node) -> bool:
+    def _takes(self, node: ChunkServerView) -> bool:
         return node.takes_replicas and self.copying.get(node.id, 0) < self.per_node
 
-    def take(self, step: Step) -> Step:
+    def add_step(self, step: Step) -> Step:
         """Register a step as in progress, so that later decisions account for it, and return it."""
         self.steps[step.copyset] = step
         self._count(step)
         return step
 
-    def groups_on(self, node: int) -> Iterable[Group]:
-        assert self.on is not None
-        return (self.groups[key] for key in sorted(self.on.get(node, ())))
+    def groups_on(self, node: int) -> Iterable[CopysetView]:
+        assert self.by_member is not None
+        return (self.groups[key] for key in sorted(self.by_member.get(node, ())))
 
-    def groups_led(self, node: int) -> Iterable[Group]:
+    def groups_led(self, node: int) -> Iterable[CopysetView]:
         """Return the copysets that a chunkserver was last reported to lead, even if it is no longer online."""
-        assert self.led is not None
-        return (self.groups[key] for key in sorted(self.led.get(node, ())))
+        assert self.by_leader is not None
+        return (self.groups[key] for key in sorted(self.by_leader.get(node, ())))
 
-    def noticed(self) -> list[Group]:
+    def suspect_groups(self) -> list[CopysetView]:
         """Return the copysets that may need a new member, in the order in which to handle them.
 
         Those with failed attempts come last, because they could otherwise occupy the only target forever.
         """
-        keys = sorted(self.groups if self.attention is None else self.attention)
-        if self.tried:
-            keys.sort(key=lambda key: sum(self.tried.get(key, {}).values()))
+        keys = sorted(self.groups if self.suspects is None else self.suspects)
+        if self.failed_attempts:
+            keys.sort(key=lambda key: sum(self.failed_attempts.get(key, {}).values()))
         return [self.groups[key] for key in keys]
 
-    def idle(self, group: Group) -> bool:
+    def is_idle(self, group: CopysetView) -> bool:
         """Return whether the copyset can be changed now: it has an online leader and no change or step in progress."""
         return bool(group.leader) and not group.changing and group.key not in self.steps
 
-    def drains(self, number: int) -> bool:
+    def is_draining(self, chunkserver_id: int) -> bool:
         """Return whether the chunkserver is being drained and is not offline."""
-        node = self.nodes.get(number)
+        node = self.nodes.get(chunkserver_id)
         return node is not None and node.draining and not node.offline
 
-    def alive(self, group: Group) -> list[int]:
+    def alive(self, group: CopysetView) -> list[int]:
         """Return the members that are online and have an intact replica."""
         return [m for m in group.members if m in self.nodes and self.nodes[m].online and m not in group.lost]
 
-    def has_quorum(self, group: Group) -> bool:
+    def has_quorum(self, group: CopysetView) -> bool:
         return len(self.alive(group)) > len(group.members) // 2
 
-    def unhurried(self) -> View:
+    def without_copy_limits(self) -> ClusterView:
         """Return a view without steps or copy limits, to find out whether a replica has any possible target."""
-        return View(self.nodes, self.groups, per_node=1 << 30, on=self.on, led=self.led, attention=self.attention)
+        return ClusterView(
+            self.nodes,
+            self.groups,
+            per_node=1 << 30,
+            by_member=self.by_member,
+            by_leader=self.by_leader,
+            suspects=self.suspects,
+        )
 
-    def places(self, place: Place) -> Places:
+    def targets(self, place: Place) -> ReplicaTargets:
         """Return the chunkservers of a physical pool that can take a replica now."""
-        found = self._places.get(place)
+        found = self._targets.get(place)
         if found is None:
-            found = self._places[place] = Places()
+            found = self._targets[place] = ReplicaTargets()
             for node in self.nodes.values():
                 if node.place == place and self._takes(node):
                     found.zones.setdefault(node.zone, []).append((self.load.get(node.id, 0), node.id))
@@ -257,24 +264,28 @@ class View:
                 ranked.sort()
         return found
 
-    def _has_room(self, number: int, size: int, replicas: int) -> bool:
+    def _has_free_space(self, chunkserver_id: int, size: int, replicas: int) -> bool:
         """Return whether `replicas` more replicas of `size` bytes fit, in addition to those being copied there."""
-        free = self.nodes[number].free
-        return free is None or free >= size * (replicas + self.copying.get(number, 0))
+        free = self.nodes[chunkserver_id].free
+        return free is None or free >= size * (replicas + self.copying.get(chunkserver_id, 0))
 
-    def _too_small(self, number: int, size: int, chunks: int) -> bool:
+    def _is_too_small(self, chunkserver_id: int, size: int, chunks: int) -> bool:
         """Return whether a disk cannot hold one more replica of `size` bytes and `chunks` chunks.
 
         Both its free space and its allocated chunks must indicate this. Sizes are estimates, and by free space alone a
         disk of the same size as a full one would never receive its last replica.
         """
-        node = self.nodes[number]
-        if node.capacity is None or self._has_room(number, size, 1):
+        node = self.nodes[chunkserver_id]
+        if node.capacity is None or self._has_free_space(chunkserver_id, size, 1):
             return False
-        held = size * node.chunks // chunks + size * self.copying.get(number, 0) if chunks else size * self.load[number]
+        held = (
+            size * node.chunks // chunks + size * self.copying.get(chunkserver_id, 0)
+            if chunks
+            else size * self.load[chunkserver_id]
+        )
         return node.capacity < held + size
 
-    def target_for(self, group: Group, remaining: Iterable[int], *, below: int | None = None) -> int:
+    def target_for(self, group: CopysetView, remaining: Iterable[int], *, below: int | None = None) -> int:
         """Choose the chunkserver for a new replica alongside the `remaining` members, or return 0 if there is none.
 
         The copyset must reach its required number of zones, so a zone is used twice only if the others suffice. Among
@@ -290,48 +301,52 @@ class View:
         strict = group.zones - len(used_zones) >= group.replicas - len(keep)
         size = max((max(node.per_copyset, node.size_of(group)) for node in keep), default=0)
         least = min((node.size_of(group) for node in keep), default=0)
-        tried = self.tried.get(group.key, {})
+        tried = self.failed_attempts.get(group.key, {})
         learners = group.learners if below is None else ()
 
-        def rank(node: Node) -> Rank:
-            tight = not self._has_room(node.id, size, 1 if below is None else 2)
-            return Rank(
-                0 if node.id in learners else (tried.get(node.id, 0) + tight) // _DOUBTS_PER_TURN,
+        def rank(node: ChunkServerView) -> TargetRank:
+            low_on_space = not self._has_free_space(node.id, size, 1 if below is None else 2)
+            return TargetRank(
+                0 if node.id in learners else (tried.get(node.id, 0) + low_on_space) // _PENALTIES_PER_TIER,
                 node.zone in used_zones, node.server in used_servers, node.id not in learners,
-                tried.get(node.id, 0) + tight, tight, self.load.get(node.id, 0), node.id,
+                tried.get(node.id, 0) + low_on_space, low_on_space, self.load.get(node.id, 0), node.id,
             )  # fmt: skip
 
-        best: Rank | None = None
-        for zone, ranked in self.places(group.place).zones.items():
+        best: TargetRank | None = None
+        for zone, ranked in self.targets(group.place).zones.items():
             if zone in used_zones and strict:
                 continue
-            for load, number in ranked:
+            for load, chunkserver_id in ranked:
                 if below is not None and load >= below:
                     break
-                if number in group.members or number in group.ghosts:
+                if chunkserver_id in group.members or chunkserver_id in group.stale_holders:
                     continue
-                found = rank(self.nodes[number])
-                if found.tight and (
-                    below is not None or (found.blank and self._too_small(number, least, group.chunks))
+                found = rank(self.nodes[chunkserver_id])
+                if found.low_on_space and (
+                    below is not None
+                    or (found.needs_full_copy and self._is_too_small(chunkserver_id, least, group.chunks))
                 ):
                     continue
                 if best is None or found < best:
                     best = found
-                if not (found.server_used or learners or found.doubts):
+                if not (found.server_used or learners or found.penalties):
                     # No later chunkserver in this zone can rank higher.
                     break
         if best is None:
             return 0
         # Wait if a better target with enough space is merely busy with another copy.
-        if best.blank and best.tight:
-            busy = [self.nodes[n] for n in (self.copying.keys() & self.nodes.keys()) - {*group.members, *group.ghosts}]
+        if best.needs_full_copy and best.low_on_space:
+            busy = [
+                self.nodes[n]
+                for n in (self.copying.keys() & self.nodes.keys()) - {*group.members, *group.stale_holders}
+            ]
             ranks = [rank(node) for node in busy if node.place == group.place and node.takes_replicas]
-            if any(other < best and not other.tight and not (strict and other.zone_used) for other in ranks):
+            if any(other < best and not other.low_on_space and not (strict and other.zone_used) for other in ranks):
                 return 0
         return best.node
 
 
-class Rank(NamedTuple):
+class TargetRank(NamedTuple):
     """The sort key of a chunkserver as the target of a new replica. The lowest is the best.
 
     Attributes:
@@ -343,23 +358,23 @@ class Rank(NamedTuple):
         load: The number of its copysets.
     """
 
-    turns: int
+    penalty_tier: int
     zone_used: bool
     server_used: bool
-    blank: bool
-    doubts: int
-    tight: bool
+    needs_full_copy: bool
+    penalties: int
+    low_on_space: bool
     load: int
     node: int
 
 
 @dataclass(slots=True)
-class Places:
+class ReplicaTargets:
     """The chunkservers that can take a replica now, by zone, as sorted (number of copysets, ID) pairs."""
 
     zones: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
 
-    def move(self, node: Node, before: int, after: int, takes: bool) -> None:
+    def move(self, node: ChunkServerView, before: int, after: int, takes: bool) -> None:
         ranked = self.zones.setdefault(node.zone, [])
         at = bisect_left(ranked, (before, node.id))
         if at < len(ranked) and ranked[at] == (before, node.id):
@@ -367,6 +382,6 @@ class Places:
         if takes:
             insort(ranked, (after, node.id))
 
-    def least(self) -> int | None:
+    def min_load(self) -> int | None:
         """Return the lowest number of copysets on any of these chunkservers, or None if there are none."""
         return min((ranked[0][0] for ranked in self.zones.values() if ranked), default=None)

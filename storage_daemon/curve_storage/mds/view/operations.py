@@ -15,7 +15,7 @@ from enum import Enum
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.model import Step, StepKind
 
-COOL_DOWN = 15.0
+COOLDOWN_SECONDS = 15.0
 """Seconds for which a copyset gets no new operation after one has failed, so that it is not retried constantly."""
 
 
@@ -23,7 +23,7 @@ MAX_REFUSALS = 5
 """A reported failure may refer to an earlier change. After this many reports it is attributed to the current one."""
 
 
-class Change(Enum):
+class ChangeState(Enum):
     """The state of a copyset's latest membership change, as reported by its leader."""
 
     NONE = 0
@@ -41,7 +41,7 @@ class LeaderReport:
     epoch: int
     voters: tuple[int, ...]
     learners: tuple[int, ...] = ()
-    change: Change = Change.NONE
+    change: ChangeState = ChangeState.NONE
     change_error: str = ""
     unreached: tuple[int, ...] = ()
     """Members that at least one client cannot reach."""
@@ -50,7 +50,7 @@ class LeaderReport:
 
 
 @dataclass(slots=True)
-class Operator:
+class Operation:
     """A scheduler step that is being carried out.
 
     Attributes:
@@ -69,7 +69,7 @@ class Operator:
     refused: int = 0
 
 
-class Verdict(Enum):
+class OperationDecision(Enum):
     # Send the order to the leader, possibly again.
     """What to do with an operation after a report from the copyset's leader."""
 
@@ -79,51 +79,51 @@ class Verdict(Enum):
     FAILED = "failed"
 
 
-def judge(operator: Operator, report: LeaderReport) -> tuple[Verdict, str]:
+def evaluate(operation: Operation, report: LeaderReport) -> tuple[OperationDecision, str]:
     """Decide from the leader's report how an operation proceeds, and return the reason if it has failed."""
-    step = operator.step
+    step = operation.step
     voters = set(report.voters)
     match step.kind:
         case StepKind.TRANSFER_LEADER:
             if report.leader == step.target:
-                return Verdict.DONE, ""
+                return OperationDecision.DONE, ""
             if step.target not in voters:
-                return Verdict.FAILED, f"chunkserver {step.target} is no longer a member"
+                return OperationDecision.FAILED, f"chunkserver {step.target} is no longer a member"
         case StepKind.ADD_PEER:
             if step.target in voters:
-                return Verdict.DONE, ""
+                return OperationDecision.DONE, ""
         case StepKind.REMOVE_PEER:
             if step.target not in voters and step.target not in report.learners:
-                return Verdict.DONE, ""
+                return OperationDecision.DONE, ""
         case StepKind.CHANGE_PEER:
             if step.target in voters and step.old not in voters:
-                return Verdict.DONE, ""
-    if report.change is Change.RUNNING:
-        operator.seen_running = True
-        return Verdict.WAIT, ""
-    if report.change is Change.FAILED and operator.seen_running:
-        return Verdict.FAILED, report.change_error or "the copyset leader abandoned the membership change"
-    if report.change is Change.FAILED:
-        operator.refused += 1
-        if operator.refused > MAX_REFUSALS:
-            return Verdict.FAILED, report.change_error or "the copyset leader rejected the membership change"
-    if report.epoch != operator.epoch:
-        return Verdict.FAILED, "the membership was changed by another operation"
-    return Verdict.ORDER, ""
+                return OperationDecision.DONE, ""
+    if report.change is ChangeState.RUNNING:
+        operation.seen_running = True
+        return OperationDecision.WAIT, ""
+    if report.change is ChangeState.FAILED and operation.seen_running:
+        return OperationDecision.FAILED, report.change_error or "the copyset leader abandoned the membership change"
+    if report.change is ChangeState.FAILED:
+        operation.refused += 1
+        if operation.refused > MAX_REFUSALS:
+            return OperationDecision.FAILED, report.change_error or "the copyset leader rejected the membership change"
+    if report.epoch != operation.epoch:
+        return OperationDecision.FAILED, "the membership was changed by another operation"
+    return OperationDecision.ORDER, ""
 
 
 @dataclass(slots=True)
-class Finished:
+class FinishedOperation:
     """An operation that has ended, with its outcome and the reason for a failure."""
 
-    operator: Operator
+    operation: Operation
     # One of "done", "failed" and "timeout".
     outcome: str
     why: str
 
 
 @dataclass(slots=True)
-class Operators:
+class Operations:
     """The operations in progress, at most one per copyset.
 
     Attributes:
@@ -134,55 +134,57 @@ class Operators:
 
     transfer_timeout: float
     change_timeout: float
-    running: dict[CopysetKey, Operator] = field(default_factory=dict)
-    cooling: dict[CopysetKey, float] = field(default_factory=dict)
+    running: dict[CopysetKey, Operation] = field(default_factory=dict)
+    cooldown_until: dict[CopysetKey, float] = field(default_factory=dict)
     by_target: dict[int, set[CopysetKey]] = field(default_factory=dict)
-    tried: dict[CopysetKey, Counter[int]] = field(default_factory=dict)
+    failed_attempts: dict[CopysetKey, Counter[int]] = field(default_factory=dict)
 
     def add(self, step: Step, epoch: int, *, now: float, wall: float) -> bool:
         """Start an operation. Return False if the copyset already has one or is in its cooldown."""
-        if step.copyset in self.running or self.cooling.get(step.copyset, 0.0) > now:
+        if step.copyset in self.running or self.cooldown_until.get(step.copyset, 0.0) > now:
             return False
         limit = self.transfer_timeout if step.kind is StepKind.TRANSFER_LEADER else self.change_timeout
-        self.running[step.copyset] = Operator(step, epoch, now, now + limit, wall)
+        self.running[step.copyset] = Operation(step, epoch, now, now + limit, wall)
         self.by_target.setdefault(step.target, set()).add(step.copyset)
         return True
 
-    def on_report(self, key: CopysetKey, report: LeaderReport, now: float) -> tuple[Operator | None, Finished | None]:
+    def on_report(
+        self, key: CopysetKey, report: LeaderReport, now: float
+    ) -> tuple[Operation | None, FinishedOperation | None]:
         """Process a leader's report, and return (the operation to order now, the operation that has ended)."""
-        operator = self.running.get(key)
-        if operator is None:
+        operation = self.running.get(key)
+        if operation is None:
             return None, None
-        verdict, why = judge(operator, report)
-        if verdict is Verdict.ORDER:
-            return operator, None
-        if verdict is Verdict.WAIT:
+        decision, why = evaluate(operation, report)
+        if decision is OperationDecision.ORDER:
+            return operation, None
+        if decision is OperationDecision.WAIT:
             return None, None
-        return None, self._finish(operator, "done" if verdict is Verdict.DONE else "failed", why, now)
+        return None, self._finish(operation, "done" if decision is OperationDecision.DONE else "failed", why, now)
 
-    def expire(self, now: float) -> list[Finished]:
+    def expire(self, now: float) -> list[FinishedOperation]:
         """End and return the operations whose deadline has passed."""
         late = [op for op in self.running.values() if op.deadline <= now]
-        self.cooling = {key: until for key, until in self.cooling.items() if until > now}
+        self.cooldown_until = {key: until for key, until in self.cooldown_until.items() if until > now}
         return [self._finish(op, "timeout", "the operation did not finish within its timeout", now) for op in late]
 
-    def cancel(self, keys: Iterable[CopysetKey], why: str, now: float) -> list[Finished]:
+    def cancel(self, keys: Iterable[CopysetKey], why: str, now: float) -> list[FinishedOperation]:
         return [self._finish(self.running[key], "failed", why, now) for key in keys if key in self.running]
 
-    def _finish(self, operator: Operator, outcome: str, why: str, now: float) -> Finished:
-        step = operator.step
+    def _finish(self, operation: Operation, outcome: str, why: str, now: float) -> FinishedOperation:
+        step = operation.step
         del self.running[step.copyset]
         self.by_target[step.target].discard(step.copyset)
         if not self.by_target[step.target]:
             del self.by_target[step.target]
         if outcome != "done":
-            self.cooling[step.copyset] = now + COOL_DOWN
+            self.cooldown_until[step.copyset] = now + COOLDOWN_SECONDS
         if step.kind in (StepKind.ADD_PEER, StepKind.CHANGE_PEER):
             if outcome == "done":
-                self.tried.pop(step.copyset, None)
+                self.failed_attempts.pop(step.copyset, None)
             else:
-                self.tried.setdefault(step.copyset, Counter())[step.target] += 1
-        return Finished(operator, outcome, why)
+                self.failed_attempts.setdefault(step.copyset, Counter())[step.target] += 1
+        return FinishedOperation(operation, outcome, why)
 
     def steps(self) -> dict[CopysetKey, Step]:
-        return {key: operator.step for key, operator in self.running.items()}
+        return {key: operation.step for key, operation in self.running.items()}

@@ -10,13 +10,13 @@ from enum import Enum
 
 from curve_storage.mds.state.records import CopysetRecord
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.view.operations import Change, LeaderReport
+from curve_storage.mds.view.operations import ChangeState, LeaderReport
 
-_QUIET = 0.65
+_QUIET_FRACTION = 0.65
 """The fraction of `unhealthy_after` for which an idle chunkserver may skip heartbeats. The rest allows for delay."""
 
 
-class Online(Enum):
+class OnlineState(Enum):
     """The liveness of a chunkserver, judged by its last heartbeat. The values match `OnlineState` in mds.proto."""
 
     ONLINE = 0
@@ -24,7 +24,7 @@ class Online(Enum):
     OFFLINE = 2
 
 
-class Disk(Enum):
+class DiskState(Enum):
     """The state of a chunkserver's disk. The values match `DiskState` in mds.proto."""
 
     NORMAL = 0
@@ -34,7 +34,7 @@ class Disk(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Replica:
+class ReplicaReport:
     """One chunkserver's report about its replica of one copyset."""
 
     leader: bool
@@ -42,7 +42,7 @@ class Replica:
     epoch: int
     voters: tuple[int, ...]
     learners: tuple[int, ...] = ()
-    change: Change = Change.NONE
+    change: ChangeState = ChangeState.NONE
     change_error: str = ""
     corrupt: bool = False
     unreached: tuple[int, ...] = ()
@@ -52,7 +52,7 @@ class Replica:
 
 
 @dataclass(slots=True)
-class Beat:
+class ServerReport:
     """The part of a heartbeat that describes the chunkserver itself. Sizes are in bytes.
 
     Attributes:
@@ -62,7 +62,7 @@ class Beat:
         kept_ms: The age counter on the disk; see `topology.disk_rollback`.
     """
 
-    disk: Disk = Disk.NORMAL
+    disk: DiskState = DiskState.NORMAL
     disk_message: str = ""
     capacity: int = 0
     used: int = 0
@@ -80,13 +80,13 @@ class ServerState:
     # The time of the last heartbeat.
     """What the MDS knows about one chunkserver from its heartbeats."""
 
-    last: float
-    last_wall: float
+    last_seen: float
+    last_seen_wall: float
     # The start of the current uninterrupted period online.
-    since: float
-    beat: Beat
-    full: bool = False
-    replicas: dict[CopysetKey, Replica] = field(default_factory=dict)
+    online_since: float
+    beat: ServerReport
+    has_full_report: bool = False
+    replicas: dict[CopysetKey, ReplicaReport] = field(default_factory=dict)
     # Assigned copysets that are absent from the full reports, with the time since which they are absent.
     missing: dict[CopysetKey, float] = field(default_factory=dict)
     leads: set[CopysetKey] = field(default_factory=set)
@@ -95,13 +95,13 @@ class ServerState:
     # Increases whenever a replica appears or disappears.
     version: int = 0
     # The versions at which the chunkserver last had exactly its assigned replicas.
-    in_order: tuple[int, ...] = ()
+    reconciled_versions: tuple[int, ...] = ()
     # The versions for which it has last received the addresses of its peers.
-    addressed: tuple[object, ...] = ()
+    address_versions: tuple[object, ...] = ()
 
 
 @dataclass(slots=True)
-class Limits:
+class LivenessTimeouts:
     """The timeouts for judging chunkservers, in seconds. See `HeartbeatConfig` and `SchedulersConfig`."""
 
     unhealthy_after: float = 5.0
@@ -110,79 +110,79 @@ class Limits:
     cooling: float = 10.0
 
 
-class Monitor:
+class ClusterMonitor:
     """Tracks the liveness of chunkservers and the leader and replicas of each copyset.
 
     Attributes:
         quiet: Seconds for which a chunkserver with nothing new to report may skip heartbeats.
     """
 
-    def __init__(self, limits: Limits, started: float) -> None:
+    def __init__(self, limits: LivenessTimeouts, started: float) -> None:
         self._limits = limits
-        self.quiet = _QUIET * limits.unhealthy_after
+        self.quiet = _QUIET_FRACTION * limits.unhealthy_after
         self.started = started
         self.servers: dict[int, ServerState] = {}
         self.leaders: dict[CopysetKey, LeaderReport] = {}
         self.holders: dict[CopysetKey, tuple[int, ...]] = {}
         # Copysets that have a reported replica but no known leader.
-        self.unled: set[CopysetKey] = set()
+        self.leaderless: set[CopysetKey] = set()
         # Copysets that have learners or lagging voters.
         self.lagging: set[CopysetKey] = set()
         # Increases whenever a copyset changes or loses its leader.
         self.leadership_version = 0
         # When the last leader of each leaderless copyset reported that it had stepped down.
-        self._leaderless: dict[CopysetKey, float] = {}
+        self._leaderless_since: dict[CopysetKey, float] = {}
 
     # ---- Chunkservers
 
-    def beat(self, chunkserver: int, beat: Beat, now: float, wall: float) -> ServerState:
+    def on_heartbeat(self, chunkserver: int, beat: ServerReport, now: float, wall: float) -> ServerState:
         """Record a heartbeat and return the chunkserver's updated state."""
         state = self.servers.get(chunkserver)
         if state is None:
             state = self.servers[chunkserver] = ServerState(now, wall, now, beat)
-        elif now - state.last >= self._limits.unhealthy_after:
-            state.since = now
-        state.last, state.last_wall, state.beat = now, wall, beat
+        elif now - state.last_seen >= self._limits.unhealthy_after:
+            state.online_since = now
+        state.last_seen, state.last_seen_wall, state.beat = now, wall, beat
         return state
 
-    def online(self, chunkserver: int, now: float) -> Online:
+    def online(self, chunkserver: int, now: float) -> OnlineState:
         """Return whether a chunkserver is online, unstable or offline.
 
         A chunkserver that has not reported in this term counts as online during the grace period, and its silence is
         measured from the start of the term.
         """
         state = self.servers.get(chunkserver)
-        silence = now - (state.last if state is not None else self.started)
-        patience = self._limits.unhealthy_after
+        silence = now - (state.last_seen if state is not None else self.started)
+        timeout = self._limits.unhealthy_after
         if state is None:
-            patience = max(patience, self._limits.grace)
-        if silence < patience:
-            return Online.ONLINE
-        return Online.UNSTABLE if silence < self._limits.offline_after else Online.OFFLINE
+            timeout = max(timeout, self._limits.grace)
+        if silence < timeout:
+            return OnlineState.ONLINE
+        return OnlineState.UNSTABLE if silence < self._limits.offline_after else OnlineState.OFFLINE
 
-    def excuse(self, seconds: float, now: float) -> None:
+    def extend_deadlines(self, seconds: float, now: float) -> None:
         """Do not count the last `seconds` as missed heartbeats, because this MDS was not accepting any."""
         self.started = min(now, self.started + seconds)
         for state in self.servers.values():
-            state.last = min(now, state.last + seconds)
+            state.last_seen = min(now, state.last_seen + seconds)
 
-    def heard(self, chunkserver: int) -> bool:
+    def has_reported(self, chunkserver: int) -> bool:
         return chunkserver in self.servers
 
-    def settled(self, chunkserver: int, now: float) -> bool:
+    def is_warmed_up(self, chunkserver: int, now: float) -> bool:
         """Return whether the chunkserver has sent a full report and has been online long enough to be given leaders."""
         state = self.servers.get(chunkserver)
-        return state is not None and state.full and now - state.since >= self._limits.cooling
+        return state is not None and state.has_full_report and now - state.online_since >= self._limits.cooling
 
     def in_grace(self, chunkservers: list[int], now: float) -> bool:
         """Return whether the grace period after a leader change is still running and full reports are missing."""
         if now - self.started >= self._limits.grace:
             return False
-        return any(c not in self.servers or not self.servers[c].full for c in chunkservers)
+        return any(c not in self.servers or not self.servers[c].has_full_report for c in chunkservers)
 
     # ---- Copysets
 
-    def report(self, chunkserver: int, key: CopysetKey, replica: Replica) -> None:
+    def report(self, chunkserver: int, key: CopysetKey, replica: ReplicaReport) -> None:
         """Record one replica's report and update the copyset's leader. The higher Raft term wins."""
         state = self.servers[chunkserver]
         if key not in state.replicas:
@@ -222,17 +222,17 @@ class Monitor:
                 if known is None or known.leader != chunkserver:
                     self.leadership_version += 1
                     state.leads.add(key)
-                    self._leaderless.pop(key, None)
-                    self.unled.discard(key)
+                    self._leaderless_since.pop(key, None)
+                    self.leaderless.discard(key)
         elif known is None:
-            self.unled.add(key)
+            self.leaderless.add(key)
         elif known.leader == chunkserver:
             self._no_leader(key, state)
 
     def full_report(self, chunkserver: int, named: set[CopysetKey], expected: set[CopysetKey], now: float) -> None:
         """Drop the replicas that a full report does not list, and note which `expected` ones are missing."""
         state = self.servers[chunkserver]
-        state.full = True
+        state.has_full_report = True
         state.missing = {key: state.missing.get(key, now) for key in expected - named}
         for key in [k for k in state.replicas if k not in named]:
             del state.replicas[key]
@@ -249,14 +249,14 @@ class Monitor:
         del self.leaders[key]
         self.lagging.discard(key)
         self.leadership_version += 1
-        self.unled.add(key)
+        self.leaderless.add(key)
         former.leads.discard(key)
-        self._leaderless[key] = former.last
+        self._leaderless_since[key] = former.last_seen
 
     def leader(self, key: CopysetKey, now: float) -> int:
         """Return the copyset's leader, or 0 if it has none that is online."""
         known = self.leaders.get(key)
-        if known is None or self.online(known.leader, now) is not Online.ONLINE:
+        if known is None or self.online(known.leader, now) is not OnlineState.ONLINE:
             return 0
         return known.leader
 
@@ -266,7 +266,7 @@ class Monitor:
         A replica counts as missing only if the copyset is established and full reports have lacked it for the grace
         period, because a starting chunkserver may report before it has loaded all replicas.
         """
-        found = set()
+        result = set()
         key = (record.pool, record.id)
         for member in record.members:
             state = self.servers.get(member)
@@ -275,10 +275,10 @@ class Monitor:
             replica = state.replicas.get(key)
             if replica is not None:
                 if replica.corrupt:
-                    found.add(member)
+                    result.add(member)
             elif record.established and key in state.missing and now - state.missing[key] >= self._limits.grace:
-                found.add(member)
-        return frozenset(found)
+                result.add(member)
+        return frozenset(result)
 
     def halted(self, record: CopysetRecord) -> frozenset[int]:
         """Return the members whose replica waits for an upgrade. They keep their data and vote, but cannot lead."""
@@ -290,7 +290,7 @@ class Monitor:
         report = self.leaders.get((record.pool, record.id))
         return frozenset(report.behind if report is not None else ())
 
-    def available(self, record: CopysetRecord, now: float, *, patient: bool = False) -> bool:
+    def is_available(self, record: CopysetRecord, now: float, *, allow_handover: bool = False) -> bool:
         """Return whether the copyset has an online leader and an online quorum.
 
         With `allow_handover`, a copyset that has only just lost its leader still counts as available, because the old
@@ -301,18 +301,18 @@ class Monitor:
         if leader and key in self.servers[leader].halted:
             return False
         if not leader and not (
-            patient and now - self._leaderless.get(key, float("-inf")) < self._limits.unhealthy_after
+            allow_handover and now - self._leaderless_since.get(key, float("-inf")) < self._limits.unhealthy_after
         ):
             return False
-        alive = sum(1 for m in record.members if self.online(m, now) is Online.ONLINE)
+        alive = sum(1 for m in record.members if self.online(m, now) is OnlineState.ONLINE)
         return alive > len(record.members) // 2
 
-    def healthy(self, record: CopysetRecord, now: float, replicas: int) -> bool:
+    def is_healthy(self, record: CopysetRecord, now: float, replicas: int) -> bool:
         """Return whether the copyset is available and all of its replicas are online, intact and up to date."""
         return (
-            self.available(record, now, patient=True)
+            self.is_available(record, now, allow_handover=True)
             and len(record.members) >= replicas
-            and all(self.heard(m) and self.online(m, now) is Online.ONLINE for m in record.members)
+            and all(self.has_reported(m) and self.online(m, now) is OnlineState.ONLINE for m in record.members)
             and not self.lost(record, now)
             and not self.halted(record)
             and not self.behind(record)

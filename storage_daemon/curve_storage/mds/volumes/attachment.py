@@ -21,42 +21,42 @@ from dataclasses import dataclass
 import msgspec
 
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable
-from curve_storage.mds.context import Core
-from curve_storage.mds.state.records import Entry, Session
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.records import EntryRecord, SessionRecord
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 
-_KNOWN_HOSTS = 8
+_MAX_REMEMBERED_HOSTS = 8
 """The number of recent writer machines that are remembered for each attachment."""
-_BY = "attached-by"
+_ATTACHED_BY_LABEL = "attached-by"
 
 
-def attached_by(entry: Entry) -> str:
+def attached_by(entry: EntryRecord) -> str:
     """Return who created the volume's current attachment, or "" if that is unknown.
 
     The label includes the node name, because an older MDS leaves the label unchanged when it attaches the volume
     elsewhere.
     """
-    by, _, node = entry.labels.get(_BY, "").partition("@")
+    by, _, node = entry.labels.get(_ATTACHED_BY_LABEL, "").partition("@")
     return by if node == entry.attached_node else ""
 
 
-def _labels(entry: Entry, by: str = "", node: str = "") -> dict[str, str]:
-    others = {name: value for name, value in entry.labels.items() if name != _BY}
-    return {**others, _BY: f"{by}@{node}"} if by else others
+def _labels(entry: EntryRecord, by: str = "", node: str = "") -> dict[str, str]:
+    others = {name: value for name, value in entry.labels.items() if name != _ATTACHED_BY_LABEL}
+    return {**others, _ATTACHED_BY_LABEL: f"{by}@{node}"} if by else others
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class OpenedVolume:
     """The result of opening a volume or refreshing a session: the volume, the session and an access token."""
 
-    entry: Entry
-    session: Session
+    entry: EntryRecord
+    session: SessionRecord
     token: bytes
     token_expires_ms: int
 
 
-def check_node(entry: Entry, node: str, *, write: bool = False) -> None:
+def check_node(entry: EntryRecord, node: str, *, write: bool = False) -> None:
     """Check that the calling node may access the volume.
 
     Before a change, call this under the volume's lock.
@@ -86,14 +86,14 @@ def check_node(entry: Entry, node: str, *, write: bool = False) -> None:
 class Attachments:
     """Attaches volumes to nodes, opens sessions on them and fences previous writers."""
 
-    def __init__(self, core: Core, namespace: Namespace, sessions: Sessions) -> None:
-        self._core = core
+    def __init__(self, context: MdsContext, namespace: Namespace, sessions: Sessions) -> None:
+        self._context = context
         self._namespace = namespace
         self._sessions = sessions
 
     async def attach(
         self, path: str, entry_id: int, *, node: str, read_only: bool, force: bool, timeout: float, by: str = ""
-    ) -> Entry:
+    ) -> EntryRecord:
         """Attach a volume to a node, and return the volume once previous writers are fenced.
 
         Args:
@@ -114,9 +114,9 @@ class Attachments:
                 "cannot attach the volume: the request names no node", where=path, todo="Specify the node name"
             )
         entry = self._namespace.find_volume(path, entry_id)
-        async with self._core.locks.hold(entry.id):
+        async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
-            where = self._core.tables.path(entry)
+            where = self._context.tables.path(entry)
             if entry.attached_node == node:
                 if entry.read_only_attach != read_only:
                     raise FailedPrecondition(
@@ -128,8 +128,8 @@ class Attachments:
                 return await self.fence(entry, timeout)
             # After a restore, the recorded node may have released the volume since the backup. Its attachment blocks
             # other nodes only once it has opened the volume again.
-            doubtful = entry.attach_epoch and not entry.generation and not self._sessions.of(entry.id)
-            if entry.attached_node and not (force or (doubtful and self._older_than_restore(entry))):
+            unconfirmed = entry.attach_epoch and not entry.generation and not self._sessions.live_sessions(entry.id)
+            if entry.attached_node and not (force or (unconfirmed and self._is_older_than_restore(entry))):
                 raise InUse(
                     f"the volume is attached to node {entry.attached_node}",
                     where=where,
@@ -144,23 +144,23 @@ class Attachments:
             # A previous writer, on this or another node, must not write alongside the new one, so start a new epoch.
             # That is unnecessary if nobody opened the volume for writing in this epoch, unless a restore may have lost
             # the record of it.
-            if previous or entry.generation or self._older_than_restore(entry):
-                changes |= {"epoch": self._core.later_than(entry.epoch), "generation": 0}
+            if previous or entry.generation or self._is_older_than_restore(entry):
+                changes |= {"epoch": self._context.next_epoch(entry.epoch), "generation": 0}
             entry = msgspec.structs.replace(entry, **changes)
             await self._sessions.commit_epoch(entry)
-            self._core.on_event(
+            self._context.on_event(
                 "volume_attached", {"volume": entry.id, "node": node, "epoch": entry.epoch, "taken_from": previous}
             )
             return await self.fence(entry, timeout)
 
-    async def release(self, path: str, entry_id: int, *, node: str) -> Entry:
+    async def release(self, path: str, entry_id: int, *, node: str) -> EntryRecord:
         """Detach a volume from `node`, or from any node if `node` is empty. Do nothing if it is not attached there."""
         entry = self._namespace.find_volume(path, entry_id)
-        async with self._core.locks.hold(entry.id):
+        async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
             if not entry.attached_node or (node and node != entry.attached_node):
                 return entry
-            self._core.on_event("volume_released", {"volume": entry.id, "node": entry.attached_node})
+            self._context.on_event("volume_released", {"volume": entry.id, "node": entry.attached_node})
             # The node knows the epoch and may still open the volume with it. Mark the epoch as used, so that the next
             # attachment starts a new one.
             generation = entry.generation or int(not entry.read_only_attach)
@@ -168,30 +168,30 @@ class Attachments:
                 entry, attached_node="", read_only_attach=False, labels=_labels(entry), generation=generation
             )
 
-    async def _store(self, entry: Entry, **changes: object) -> Entry:
+    async def _store(self, entry: EntryRecord, **changes: object) -> EntryRecord:
         entry = msgspec.structs.replace(entry, **changes)
-        await self._core.state.commit(entry)
+        await self._context.state.commit(entry)
         return entry
 
-    async def fence(self, entry: Entry, timeout: float) -> Entry:
+    async def fence(self, entry: EntryRecord, timeout: float) -> EntryRecord:
         """Send the volume's epoch to every copyset that holds one of its segments, and record that this is done.
 
         The caller must hold the volume's lock.
         """
         if entry.fenced_epoch >= entry.epoch:
             return entry
-        copysets = sorted(self._core.tables.volume_copysets.get(entry.id, ()))
+        copysets = sorted(self._context.tables.volume_copysets.get(entry.id, ()))
         if copysets:
-            if self._core.fencer is None:
+            if self._context.fencer is None:
                 raise Unavailable("this MDS cannot reach chunkservers", todo="Retry the request")
-            limit = min(timeout, self._core.config.fence_timeout)
+            limit = min(timeout, self._context.config.fence_timeout)
             try:
-                await self._core.fencer.fence(entry.id, entry.epoch, copysets, limit)
+                await self._context.fencer.fence(entry.id, entry.epoch, copysets, limit)
             except Fenced as error:
                 raise FailedPrecondition(
                     f"cannot fence the volume at epoch {entry.epoch}: chunkservers know a newer writer than the "
                     f"metadata does: {error.what}",
-                    where=self._core.tables.path(entry),
+                    where=self._context.tables.path(entry),
                     todo="The metadata in etcd is older than the data. See `metadata_outdated` in the "
                     "troubleshooting guide",
                 ) from error
@@ -211,7 +211,7 @@ class Attachments:
         host: str = "",
         level: int = 0,
         node: str = "",
-    ) -> Opened:
+    ) -> OpenedVolume:
         """Open a session on a volume, fencing previous writers first if necessary.
 
         Args:
@@ -228,13 +228,13 @@ class Attachments:
             node: See `check_node`.
         """
         entry = self._namespace.find_volume(path, entry_id)
-        async with self._core.locks.hold(entry.id):
+        async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
             check_node(entry, node)
-            where = self._core.tables.path(entry)
-            if entry.epoch < epoch <= self._core.later_than(entry.epoch) and self._unused_since_restore(entry):
+            where = self._context.tables.path(entry)
+            if entry.epoch < epoch <= self._context.next_epoch(entry.epoch) and self._is_unused_since_restore(entry):
                 entry = await self._store(entry, epoch=epoch, generation=0, hosts=(), attach_epoch=0)
-            self.check_epoch(entry, self._meant_epoch(entry, epoch, host))
+            self.check_epoch(entry, self._effective_epoch(entry, epoch, host))
             if write and entry.read_only_attach:
                 raise PermissionDenied(
                     f"the volume is attached read-only to node {entry.attached_node}",
@@ -242,26 +242,30 @@ class Attachments:
                     todo="Open it for reading, or attach it for writing",
                 )
             if write and host and entry.hosts[-1:] != (host,):
-                entry = await self._hand_to(entry, host)
+                entry = await self._switch_host(entry, host)
             entry = await self.fence(entry, timeout)
             entry, session = await self._sessions.open(
                 entry, write=write, client=client, opener=opener, attempt=attempt, level=level
             )
-            return self._grant(entry, session)
+            return self._issue_token(entry, session)
 
-    def _unused_since_restore(self, entry: Entry) -> bool:
+    def _is_unused_since_restore(self, entry: EntryRecord) -> bool:
         """Return whether the volume predates the last restore and has neither segments nor sessions.
 
         If such a volume was attached after the backup, no copyset has recorded the epoch of that attachment.
         """
-        tables = self._core.tables
-        return self._older_than_restore(entry) and not tables.segments.get(entry.id) and not self._sessions.of(entry.id)
+        tables = self._context.tables
+        return (
+            self._is_older_than_restore(entry)
+            and not tables.segments.get(entry.id)
+            and not self._sessions.live_sessions(entry.id)
+        )
 
-    def _older_than_restore(self, entry: Entry) -> bool:
-        cluster = self._core.tables.cluster
+    def _is_older_than_restore(self, entry: EntryRecord) -> bool:
+        cluster = self._context.tables.cluster
         return cluster is not None and bool(cluster.restored_ms) and entry.created_ms < cluster.restored_ms
 
-    def _meant_epoch(self, entry: Entry, epoch: int, host: str) -> int:
+    def _effective_epoch(self, entry: EntryRecord, epoch: int, host: str) -> int:
         """Translate the epoch that a client presents into the epoch to validate.
 
         If the epoch of the client's attachment ended only because of a machine change or a restore, the client gets the
@@ -274,15 +278,15 @@ class Attachments:
             raise Fenced(
                 f"another machine with the same node name ({entry.attached_node or 'unknown'}) has taken the volume "
                 "over",
-                where=self._core.tables.path(entry),
+                where=self._context.tables.path(entry),
                 todo="Give each node a unique name. To use the volume on this machine again, release it and attach it",
             )
         own = bool(host or not entry.hosts) and 0 < entry.attach_epoch <= epoch < entry.epoch
         return entry.epoch if own or not epoch else epoch
 
-    async def _hand_to(self, entry: Entry, host: str) -> Entry:
+    async def _switch_host(self, entry: EntryRecord, host: str) -> EntryRecord:
         """Record `host` as the writing machine, and start a new epoch if another machine was writing before."""
-        hosts = (*(each for each in entry.hosts if each != host), host)[-_KNOWN_HOSTS:]
+        hosts = (*(each for each in entry.hosts if each != host), host)[-_MAX_REMEMBERED_HOSTS:]
         if not entry.hosts:
             # The caller commits this change together with the new session.
             return msgspec.structs.replace(entry, hosts=hosts)
@@ -290,31 +294,31 @@ class Attachments:
             entry,
             hosts=hosts,
             attach_epoch=entry.attach_epoch or entry.epoch,
-            epoch=self._core.later_than(entry.epoch),
+            epoch=self._context.next_epoch(entry.epoch),
             generation=0,
         )
         await self._sessions.commit_epoch(entry)
-        self._core.on_event(
+        self._context.on_event(
             "volume_changed_machine", {"volume": entry.id, "node": entry.attached_node, "epoch": entry.epoch}
         )
         return entry
 
-    async def refresh(self, volume: int, session_id: str, node: str = "") -> Opened:
+    async def refresh(self, volume: int, session_id: str, node: str = "") -> OpenedVolume:
         """Extend a session and issue a new access token for it."""
         entry = self._namespace.find_volume("", volume)
-        async with self._core.locks.hold(entry.id):
+        async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
             # A session ID is not proof of access, because anyone can construct one.
             check_node(entry, node, write=session_id.startswith("w."))
-            return self._grant(entry, await self._sessions.renew(entry, session_id))
+            return self._issue_token(entry, await self._sessions.renew(entry, session_id))
 
     async def close(self, volume: int, session_id: str) -> None:
-        async with self._core.locks.hold(volume):
+        async with self._context.locks.hold(volume):
             await self._sessions.close(volume, session_id)
 
-    def check_epoch(self, entry: Entry, epoch: int) -> None:
+    def check_epoch(self, entry: EntryRecord, epoch: int) -> None:
         """Raise Fenced if `epoch` is older than the volume's epoch, or InvalidArgument if it is newer."""
-        where = self._core.tables.path(entry)
+        where = self._context.tables.path(entry)
         if epoch < entry.epoch:
             holder = f", now attached to node {entry.attached_node}" if entry.attached_node else ""
             raise Fenced(
@@ -325,9 +329,9 @@ class Attachments:
         if epoch > entry.epoch:
             raise InvalidArgument(f"the volume never had epoch {epoch}, it is at {entry.epoch}", where=where, todo="")
 
-    def _grant(self, entry: Entry, session: Session) -> Opened:
-        expires = self._core.clock.wall() + self._core.config.token_ttl
-        token = self._core.signer.sign(
+    def _issue_token(self, entry: EntryRecord, session: SessionRecord) -> OpenedVolume:
+        expires = self._context.clock.wall() + self._context.config.token_ttl
+        token = self._context.signer.sign(
             f"volume:{entry.id}", epoch=session.epoch, rights="rw" if session.write else "r", expires=expires
         )
-        return Opened(entry, session, token, int(expires * 1000))
+        return OpenedVolume(entry, session, token, int(expires * 1000))

@@ -15,13 +15,13 @@ from contextlib import asynccontextmanager
 import msgspec
 
 from curve_storage.feature_level import Feature, FeatureLevel
-from curve_storage.mds.context import Core
+from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.state.records import BLOCK, Counter, Segment
+from curve_storage.mds.state.records import BLOCK, CounterRecord, SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.wire.messages import MessageType, group_id
 
-INTERVAL = 2.0
+INTERVAL_SECONDS = 2.0
 """Seconds between attempts to complete the allocation tables."""
 _MAX_CHUNKS_PER_REQUEST = 2000
 _POOL_COMPLETE = "allocations_complete_{}"
@@ -34,18 +34,18 @@ _ByCopyset = defaultdict[CopysetKey, list[tuple[int, int]]]
 class ChunkAllocations:
     """Keeps the allocation tables of the copysets consistent with the segment records."""
 
-    def __init__(self, core: Core, caller: CopysetCaller) -> None:
-        self._core = core
+    def __init__(self, context: MdsContext, caller: CopysetCaller) -> None:
+        self._context = context
         self._caller = caller
         self._complete: set[CopysetKey] = set()
         self._unsent = 0
 
     @property
     def enabled(self) -> bool:
-        return FeatureLevel(self._core.tables.level).allows(Feature.CHUNK_ALLOCATIONS)
+        return FeatureLevel(self._context.tables.level).allows(Feature.CHUNK_ALLOCATIONS)
 
     @asynccontextmanager
-    async def recording(self, segments: Iterable[Segment], timeout: float) -> AsyncIterator[None]:
+    async def recording(self, segments: Iterable[SegmentRecord], timeout: float) -> AsyncIterator[None]:
         """Send new segments to their copysets. The caller records them inside the block. Raises Unavailable."""
         if self.enabled:
             pairs: _ByCopyset = defaultdict(list)
@@ -63,39 +63,41 @@ class ChunkAllocations:
 
     async def complete_tables(self) -> None:
         """Send all recorded segments to the copysets whose tables are not known to be complete. Raises CurveError."""
-        core, tables = self._core, self._core.tables
+        context, tables = self._context, self._context.tables
         if not self.enabled or self._unsent or tables.restore is not None:
             return
-        now = core.clock.monotonic()
+        now = context.clock.monotonic()
         pools = {
             pool.id: set(tables.pool_copysets.get(pool.id, ()))
             for pool in tables.pools.values()
             if pool.kind == BLOCK and _POOL_COMPLETE.format(pool.id) not in tables.counters
         }
         missing = {key for keys in pools.values() for key in keys - self._complete}
-        reachable = {key for key in missing if core.monitor.available(tables.copysets[key], now)}
+        reachable = {key for key in missing if context.monitor.is_available(tables.copysets[key], now)}
         if reachable:
             pairs: _ByCopyset = defaultdict(list)
             for volume in list(tables.segments):
                 if not reachable.isdisjoint(tables.volume_copysets.get(volume, ())):
                     _collect(tables.segments.get(volume, {}).values(), pairs)
                     await asyncio.sleep(0)
-            sends = (self._send(key, pairs[key], core.config.fence_timeout, complete=True) for key in sorted(reachable))
+            sends = (
+                self._send(key, pairs[key], context.config.fence_timeout, complete=True) for key in sorted(reachable)
+            )
             _raise_first(await asyncio.gather(*sends, return_exceptions=True))
         for pool, keys in pools.items():
             if keys and keys <= self._complete and len(keys) >= tables.pools[pool].copysets:
-                await core.state.commit(Counter(name=_POOL_COMPLETE.format(pool), reserved=1))
+                await context.state.commit(CounterRecord(name=_POOL_COMPLETE.format(pool), reserved=1))
 
     async def _send(self, key: CopysetKey, pairs: list[tuple[int, int]], timeout: float, *, complete: bool) -> None:
         for start in range(0, max(1, len(pairs)), _MAX_CHUNKS_PER_REQUEST):
             end = start + _MAX_CHUNKS_PER_REQUEST
             meta = {"group": group_id(*key), "chunks": pairs[start:end], "complete": complete and end >= len(pairs)}
-            await self._caller.ask(key, MessageType.ALLOCATE, msgspec.msgpack.encode(meta), timeout)
+            await self._caller.request(key, MessageType.ALLOCATE, msgspec.msgpack.encode(meta), timeout)
         if complete:
             self._complete.add(key)
 
 
-def _collect(segments: Iterable[Segment], pairs: _ByCopyset) -> None:
+def _collect(segments: Iterable[SegmentRecord], pairs: _ByCopyset) -> None:
     for segment in segments:
         for chunk, copyset in segment.chunks():
             pairs[segment.pool, copyset].append((chunk, segment.volume))

@@ -8,40 +8,42 @@ IDs stay below 2**62, so that code compiled with mypyc keeps them unboxed.
 
 from __future__ import annotations
 
-from curve_storage.mds.context import LATEST, Core
+from curve_storage.mds.context import MAX_PLAUSIBLE_TIME, MdsContext
 from curve_storage.units import CHUNKS_PER_SEGMENT
 
 SERIAL = "segment"
 """The name of the counter of segment serial numbers."""
 RESTORED_SERIAL = "segment_at_restore"
 """Name of the counter that separates the serial numbers before the last restore from those after it."""
-_PLACED = 1 << 61
-_INDICES = 1 << 18
-_SERIAL_UNIT = _INDICES * CHUNKS_PER_SEGMENT
+_POSITION_FLAG = 1 << 61
+_MAX_SEGMENTS = 1 << 18
+_SERIAL_UNIT = _MAX_SEGMENTS * CHUNKS_PER_SEGMENT
 
 
 def first_chunk(serial: int, index: int) -> int:
     """Return the ID of the first chunk of the segment with this serial number and index."""
-    return _PLACED + serial * _SERIAL_UNIT + index * CHUNKS_PER_SEGMENT
+    return _POSITION_FLAG + serial * _SERIAL_UNIT + index * CHUNKS_PER_SEGMENT
 
 
 def index_of(chunk: int) -> int | None:
     """Return the index of the chunk's segment in its volume, or None if the ID does not encode it."""
-    return chunk // CHUNKS_PER_SEGMENT % _INDICES if chunk >= _PLACED else None
+    return chunk // CHUNKS_PER_SEGMENT % _MAX_SEGMENTS if chunk >= _POSITION_FLAG else None
 
 
 def serial_of(chunk: int) -> int:
     """Return the serial number of the chunk's segment, or 0 if the ID does not encode it."""
-    return max(0, chunk - _PLACED) // _SERIAL_UNIT
+    return max(0, chunk - _POSITION_FLAG) // _SERIAL_UNIT
 
 
-async def reserve(core: Core, index: int) -> int:
+async def reserve(context: MdsContext, index: int) -> int:
     """Reserve the chunk IDs of a new segment and return the first one.
 
     The counters never fall behind the wall clock, so IDs that were issued just before a loss of metadata are not
     reused.
     """
-    now = int(core.clock.wall())
-    if index >= _INDICES:
-        return await core.state.reserve("chunk", CHUNKS_PER_SEGMENT, batch=CHUNKS_PER_SEGMENT * 256, floor=now << 20)
-    return first_chunk(await core.state.reserve(SERIAL, batch=256, floor=now << 5 if now < LATEST else 0), index)
+    now = int(context.clock.wall())
+    if index >= _MAX_SEGMENTS:
+        return await context.state.reserve("chunk", CHUNKS_PER_SEGMENT, batch=CHUNKS_PER_SEGMENT * 256, floor=now << 20)
+    return first_chunk(
+        await context.state.reserve(SERIAL, batch=256, floor=now << 5 if now < MAX_PLAUSIBLE_TIME else 0), index
+    )

@@ -13,8 +13,8 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 
 from curve_storage.errors import CurveError, NotLeader
-from curve_storage.mds.context import Core
-from curve_storage.mds.state.records import Entry, Freed, Segment, unpack_ids
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.records import EntryRecord, FreedSegmentRecord, SegmentRecord, unpack_ids
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.volumes.namespace import Namespace
@@ -22,27 +22,27 @@ from curve_storage.mds.volumes.namespace import Namespace
 CALL_TIMEOUT = 5.0
 """Seconds to wait for a copyset to delete one batch of chunks."""
 CHUNKS_PER_CALL = 50_000
-REMEMBERED = 1000
+MAX_RECENTLY_REMOVED = 1000
 """The number of recently removed volume IDs that are included in heartbeat replies."""
 
 
-class Cleaner:
+class VolumeGarbageCollector:
     """Purges the recycle bin and removes the volumes that are marked for removal."""
 
-    def __init__(self, core: Core, namespace: Namespace) -> None:
-        self._core = core
+    def __init__(self, context: MdsContext, namespace: Namespace) -> None:
+        self._context = context
         self._namespace = namespace
         # Volumes removed in this term. Heartbeat replies list them, so that chunkservers can drop their state.
         self.removed: list[int] = []
         # The error that blocks each pending removal, by volume ID.
-        self.waiting: dict[int, str] = {}
+        self.blocked: dict[int, str] = {}
 
-    async def round(self) -> int:
+    async def run_once(self) -> int:
         """Purge expired volumes, attempt all pending removals, and return the number of volumes removed."""
-        if self._core.knows_time() and not self._core.time.disputed:
-            await self._namespace.purge(int(self._core.config.recycle_retention * 1000))
+        if self._context.is_time_trusted() and not self._context.time.disputed:
+            await self._namespace.purge(int(self._context.config.recycle_retention * 1000))
         done = 0
-        for entry in self._core.tables.deleting():
+        for entry in self._context.tables.deleting():
             done += await self._attempt(entry.id, self._remove_volume(entry))
         return done
 
@@ -52,34 +52,34 @@ class Cleaner:
         except NotLeader:
             raise
         except CurveError as error:
-            if self.waiting.get(volume) != str(error):
-                self._core.on_event("volume_removal_failed_will_retry", {"volume": volume, "why": str(error)})
-            self.waiting[volume] = str(error)
+            if self.blocked.get(volume) != str(error):
+                self._context.on_event("volume_removal_failed_will_retry", {"volume": volume, "why": str(error)})
+            self.blocked[volume] = str(error)
             return 0
-        self.waiting.pop(volume, None)
+        self.blocked.pop(volume, None)
         return 1
 
-    async def _remove_volume(self, entry: Entry) -> None:
-        segments = list(self._core.tables.segments.get(entry.id, {}).values())
-        freed = [f for f in self._core.tables.freed.values() if f.volume == entry.id]
+    async def _remove_volume(self, entry: EntryRecord) -> None:
+        segments = list(self._context.tables.segments.get(entry.id, {}).values())
+        freed = [f for f in self._context.tables.freed.values() if f.volume == entry.id]
         await self._delete_chunks(entry.id, [*segments, *freed])
         records = [*segments, *freed]
         for start in range(0, len(records), MAX_CHANGES):
-            await self._core.state.commit(delete=records[start : start + MAX_CHANGES])
-        async with self._core.locks.hold(entry.id):
-            present = self._core.tables.entries.get(entry.id)
+            await self._context.state.commit(delete=records[start : start + MAX_CHANGES])
+        async with self._context.locks.hold(entry.id):
+            present = self._context.tables.entries.get(entry.id)
             if present is not None:
-                sessions = list(self._core.tables.sessions.get(entry.id, {}).values())[: MAX_CHANGES - 1]
-                await self._core.state.commit(delete=[present, *sessions])
-        self.removed = [*self.removed[-REMEMBERED:], entry.id]
-        self._core.on_event("volume_removed", {"volume": entry.id, "path": entry.original_path})
+                sessions = list(self._context.tables.sessions.get(entry.id, {}).values())[: MAX_CHANGES - 1]
+                await self._context.state.commit(delete=[present, *sessions])
+        self.removed = [*self.removed[-MAX_RECENTLY_REMOVED:], entry.id]
+        self._context.on_event("volume_removed", {"volume": entry.id, "path": entry.original_path})
 
-    async def _delete_chunks(self, volume: int, owners: Iterable[Segment | Freed]) -> None:
+    async def _delete_chunks(self, volume: int, owners: Iterable[SegmentRecord | FreedSegmentRecord]) -> None:
         chunks: dict[CopysetKey, list[int]] = {}
         for owner in owners:
             for index, copyset in enumerate(unpack_ids(owner.copysets)):
                 chunks.setdefault((owner.pool, copyset), []).append(owner.first_chunk + index)
-        fencer = self._core.fencer
+        fencer = self._context.fencer
         if fencer is None or not chunks:
             return
         await asyncio.gather(

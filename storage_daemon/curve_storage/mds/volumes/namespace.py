@@ -9,14 +9,14 @@ from __future__ import annotations
 import msgspec
 
 from curve_storage.errors import Aborted, AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
-from curve_storage.mds.context import DEFAULT_POOLSET, Core
+from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import CREATED, DELETING, RECYCLE_ID, ROOT_ID, Entry
+from curve_storage.mds.state.records import CREATED, DELETING, RECYCLE_ID, ROOT_ID, EntryRecord
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
 
-ROOT = Entry(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
-RECYCLE_BIN = Entry(id=RECYCLE_ID, parent=ROOT_ID, name=paths.RECYCLE_NAME, directory=True)
+ROOT = EntryRecord(id=ROOT_ID, parent=ROOT_ID, name="", directory=True)
+RECYCLE_BIN = EntryRecord(id=RECYCLE_ID, parent=ROOT_ID, name=paths.RECYCLE_NAME, directory=True)
 
 
 class Namespace:
@@ -25,28 +25,28 @@ class Namespace:
     Methods that take `path` and `entry_id` use the ID if it is not 0, and the path otherwise.
     """
 
-    def __init__(self, core: Core, sessions: Sessions) -> None:
-        self._core = core
+    def __init__(self, context: MdsContext, sessions: Sessions) -> None:
+        self._context = context
         self._sessions = sessions
 
     # ---- Lookup
 
-    def lookup(self, names: list[str]) -> Entry | None:
+    def lookup(self, names: list[str]) -> EntryRecord | None:
         """Return the entry at the given path components, or None."""
         entry = ROOT
         for depth, name in enumerate(names):
             if depth == 0 and name == paths.RECYCLE_NAME:
                 entry = RECYCLE_BIN
                 continue
-            child = self._core.tables.children.get(entry.id, {}).get(name)
+            child = self._context.tables.children.get(entry.id, {}).get(name)
             if child is None:
                 return None
-            entry = self._core.tables.entries[child]
+            entry = self._context.tables.entries[child]
         return entry
 
-    def find(self, path: str, entry_id: int) -> Entry:
+    def find(self, path: str, entry_id: int) -> EntryRecord:
         """Return a volume or directory, which may be in the recycle bin, or raise NotFound."""
-        entry = self._core.tables.entries.get(entry_id) if entry_id else self.lookup(paths.split(path))
+        entry = self._context.tables.entries.get(entry_id) if entry_id else self.lookup(paths.split(path))
         if entry is None:
             raise NotFound(
                 "no such volume or directory",
@@ -55,10 +55,10 @@ class Namespace:
             )
         return entry
 
-    def find_volume(self, path: str, entry_id: int) -> Entry:
+    def find_volume(self, path: str, entry_id: int) -> EntryRecord:
         """Return a volume. Raise NotFound if it is missing or deleted, and InvalidArgument if it is a directory."""
         entry = self.find(path, entry_id)
-        where = path or self._core.tables.path(entry)
+        where = path or self._context.tables.path(entry)
         if entry.directory:
             raise InvalidArgument("this is a directory, not a volume", where=where, todo="Give the path of a volume")
         if entry.parent == RECYCLE_ID:
@@ -69,26 +69,28 @@ class Namespace:
             )
         return entry
 
-    def list_directory(self, path: str, *, recursive: bool, limit: int, start_after: str) -> tuple[list[Entry], bool]:
+    def list_directory(
+        self, path: str, *, recursive: bool, limit: int, start_after: str
+    ) -> tuple[list[EntryRecord], bool]:
         """Return up to `limit` entries in path order, each directory before its contents, and whether more follow."""
         directory = self.find(path, 0)
         if not directory.directory:
             return [directory], False
         after = paths.split(start_after) if start_after else []
         base = paths.split(path)
-        found: list[Entry] = []
-        stack: list[tuple[list[str], Entry]] = [(base, directory)]
+        result: list[EntryRecord] = []
+        stack: list[tuple[list[str], EntryRecord]] = [(base, directory)]
         while stack:
             names, entry = stack.pop()
             if entry is not directory and names > after:
-                if limit and len(found) == limit:
-                    return found, True
-                found.append(entry)
+                if limit and len(result) == limit:
+                    return result, True
+                result.append(entry)
             if entry is directory or (recursive and entry.directory):
-                children = self._core.tables.children.get(entry.id, {})
+                children = self._context.tables.children.get(entry.id, {})
                 for name in sorted(children, reverse=True):
-                    stack.append(([*names, name], self._core.tables.entries[children[name]]))
-        return found, False
+                    stack.append(([*names, name], self._context.tables.entries[children[name]]))
+        return result, False
 
     # ---- Creation
 
@@ -103,57 +105,57 @@ class Namespace:
         iops: int = 0,
         bytes_per_second: int = 0,
         create_parents: bool = False,
-    ) -> Entry:
+    ) -> EntryRecord:
         names = paths.split_new(path)
         poolset = poolset or DEFAULT_POOLSET
-        paths.check_size(size, self._core.config, where=path)
-        parent = await self.parent(names, create_parents, owner)
-        async with self._core.directories.hold(parent.id):
-            self._still_there(parent, path)
+        paths.check_size(size, self._context.config, where=path)
+        parent = await self.resolve_parent(names, create_parents, owner)
+        async with self._context.directories.hold(parent.id):
+            self._check_directory_unchanged(parent, path)
             existing = self._child(parent, names[-1])
             if existing is not None:
-                return self._same(existing, path, size=size, owner=owner, poolset=poolset)
-            with self._core.promise(poolset, size):
-                entry = Entry(
-                    id=await self._core.state.reserve("entry"),
+                return self._check_matches(existing, path, size=size, owner=owner, poolset=poolset)
+            with self._context.reserve_space(poolset, size):
+                entry = EntryRecord(
+                    id=await self._context.state.reserve("entry"),
                     parent=parent.id,
                     name=names[-1],
                     owner=owner,
-                    created_ms=self._core.now_ms(),
+                    created_ms=self._context.now_ms(),
                     size=size,
                     poolset=poolset,
                     labels=labels or {},
                     iops=iops,
                     bytes_per_second=bytes_per_second,
                 )
-                await self._core.state.commit(entry)
+                await self._context.state.commit(entry)
                 return entry
 
-    async def create_directory(self, path: str, *, owner: str = "", create_parents: bool = False) -> Entry:
+    async def create_directory(self, path: str, *, owner: str = "", create_parents: bool = False) -> EntryRecord:
         names = paths.split_new(path)
-        parent = await self.parent(names, create_parents, owner)
-        return await self._directory(parent, names[-1], path, owner)
+        parent = await self.resolve_parent(names, create_parents, owner)
+        return await self._ensure_directory(parent, names[-1], path, owner)
 
-    async def _directory(self, parent: Entry, name: str, path: str, owner: str) -> Entry:
-        async with self._core.directories.hold(parent.id):
-            self._still_there(parent, path)
+    async def _ensure_directory(self, parent: EntryRecord, name: str, path: str, owner: str) -> EntryRecord:
+        async with self._context.directories.hold(parent.id):
+            self._check_directory_unchanged(parent, path)
             existing = self._child(parent, name)
             if existing is not None:
                 if not existing.directory:
                     raise AlreadyExists("a volume has this path", where=path, todo="Choose another path")
                 return existing
-            entry = Entry(
-                id=await self._core.state.reserve("entry"),
+            entry = EntryRecord(
+                id=await self._context.state.reserve("entry"),
                 parent=parent.id,
                 name=name,
                 directory=True,
                 owner=owner,
-                created_ms=self._core.now_ms(),
+                created_ms=self._context.now_ms(),
             )
-            await self._core.state.commit(entry)
+            await self._context.state.commit(entry)
             return entry
 
-    async def parent(self, names: list[str], create: bool, owner: str) -> Entry:
+    async def resolve_parent(self, names: list[str], create: bool, owner: str) -> EntryRecord:
         """Return the parent directory of a path, creating missing directories if `create` is true."""
         parent = ROOT
         for depth, name in enumerate(names[:-1], start=1):
@@ -164,25 +166,25 @@ class Namespace:
                     raise NotFound(
                         "the directory does not exist", where=path, todo=f"Create it: curve volume mkdir {path}"
                     )
-                child = await self._directory(parent, name, path, owner)
+                child = await self._ensure_directory(parent, name, path, owner)
             if not child.directory:
                 raise InvalidArgument("this is a volume, not a directory", where=path, todo="Choose another path")
             parent = child
         return parent
 
-    def _child(self, parent: Entry, name: str) -> Entry | None:
-        child = self._core.tables.children.get(parent.id, {}).get(name)
-        return None if child is None else self._core.tables.entries[child]
+    def _child(self, parent: EntryRecord, name: str) -> EntryRecord | None:
+        child = self._context.tables.children.get(parent.id, {}).get(name)
+        return None if child is None else self._context.tables.entries[child]
 
-    def _still_there(self, directory: Entry, path: str) -> None:
-        if directory is not ROOT and self._core.tables.entries.get(directory.id) != directory:
+    def _check_directory_unchanged(self, directory: EntryRecord, path: str) -> None:
+        if directory is not ROOT and self._context.tables.entries.get(directory.id) != directory:
             raise Aborted(
                 "the parent directory was removed or renamed by a concurrent request",
                 where=path,
                 todo="Retry the request",
             )
 
-    def _same(self, existing: Entry, path: str, *, size: int, owner: str, poolset: str) -> Entry:
+    def _check_matches(self, existing: EntryRecord, path: str, *, size: int, owner: str, poolset: str) -> EntryRecord:
         """Return the existing volume if it matches the creation request, or raise AlreadyExists."""
         if existing.directory:
             raise AlreadyExists("a directory has this path", where=path, todo="Choose another path")
@@ -222,29 +224,29 @@ class Namespace:
         if entry.id in (ROOT_ID, RECYCLE_ID):
             raise InvalidArgument("this directory cannot be deleted", where=path, todo="")
         inside = (entry.parent, entry.id) if entry.directory else (entry.parent,)
-        async with self._core.locks.hold(entry.id), self._core.directories.hold(*inside):
-            entry = self._again(entry)
+        async with self._context.locks.hold(entry.id), self._context.directories.hold(*inside):
+            entry = self._reload(entry)
             if entry.directory:
-                if self._core.tables.children.get(entry.id):
+                if self._context.tables.children.get(entry.id):
                     raise FailedPrecondition(
                         "the directory is not empty",
-                        where=self._core.tables.path(entry),
+                        where=self._context.tables.path(entry),
                         todo="Delete its contents first",
                     )
-                await self._core.state.commit(delete=[entry])
+                await self._context.state.commit(delete=[entry])
                 return
             if entry.status == DELETING or (entry.parent == RECYCLE_ID and not force):
                 return
-            where = self._core.tables.path(entry)
+            where = self._context.tables.path(entry)
             if entry.parent != RECYCLE_ID:
                 self._check_unused(entry, where)
-            changed = self.recycled(entry, where)
+            changed = self.as_recycled(entry, where)
             if force:
                 changed = msgspec.structs.replace(changed, status=DELETING)
             await self._sessions.drop_all(entry.id, changed)
-            self._core.on_event("volume_deleted", {"volume": entry.id, "path": where, "force": force})
+            self._context.on_event("volume_deleted", {"volume": entry.id, "path": where, "force": force})
 
-    def _check_unused(self, entry: Entry, where: str) -> None:
+    def _check_unused(self, entry: EntryRecord, where: str) -> None:
         if entry.attached_node:
             raise InUse(
                 f"the volume is attached to node {entry.attached_node}",
@@ -257,24 +259,24 @@ class Namespace:
                 f"the volume is open for writing by {writers[0].client or 'a client'}",
                 where=where,
                 todo="Close it in that client. The session of a crashed client expires after "
-                f"{self._core.config.session_ttl:g} seconds",
+                f"{self._context.config.session_ttl:g} seconds",
             )
 
-    def recycled(self, entry: Entry, where: str) -> Entry:
+    def as_recycled(self, entry: EntryRecord, where: str) -> EntryRecord:
         """Return the entry as it is stored in the recycle bin, with a unique name and its original path `where`."""
         if entry.parent == RECYCLE_ID:
             return entry
-        now = self._core.now_ms()
+        now = self._context.now_ms()
         suffix = f"-{entry.id}-{now // 1000}"
         name = entry.name.encode()[: paths.MAX_NAME - len(suffix)].decode(errors="ignore") + suffix
         return msgspec.structs.replace(entry, parent=RECYCLE_ID, name=name, original_path=where, deleted_ms=now)
 
-    def _deleted_from(self, path: str) -> list[Entry]:
+    def _deleted_from(self, path: str) -> list[EntryRecord]:
         canonical = "/" + "/".join(paths.split(path))
-        found = [e for e in self._core.tables.recycled() if e.original_path == canonical]
-        return sorted(found, key=lambda e: e.deleted_ms)
+        result = [e for e in self._context.tables.recycled() if e.original_path == canonical]
+        return sorted(result, key=lambda e: e.deleted_ms)
 
-    async def recover(self, path: str, entry_id: int, *, target_path: str) -> Entry:
+    async def recover(self, path: str, entry_id: int, *, target_path: str) -> EntryRecord:
         """Move a volume from the recycle bin to `target_path`, or to its original path if that is empty."""
         if entry_id:
             entry = self.find("", entry_id)
@@ -296,19 +298,19 @@ class Namespace:
             entry = candidates[-1]
         target = target_path or entry.original_path
         if entry.parent != RECYCLE_ID:
-            if not target_path or self._core.tables.path(entry) == target_path:
+            if not target_path or self._context.tables.path(entry) == target_path:
                 # This is a retry of a recovery that has already succeeded.
                 return entry
             raise FailedPrecondition(
                 "the volume is not deleted",
-                where=self._core.tables.path(entry),
+                where=self._context.tables.path(entry),
                 todo="To move it, use curve volume rename",
             )
         names = paths.split_new(target)
-        parent = await self.parent(names, False, entry.owner)
-        async with self._core.locks.hold(entry.id), self._core.directories.hold(parent.id):
-            self._still_there(parent, target)
-            entry = self._again(entry)
+        parent = await self.resolve_parent(names, False, entry.owner)
+        async with self._context.locks.hold(entry.id), self._context.directories.hold(parent.id):
+            self._check_directory_unchanged(parent, target)
+            entry = self._reload(entry)
             if entry.parent != RECYCLE_ID:
                 return entry
             if entry.status == DELETING:
@@ -317,33 +319,33 @@ class Namespace:
                     where=entry.original_path,
                     todo="",
                 )
-            self._free_target(parent, names[-1], target)
-            with self._core.promise(entry.poolset, entry.size - self._core.tables.allocated(entry.id)):
+            self._check_target_free(parent, names[-1], target)
+            with self._context.reserve_space(entry.poolset, entry.size - self._context.tables.allocated(entry.id)):
                 changed = msgspec.structs.replace(
                     entry, parent=parent.id, name=names[-1], original_path="", deleted_ms=0, status=CREATED
                 )
-                await self._core.state.commit(changed)
+                await self._context.state.commit(changed)
             return changed
 
     async def purge(self, older_than_ms: int) -> int:
         """Mark volumes that have been in the recycle bin longer than this for removal, and return their number."""
-        limit = self._core.now_ms() - older_than_ms
+        limit = self._context.now_ms() - older_than_ms
         purged = 0
-        for entry in self._core.tables.recycled():
-            held = (restore_findings.RECYCLED, entry.id) in self._core.tables.findings
+        for entry in self._context.tables.recycled():
+            held = (restore_findings.RECYCLED, entry.id) in self._context.tables.findings
             if entry.status == DELETING or entry.deleted_ms > limit or held:
                 continue
-            async with self._core.locks.hold(entry.id):
-                now = self._core.tables.entries.get(entry.id)
+            async with self._context.locks.hold(entry.id):
+                now = self._context.tables.entries.get(entry.id)
                 if now is None or now.parent != RECYCLE_ID or now.status == DELETING:
                     continue
-                await self._core.state.commit(msgspec.structs.replace(now, status=DELETING))
+                await self._context.state.commit(msgspec.structs.replace(now, status=DELETING))
                 purged += 1
         return purged
 
     # ---- Modification
 
-    async def rename(self, path: str, entry_id: int, target_path: str) -> Entry:
+    async def rename(self, path: str, entry_id: int, target_path: str) -> EntryRecord:
         names = paths.split_new(target_path)
         target = "/" + "/".join(names)
         if not entry_id and self.lookup(paths.split(path)) is None:
@@ -358,59 +360,59 @@ class Namespace:
                 where=path,
                 todo="Recover a deleted volume before renaming it",
             )
-        parent = await self.parent(names, False, entry.owner)
+        parent = await self.resolve_parent(names, False, entry.owner)
         # Directory moves also lock the root, so that two concurrent moves cannot create a cycle.
         concerned = (entry.parent, parent.id, ROOT_ID) if entry.directory else (entry.parent, parent.id)
-        async with self._core.locks.hold(entry.id), self._core.directories.hold(*concerned):
-            self._still_there(parent, target)
-            entry = self._again(entry)
-            source = self._core.tables.path(entry)
+        async with self._context.locks.hold(entry.id), self._context.directories.hold(*concerned):
+            self._check_directory_unchanged(parent, target)
+            entry = self._reload(entry)
+            source = self._context.tables.path(entry)
             if source == target:
                 return entry
             above = parent
             while above.id != ROOT_ID:
                 if above.id == entry.id:
                     raise InvalidArgument("a directory cannot be moved into itself", where=target, todo="")
-                above = self._core.tables.entries.get(above.parent, ROOT)
-            self._free_target(parent, names[-1], target)
+                above = self._context.tables.entries.get(above.parent, ROOT)
+            self._check_target_free(parent, names[-1], target)
             changed = msgspec.structs.replace(entry, parent=parent.id, name=names[-1], previous_path=source)
-            await self._core.state.commit(changed)
+            await self._context.state.commit(changed)
             return changed
 
-    async def extend(self, path: str, entry_id: int, size: int) -> Entry:
+    async def extend(self, path: str, entry_id: int, size: int) -> EntryRecord:
         """Grow a volume to `size` bytes. Do nothing if it is already that large."""
         entry = self.find_volume(path, entry_id)
-        async with self._core.locks.hold(entry.id):
+        async with self._context.locks.hold(entry.id):
             entry = self.find_volume("", entry.id)
             if size <= entry.size:
                 return entry
-            where = self._core.tables.path(entry)
-            paths.check_size(size, self._core.config, where=where)
-            with self._core.promise(entry.poolset, size - entry.size):
+            where = self._context.tables.path(entry)
+            paths.check_size(size, self._context.config, where=where)
+            with self._context.reserve_space(entry.poolset, size - entry.size):
                 changed = msgspec.structs.replace(entry, size=size)
-                await self._core.state.commit(changed)
+                await self._context.state.commit(changed)
             return changed
 
     async def update(
         self, path: str, entry_id: int, *, throttle: tuple[int, int] | None, labels: dict[str, str]
-    ) -> Entry:
+    ) -> EntryRecord:
         """Set a volume's (IOPS, bytes per second) limits and merge `labels` into its labels.
 
         A label with an empty value is removed.
         """
         entry = self.find_volume(path, entry_id)
-        async with self._core.locks.hold(entry.id):
+        async with self._context.locks.hold(entry.id):
             entry = self.find_volume("", entry.id)
             merged = {k: v for k, v in {**entry.labels, **labels}.items() if v}
             iops, rate = throttle if throttle is not None else (entry.iops, entry.bytes_per_second)
             changed = msgspec.structs.replace(entry, labels=merged, iops=iops, bytes_per_second=rate)
             if changed != entry:
-                await self._core.state.commit(changed)
+                await self._context.state.commit(changed)
             return changed
 
-    def _again(self, entry: Entry) -> Entry:
+    def _reload(self, entry: EntryRecord) -> EntryRecord:
         """Reload the entry after acquiring its lock, and fail if it was removed or moved in the meantime."""
-        now = self._core.tables.entries.get(entry.id)
+        now = self._context.tables.entries.get(entry.id)
         if now is None:
             raise NotFound(
                 "the volume or directory was removed by a concurrent request", where=f"volume {entry.id}", todo=""
@@ -418,12 +420,12 @@ class Namespace:
         if now.parent != entry.parent:
             raise FailedPrecondition(
                 "the volume or directory was moved by a concurrent request",
-                where=self._core.tables.path(now),
+                where=self._context.tables.path(now),
                 todo="Retry the request",
             )
         return now
 
-    def _free_target(self, parent: Entry, name: str, path: str) -> None:
+    def _check_target_free(self, parent: EntryRecord, name: str, path: str) -> None:
         if self._child(parent, name) is not None:
             raise AlreadyExists(
                 "the target path already exists", where=path, todo="Choose another path or delete it first"

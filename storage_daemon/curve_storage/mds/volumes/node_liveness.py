@@ -12,65 +12,65 @@ from dataclasses import dataclass, field
 import msgspec
 
 from curve_storage.errors import FailedPrecondition
-from curve_storage.mds.context import Core
-from curve_storage.mds.state.records import Entry, MountRecord, Session
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.records import EntryRecord, MountRecord, SessionRecord
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.objectstore.protocol import address_of
 
 
 @dataclass(slots=True)
-class Holder:
+class NodeHoldings:
     """The volumes and mounts that one node holds, and the seconds since it last refreshed any of them."""
 
     silent: float = 0.0
-    volumes: list[Entry] = field(default_factory=list)
+    volumes: list[EntryRecord] = field(default_factory=list)
     mounts: list[MountRecord] = field(default_factory=list)
 
 
-class Presence:
+class NodeLiveness:
     """Records session and mount refreshes per node, and fences the volumes of nodes that have stopped sending them."""
 
-    def __init__(self, core: Core, sessions: Sessions, attachments: Attachments) -> None:
-        self._core = core
+    def __init__(self, context: MdsContext, sessions: Sessions, attachments: Attachments) -> None:
+        self._context = context
         self._sessions = sessions
         self._attachments = attachments
-        self._heard: dict[str, float] = {}
+        self._last_seen: dict[str, float] = {}
 
     def start(self) -> None:
-        self._heard.clear()
+        self._last_seen.clear()
         self.holders()
 
-    def excuse(self, seconds: float) -> None:
+    def extend_deadlines(self, seconds: float) -> None:
         """Do not count the last `seconds` as silence, because this MDS was not accepting requests."""
-        now = self._core.clock.monotonic()
-        self._heard = {node: min(now, heard + seconds) for node, heard in self._heard.items()}
+        now = self._context.clock.monotonic()
+        self._last_seen = {node: min(now, last_seen + seconds) for node, last_seen in self._last_seen.items()}
 
-    def hear(self, node: str) -> None:
+    def record_contact(self, node: str) -> None:
         if node:
-            self._heard[node] = self._core.clock.monotonic()
+            self._last_seen[node] = self._context.clock.monotonic()
 
-    def hear_session(self, entry: Entry, session: Session) -> None:
+    def record_session_contact(self, entry: EntryRecord, session: SessionRecord) -> None:
         """Count a session refresh as a sign that the volume's node is alive.
 
         A reader of a volume that is attached for writing does not count, because it may run on any machine.
         """
         if session.write or entry.read_only_attach:
-            self.hear(entry.attached_node)
+            self.record_contact(entry.attached_node)
 
-    def holders(self) -> dict[str, Holder]:
+    def holders(self) -> dict[str, NodeHoldings]:
         """Return what each node holds. For a node that has never been seen, the silence starts with this call."""
-        now, found = self._core.clock.monotonic(), dict[str, Holder]()
-        for entry in self._core.tables.entries.values():
+        now, result = self._context.clock.monotonic(), dict[str, NodeHoldings]()
+        for entry in self._context.tables.entries.values():
             # An attachment that holds an object server's address does not belong to a node.
             if entry.attached_node and not entry.deleted_ms and not address_of(entry.attached_node):
-                found.setdefault(entry.attached_node, Holder()).volumes.append(entry)
-        for mount in self._core.tables.mounts.values():
-            found.setdefault(mount.node, Holder()).mounts.append(mount)
-        self._heard = {node: self._heard.get(node, now) for node in found}
-        for node, holder in found.items():
-            holder.silent = now - self._heard[node]
-        return found
+                result.setdefault(entry.attached_node, NodeHoldings()).volumes.append(entry)
+        for mount in self._context.tables.mounts.values():
+            result.setdefault(mount.node, NodeHoldings()).mounts.append(mount)
+        self._last_seen = {node: self._last_seen.get(node, now) for node in result}
+        for node, holder in result.items():
+            holder.silent = now - self._last_seen[node]
+        return result
 
     async def fence(self, node: str, silent: float, volumes: Sequence[int], timeout: float) -> None:
         """Fence those of the given volumes that are attached to an unresponsive node.
@@ -81,25 +81,25 @@ class Presence:
             FailedPrecondition: The node has been silent for less than `silent` seconds or less than `session_ttl`.
             Unavailable: A copyset cannot be reached within `timeout` seconds.
         """
-        core, now = self._core, self._core.clock.monotonic()
-        deadline, silence = now + timeout, now - self._heard.get(node, now)
-        if silence < max(silent, core.config.session_ttl):
+        context, now = self._context, self._context.clock.monotonic()
+        deadline, silence = now + timeout, now - self._last_seen.get(node, now)
+        if silence < max(silent, context.config.session_ttl):
             raise FailedPrecondition(
                 f"cannot fence the node: it has been silent for only {silence:.0f} s, counted from its last contact "
                 "or from when this MDS started serving",
                 where=node,
                 todo="Only a node that has stopped responding can be fenced",
             )
-        for number in volumes:
-            async with core.locks.hold(number):
-                entry = core.tables.entries.get(number)
+        for volume_id in volumes:
+            async with context.locks.hold(volume_id):
+                entry = context.tables.entries.get(volume_id)
                 if entry is None or entry.attached_node != node or entry.deleted_ms:
                     continue
                 # Generation 0 means that nobody has written in this epoch, so no new epoch is needed.
                 if entry.generation:
                     entry = msgspec.structs.replace(
-                        entry, epoch=core.later_than(entry.epoch), generation=0, hosts=(), attach_epoch=0
+                        entry, epoch=context.next_epoch(entry.epoch), generation=0, hosts=(), attach_epoch=0
                     )
                     await self._sessions.commit_epoch(entry)
-                    core.on_event("volume_fenced", {"volume": number, "node": node, "epoch": entry.epoch})
-                await self._attachments.fence(entry, max(0.1, deadline - core.clock.monotonic()))
+                    context.on_event("volume_fenced", {"volume": volume_id, "node": node, "epoch": entry.epoch})
+                await self._attachments.fence(entry, max(0.1, deadline - context.clock.monotonic()))

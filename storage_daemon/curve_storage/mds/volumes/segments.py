@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter as Tally
 
 from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
-from curve_storage.mds.context import Core
-from curve_storage.mds.state.records import Entry, Freed, PoolRecord, Segment, pack_ids
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.records import EntryRecord, FreedSegmentRecord, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.mds.state.tables import CopysetKey
-from curve_storage.mds.view.reports import Disk, Online
+from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.allocation import SegmentAllocator, copyset_weight
 from curve_storage.mds.volumes.attachment import Attachments, check_node
@@ -17,7 +17,7 @@ from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, format_size
 
-CONSIDERED = 256
+MAX_SAMPLED_COPYSETS = 256
 """The maximum number of copysets considered for a new segment. Larger pools are sampled at random."""
 
 
@@ -26,121 +26,129 @@ class Segments:
 
     def __init__(
         self,
-        core: Core,
+        context: MdsContext,
         namespace: Namespace,
         sessions: Sessions,
         attachments: Attachments,
         allocations: ChunkAllocations,
     ) -> None:
         self._allocations = allocations
-        self._core = core
+        self._context = context
         self._namespace = namespace
         self._sessions = sessions
         self._attachments = attachments
-        self._allocator = SegmentAllocator(core.rng)
+        self._allocator = SegmentAllocator(context.rng)
 
-    def get(self, volume: int, offset: int, node: str = "") -> Segment | None:
+    def get(self, volume: int, offset: int, node: str = "") -> SegmentRecord | None:
         """Return the segment that contains `offset`, or None if it is not allocated."""
         entry = self._namespace.find_volume("", volume)
         check_node(entry, node)
         self._check_offset(entry, offset)
-        return self._core.tables.segments.get(volume, {}).get(offset // SEGMENT_SIZE)
+        return self._context.tables.segments.get(volume, {}).get(offset // SEGMENT_SIZE)
 
     async def allocate(
         self, volume: int, offset: int, *, session: str, epoch: int, timeout: float, node: str = ""
-    ) -> Segment:
+    ) -> SegmentRecord:
         """Return the segment that contains `offset`, allocating it if necessary for the current writer."""
         entry = self._namespace.find_volume("", volume)
-        async with self._core.locks.hold(volume):
+        async with self._context.locks.hold(volume):
             entry = self._namespace.find_volume("", volume)
             self._check_offset(entry, offset)
             await self._check_writer(entry, session, epoch, node)
             index = offset // SEGMENT_SIZE
-            present = self._core.tables.segments.get(volume, {}).get(index)
+            present = self._context.tables.segments.get(volume, {}).get(index)
             if present is not None:
                 return present
             entry = await self._attachments.fence(entry, timeout)
             pool, copysets = self.choose(entry)
-            with self._core.allocating_in(pool.id):
+            with self._context.allocating_in(pool.id):
                 await self._fence_new(entry, sorted(set(copysets)), timeout)
-                segment = Segment(
+                segment = SegmentRecord(
                     volume=volume,
                     index=index,
                     pool=pool.id,
-                    first_chunk=await chunk_ids.reserve(self._core, index),
+                    first_chunk=await chunk_ids.reserve(self._context, index),
                     copysets=pack_ids([copyset for _, copyset in copysets]),
                 )
-                async with self._allocations.recording([segment], min(timeout, self._core.config.fence_timeout)):
-                    await self._core.state.commit(segment)
+                async with self._allocations.recording([segment], min(timeout, self._context.config.fence_timeout)):
+                    await self._context.state.commit(segment)
             return segment
 
     async def deallocate(self, volume: int, offset: int, *, session: str, epoch: int, node: str = "") -> None:
         """Deallocate the segment that contains `offset`, whose chunks the client has already deleted."""
         entry = self._namespace.find_volume("", volume)
-        async with self._core.locks.hold(volume):
+        async with self._context.locks.hold(volume):
             entry = self._namespace.find_volume("", volume)
             self._check_offset(entry, offset)
             await self._check_writer(entry, session, epoch, node)
-            segment = self._core.tables.segments.get(volume, {}).get(offset // SEGMENT_SIZE)
+            segment = self._context.tables.segments.get(volume, {}).get(offset // SEGMENT_SIZE)
             if segment is None:
                 return
-            freed = Freed(volume=volume, first_chunk=segment.first_chunk, pool=segment.pool, copysets=segment.copysets)
-            await self._core.state.commit(freed, delete=[segment])
+            freed = FreedSegmentRecord(
+                volume=volume, first_chunk=segment.first_chunk, pool=segment.pool, copysets=segment.copysets
+            )
+            await self._context.state.commit(freed, delete=[segment])
 
-    def _check_offset(self, entry: Entry, offset: int) -> None:
+    def _check_offset(self, entry: EntryRecord, offset: int) -> None:
         if offset >= entry.size:
             raise OutOfRange(
                 f"offset {offset} is beyond the volume's end at {entry.size}",
-                where=self._core.tables.path(entry),
+                where=self._context.tables.path(entry),
                 todo="Refresh the volume's size",
             )
 
-    async def _check_writer(self, entry: Entry, session: str, epoch: int, node: str) -> None:
+    async def _check_writer(self, entry: EntryRecord, session: str, epoch: int, node: str) -> None:
         check_node(entry, node, write=True)
         self._attachments.check_epoch(entry, epoch)
         known = await self._sessions.renew(entry, session)
         if not known.write:
             raise PermissionDenied(
-                "this session may only read", where=self._core.tables.path(entry), todo="Open the volume for writing"
+                "this session may only read", where=self._context.tables.path(entry), todo="Open the volume for writing"
             )
         if known.epoch != epoch:
             raise Fenced(
                 "the session belongs to a different epoch than the request",
-                where=self._core.tables.path(entry),
+                where=self._context.tables.path(entry),
                 todo="Reopen the volume",
             )
 
-    async def _fence_new(self, entry: Entry, copysets: list[CopysetKey], timeout: float) -> None:
+    async def _fence_new(self, entry: EntryRecord, copysets: list[CopysetKey], timeout: float) -> None:
         """Send the volume's epoch to copysets that hold none of its segments yet.
 
         Otherwise a previous writer that learned of the new segment could write to them.
         """
         if entry.epoch <= 1:
             return
-        known = self._core.tables.volume_copysets.get(entry.id, Tally())
+        known = self._context.tables.volume_copysets.get(entry.id, Tally())
         new = [key for key in copysets if key not in known]
         if new:
-            if self._core.fencer is None:
+            if self._context.fencer is None:
                 raise Unavailable("this MDS cannot reach chunkservers", todo="Retry the request")
-            await self._core.fencer.fence(entry.id, entry.epoch, new, min(timeout, self._core.config.fence_timeout))
+            await self._context.fencer.fence(
+                entry.id, entry.epoch, new, min(timeout, self._context.config.fence_timeout)
+            )
 
-    def choose(self, entry: Entry) -> tuple[PoolRecord, list[CopysetKey]]:
+    def choose(self, entry: EntryRecord) -> tuple[PoolRecord, list[CopysetKey]]:
         """Choose the pool of a new segment and the copyset of each of its chunks.
 
         Raises:
             NoSpace: No copyset can take the segment, and some have a full disk.
             Unavailable: No copyset is available.
         """
-        where = self._core.tables.path(entry)
-        now = self._core.clock.monotonic()
+        where = self._context.tables.path(entry)
+        now = self._context.clock.monotonic()
         best: tuple[float, PoolRecord, dict[CopysetKey, float]] | None = None
         waiting: list[str] = []
-        for pool in self._core.require_pools(entry.poolset):
-            every = list(self._core.tables.pool_copysets.get(pool.id, ()))
-            some = every if len(every) <= CONSIDERED else self._core.rng.sample(every, CONSIDERED)
-            weights, full = self._weigh(some, now)
-            if not weights and len(some) < len(every):
-                weights, full = self._weigh(every, now)
+        for pool in self._context.require_pools(entry.poolset):
+            all_copysets = list(self._context.tables.pool_copysets.get(pool.id, ()))
+            sample = (
+                all_copysets
+                if len(all_copysets) <= MAX_SAMPLED_COPYSETS
+                else self._context.rng.sample(all_copysets, MAX_SAMPLED_COPYSETS)
+            )
+            weights, full = self._weigh(sample, now)
+            if not weights and len(sample) < len(all_copysets):
+                weights, full = self._weigh(all_copysets, now)
             if not weights:
                 waiting.append(
                     f"every disk of pool {pool.name} is full"
@@ -148,7 +156,7 @@ class Segments:
                     else f"no copyset of pool {pool.name} has a leader"
                 )
                 continue
-            total = sum(weights.values()) / len(some) * len(every)
+            total = sum(weights.values()) / len(sample) * len(all_copysets)
             if best is None or total > best[0]:
                 best = (total, pool, weights)
         if best is None:
@@ -163,7 +171,7 @@ class Segments:
                 where=where,
                 todo="Start the chunkservers that `curve status` reports as down",
             )
-        width = self._core.config.copysets_per_segment
+        width = self._context.config.copysets_per_segment
         chosen = self._allocator.choose(best[2], width)
         return best[1], [chosen[chunk % width] for chunk in range(CHUNKS_PER_SEGMENT)]
 
@@ -178,30 +186,32 @@ class Segments:
         free: dict[int, int] = {}
         full = 0
         for key in keys:
-            record = self._core.tables.copysets[key]
-            if not self._core.monitor.available(record, now):
+            record = self._context.tables.copysets[key]
+            if not self._context.monitor.is_available(record, now):
                 continue
             disks = [self._disk(member, now) for member in record.members]
-            if Disk.FULL in disks:
+            if DiskState.FULL in disks:
                 full += 1
                 continue
-            sound = tuple(member for member, disk in zip(record.members, disks, strict=True) if disk is not Disk.ERROR)
-            if 2 * len(sound) <= len(disks):
+            healthy = tuple(
+                member for member, disk in zip(record.members, disks, strict=True) if disk is not DiskState.ERROR
+            )
+            if 2 * len(healthy) <= len(disks):
                 continue
-            for member in sound:
+            for member in healthy:
                 if member not in free:
                     free[member] = self._free(member)
-            (weights if len(sound) == len(disks) else degraded)[key] = copyset_weight(free, sound)
+            (weights if len(healthy) == len(disks) else degraded)[key] = copyset_weight(free, healthy)
         return weights if len(weights) >= len(degraded) else weights | degraded, full
 
-    def _disk(self, chunkserver: int, now: float) -> Disk:
+    def _disk(self, chunkserver: int, now: float) -> DiskState:
         """Return the state of a chunkserver's disk, treating that of an offline chunkserver as failed."""
-        if self._core.monitor.online(chunkserver, now) is Online.OFFLINE:
-            return Disk.ERROR
-        state = self._core.monitor.servers.get(chunkserver)
-        return state.beat.disk if state is not None else Disk.NORMAL
+        if self._context.monitor.online(chunkserver, now) is OnlineState.OFFLINE:
+            return DiskState.ERROR
+        state = self._context.monitor.servers.get(chunkserver)
+        return state.beat.disk if state is not None else DiskState.NORMAL
 
     def _free(self, chunkserver: int) -> int:
         """Return a chunkserver's free bytes, counting allocated but unwritten chunks as used."""
-        total, used = self._core.reported(chunkserver)
-        return max(0, total - max(used, self._core.tables.allocated_on(chunkserver)))
+        total, used = self._context.disk_usage(chunkserver)
+        return max(0, total - max(used, self._context.tables.allocated_on(chunkserver)))

@@ -11,49 +11,49 @@ from __future__ import annotations
 import msgspec
 
 from curve_storage.errors import Aborted, Fenced, InvalidArgument
-from curve_storage.mds.context import Core
-from curve_storage.mds.state.records import Entry, Session
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.state.records import EntryRecord, SessionRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 
-_BEYOND = 1 << 32
+_UINT32_LIMIT = 1 << 32
 """The exclusive upper bound of epochs and generations, which have 32 bits."""
 
 
 class Sessions:
     """Opens, renews and expires the sessions of all volumes."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, context: MdsContext) -> None:
+        self._context = context
         self._deadlines: dict[str, float] = {}
 
     def start(self) -> None:
         """Give every session a full TTL at the start of a term, because clients could not renew during the failover."""
-        for sessions in self._core.tables.sessions.values():
+        for sessions in self._context.tables.sessions.values():
             for session in sessions.values():
                 self._touch(session)
 
-    def excuse(self, seconds: float) -> None:
+    def extend_deadlines(self, seconds: float) -> None:
         """Extend all deadlines by `seconds`, during which this MDS was not accepting renewals."""
         self._deadlines = {one: deadline + seconds for one, deadline in self._deadlines.items()}
 
-    def _touch(self, session: Session) -> None:
-        self._deadlines[session.id] = self._core.clock.monotonic() + self._core.config.session_ttl
+    def _touch(self, session: SessionRecord) -> None:
+        self._deadlines[session.id] = self._context.clock.monotonic() + self._context.config.session_ttl
 
-    def of(self, volume: int) -> list[Session]:
+    def live_sessions(self, volume: int) -> list[SessionRecord]:
         """Return the volume's sessions that have not expired."""
-        now = self._core.clock.monotonic()
-        known = self._core.tables.sessions.get(volume, {})
+        now = self._context.clock.monotonic()
+        known = self._context.tables.sessions.get(volume, {})
         return [s for s in known.values() if self._deadlines.get(s.id, 0.0) > now]
 
-    def live_writers(self, volume: int) -> list[Session]:
-        return [s for s in self.of(volume) if s.write]
+    def live_writers(self, volume: int) -> list[SessionRecord]:
+        return [s for s in self.live_sessions(volume) if s.write]
 
     def count(self) -> int:
-        return sum(len(s) for s in self._core.tables.sessions.values())
+        return sum(len(s) for s in self._context.tables.sessions.values())
 
     async def open(
-        self, entry: Entry, *, write: bool, client: str, opener: int = 0, attempt: int = 0, level: int = 0
-    ) -> tuple[Entry, Session]:
+        self, entry: EntryRecord, *, write: bool, client: str, opener: int = 0, attempt: int = 0, level: int = 0
+    ) -> tuple[EntryRecord, SessionRecord]:
         """Create a session, and return it with the updated volume. The caller must hold the volume's lock.
 
         A writer increases the generation and ends the sessions of older writers in the same transaction, so the
@@ -70,72 +70,72 @@ class Sessions:
         if present is not None and attempt < present.attempt:
             raise Aborted(
                 f"attempt {attempt} to open the volume came after attempt {present.attempt} of the same client",
-                where=self._core.tables.path(entry),
+                where=self._context.tables.path(entry),
                 todo="Open the volume again",
             )
         if present is not None and attempt == present.attempt:
             self._touch(present)
             return entry, present
         if write:
-            entry = msgspec.structs.replace(entry, generation=self._core.later_than(entry.generation))
-        token = f"{self._core.rng.getrandbits(64):016x}"
-        session = Session(
+            entry = msgspec.structs.replace(entry, generation=self._context.next_epoch(entry.generation))
+        token = f"{self._context.rng.getrandbits(64):016x}"
+        session = SessionRecord(
             id=f"{'w' if write else 'r'}.{entry.epoch}.{entry.generation}.{token}",
             volume=entry.id,
             write=write,
             epoch=entry.epoch,
             generation=entry.generation,
             client=client,
-            opened_ms=self._core.now_ms(),
+            opened_ms=self._context.now_ms(),
             opener=opener,
             attempt=attempt,
             level=level,
         )
-        old = [s for s in self._core.tables.sessions.get(entry.id, {}).values() if self._outdated(s, entry)]
+        old = [s for s in self._context.tables.sessions.get(entry.id, {}).values() if self._is_outdated(s, entry)]
         # Any sessions that do not fit into this transaction expire later.
         old = old[: MAX_CHANGES - 2]
         if write:
-            await self._core.state.commit(entry, session, delete=old)
+            await self._context.state.commit(entry, session, delete=old)
         else:
-            await self._core.state.commit(session, delete=old)
+            await self._context.state.commit(session, delete=old)
         self._touch(session)
-        self._forget(old)
+        self._drop_deadlines(old)
         return entry, session
 
-    def _writer_of(self, entry: Entry, opener: int) -> Session | None:
+    def _writer_of(self, entry: EntryRecord, opener: int) -> SessionRecord | None:
         """Return the session of the volume's current writer if it belongs to `opener`."""
-        for session in self._core.tables.sessions.get(entry.id, {}).values():
-            if session.write and session.opener == opener and not self._outdated(session, entry):
+        for session in self._context.tables.sessions.get(entry.id, {}).values():
+            if session.write and session.opener == opener and not self._is_outdated(session, entry):
                 return session
         return None
 
-    def _outdated(self, session: Session, entry: Entry) -> bool:
+    def _is_outdated(self, session: SessionRecord, entry: EntryRecord) -> bool:
         return session.epoch < entry.epoch or (session.write and session.generation < entry.generation)
 
-    def _forget(self, sessions: list[Session]) -> None:
+    def _drop_deadlines(self, sessions: list[SessionRecord]) -> None:
         for session in sessions:
             self._deadlines.pop(session.id, None)
 
-    async def commit_epoch(self, entry: Entry) -> None:
+    async def commit_epoch(self, entry: EntryRecord) -> None:
         """Commit a volume's new epoch, and end the sessions of older epochs in the same transaction."""
-        old = [s for s in self._core.tables.sessions.get(entry.id, {}).values() if s.epoch < entry.epoch]
+        old = [s for s in self._context.tables.sessions.get(entry.id, {}).values() if s.epoch < entry.epoch]
         old = old[: MAX_CHANGES - 1]
-        await self._core.state.commit(entry, delete=old)
-        self._forget(old)
+        await self._context.state.commit(entry, delete=old)
+        self._drop_deadlines(old)
 
-    async def drop_all(self, volume: int, entry: Entry) -> None:
+    async def drop_all(self, volume: int, entry: EntryRecord) -> None:
         """Commit a deleted volume's record, and end its sessions in the same transaction."""
-        old = list(self._core.tables.sessions.get(volume, {}).values())[: MAX_CHANGES - 1]
-        await self._core.state.commit(entry, delete=old)
-        self._forget(old)
+        old = list(self._context.tables.sessions.get(volume, {}).values())[: MAX_CHANGES - 1]
+        await self._context.state.commit(entry, delete=old)
+        self._drop_deadlines(old)
 
-    async def renew(self, entry: Entry, session_id: str) -> Session:
+    async def renew(self, entry: EntryRecord, session_id: str) -> SessionRecord:
         """Extend a session, recreating it if it has expired. The caller must hold the volume's lock.
 
         Raises:
             Fenced: A newer writer or epoch has taken over.
         """
-        session = self._core.tables.sessions.get(entry.id, {}).get(session_id)
+        session = self._context.tables.sessions.get(entry.id, {}).get(session_id)
         if session is None:
             session = self.parse(entry, session_id)
             if (session.epoch, session.generation) > (entry.epoch, entry.generation):
@@ -143,22 +143,22 @@ class Sessions:
                 raise Fenced(
                     f"the session has epoch {session.epoch} and generation {session.generation}, which this cluster "
                     f"has not issued: the volume is at epoch {entry.epoch} and generation {entry.generation}",
-                    where=self._core.tables.path(entry),
+                    where=self._context.tables.path(entry),
                     todo="Stop using this session, and reopen the volume on the node that should use it",
                 )
-            if not self._outdated(session, entry):
-                await self._core.state.commit(session)
-        if self._outdated(session, entry):
+            if not self._is_outdated(session, entry):
+                await self._context.state.commit(session)
+        if self._is_outdated(session, entry):
             raise Fenced(
                 f"a newer writer has the volume (epoch {entry.epoch}, generation {entry.generation}; "
                 f"this session has epoch {session.epoch}, generation {session.generation})",
-                where=self._core.tables.path(entry),
+                where=self._context.tables.path(entry),
                 todo="Stop using this session, and reopen the volume on the node that should use it",
             )
         self._touch(session)
         return session
 
-    def parse(self, entry: Entry, session_id: str) -> Session:
+    def parse(self, entry: EntryRecord, session_id: str) -> SessionRecord:
         """Reconstruct a session from its ID. Raise InvalidArgument if the ID is malformed."""
         try:
             kind, epoch, generation, token = session_id.split(".")
@@ -166,42 +166,42 @@ class Sessions:
                 raise ValueError
             # Reject a writer with generation 0. That value means that no write token was issued in this epoch, so the
             # epoch passes to the next node without fencing.
-            if not (0 <= int(epoch) < _BEYOND and (1 if kind == "w" else 0) <= int(generation) < _BEYOND):
+            if not (0 <= int(epoch) < _UINT32_LIMIT and (1 if kind == "w" else 0) <= int(generation) < _UINT32_LIMIT):
                 raise ValueError
-            return Session(
+            return SessionRecord(
                 id=session_id, volume=entry.id, write=kind == "w", epoch=int(epoch), generation=int(generation),
-                client="(renewed)", opened_ms=self._core.now_ms(),
+                client="(renewed)", opened_ms=self._context.now_ms(),
             )  # fmt: skip
         except ValueError:
             raise InvalidArgument(
                 f"{session_id[:60]!r} is not a valid session ID",
-                where=self._core.tables.path(entry),
+                where=self._context.tables.path(entry),
                 todo="Open the volume first",
             ) from None
 
     async def close(self, volume: int, session_id: str) -> None:
-        session = self._core.tables.sessions.get(volume, {}).get(session_id)
+        session = self._context.tables.sessions.get(volume, {}).get(session_id)
         if session is not None:
-            await self._core.state.commit(delete=[session])
-            self._forget([session])
+            await self._context.state.commit(delete=[session])
+            self._drop_deadlines([session])
 
-    async def expire(self) -> list[Session]:
+    async def expire(self) -> list[SessionRecord]:
         """Delete and return the sessions that were not renewed in time."""
-        now = self._core.clock.monotonic()
+        now = self._context.clock.monotonic()
         # Drop the deadlines of sessions that were deleted together with their volumes.
         if len(self._deadlines) > self.count():
-            known = {one for sessions in self._core.tables.sessions.values() for one in sessions}
+            known = {one for sessions in self._context.tables.sessions.values() for one in sessions}
             self._deadlines = {one: deadline for one, deadline in self._deadlines.items() if one in known}
         late = [
             session
-            for sessions in list(self._core.tables.sessions.values())
+            for sessions in list(self._context.tables.sessions.values())
             for session in sessions.values()
             if self._deadlines.get(session.id, 0.0) <= now
         ]
-        gone: list[Session] = []
+        gone: list[SessionRecord] = []
         for session in late:
-            async with self._core.locks.hold(session.volume):
-                if self._deadlines.get(session.id, 0.0) <= self._core.clock.monotonic():
+            async with self._context.locks.hold(session.volume):
+                if self._deadlines.get(session.id, 0.0) <= self._context.clock.monotonic():
                     await self.close(session.volume, session.id)
                     gone.append(session)
         return gone

@@ -28,15 +28,16 @@ class AddressBook:
         if path is not None and path.exists():
             try:
                 self._known = {
-                    int(node): str(address) for node, address in mirrored_file.decode(path.read_bytes()).items()
+                    int(member_id): str(address)
+                    for member_id, address in mirrored_file.decode(path.read_bytes()).items()
                 }
             except ValueError as error:
                 log.warning(
                     "the stored peer addresses are unreadable; waiting for the MDS to send them", error=str(error)
                 )
 
-    def address(self, node: int) -> str | None:
-        return self._known.get(node)
+    def address(self, member_id: int) -> str | None:
+        return self._known.get(member_id)
 
     def update(self, addresses: Mapping[int, str]) -> None:
         """Merge the given addresses into the book and store it.
@@ -44,13 +45,17 @@ class AddressBook:
         Members that are not mentioned are kept, because an MDS that has just started may not know all of them yet. A
         member is dropped only if its address now belongs to another.
         """
-        owners = {address: node for node, address in addresses.items()}
-        known = {node: at for node, at in {**self._known, **addresses}.items() if owners.get(at, node) == node}
+        owners = {address: member_id for member_id, address in addresses.items()}
+        known = {
+            member_id: at
+            for member_id, at in {**self._known, **addresses}.items()
+            if owners.get(at, member_id) == member_id
+        }
         if known == self._known:
             return
         self._known = known
         if self._path is not None:
             try:
-                write_atomic(self._path, mirrored_file.encode({str(node): at for node, at in known.items()}))
+                write_atomic(self._path, mirrored_file.encode({str(member_id): at for member_id, at in known.items()}))
             except OSError as error:
                 log.warning("failed to store the peer addresses; they are kept in memory only", error=str(error))

@@ -13,7 +13,7 @@ NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 _NOT_THE_DISK: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EACCES, errno.EPERM)
 
 
-def blames_disk(error: CurveError) -> bool:
+def is_disk_fault(error: CurveError) -> bool:
     """Return whether `error` indicates a faulty disk, not a full disk, a resource limit, permissions or a bug."""
     cause = error.__cause__
     refused = isinstance(cause, OSError) and cause.errno in (*_NOT_THE_DISK, *NO_SPACE)

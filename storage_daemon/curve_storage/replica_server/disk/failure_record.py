@@ -21,7 +21,7 @@ from curve_storage.config import TlsFiles
 from curve_storage.errors import CurveError
 from curve_storage.feature_level import LEVEL
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
-from curve_storage.replica_server.disk.identity import Identity
+from curve_storage.replica_server.disk.identity import DiskIdentity
 from curve_storage.rpc.channel import blocking_channel
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.system import mirrored_file
@@ -29,14 +29,14 @@ from curve_storage.system.atomic_file import write_atomic
 from curve_storage.telemetry import logs
 
 FILE = "failure.json"
-PATIENCE = 0.5
+REPORT_TIMEOUT_SECONDS = 0.5
 """Seconds allowed for writing the file and reporting to the MDS together."""
-_LONGEST = 500
+_MAX_MESSAGE_LENGTH = 500
 
 log = logs.get("failure_record")
 
 
-class LastWord:
+class DiskFailureReporter:
     """Records and reports a fatal disk error. Failures are told apart by their time on the cluster's `clock`."""
 
     def __init__(self, path: Path, clock: Clock, tls: TlsFiles | None) -> None:
@@ -53,14 +53,16 @@ class LastWord:
         except (OSError, ValueError, KeyError, TypeError) as error:
             log.warning("ignoring the unreadable record of this disk's previous failure", error=str(error))
 
-    def say(self, error: CurveError, identity: Identity, address: str, mds: MdsClient) -> bool:
+    def report(self, error: CurveError, identity: DiskIdentity, address: str, mds: MdsClient) -> bool:
         """Record and report the failure, blocking the caller, and return whether the MDS received it.
 
         Nothing is written to a disk without an identity, because it must stay empty.
         """
         if not identity.uuid:
             return False
-        self.failure = mds_pb2.DiskFailure(at_ms=int(self._clock.wall() * 1000), message=str(error)[:_LONGEST])
+        self.failure = mds_pb2.DiskFailure(
+            at_ms=int(self._clock.wall() * 1000), message=str(error)[:_MAX_MESSAGE_LENGTH]
+        )
         # Write in a thread, because the write may hang on the failed disk.
         writing = threading.Thread(target=self._write, daemon=True)
         writing.start()
@@ -74,10 +76,10 @@ class LastWord:
             version=__version__,
             level=LEVEL,
         )
-        deadline = self._clock.monotonic() + PATIENCE
-        heard = identity.registered and self._report(request, dict.fromkeys([mds.address, *mds.addresses]))
+        deadline = self._clock.monotonic() + REPORT_TIMEOUT_SECONDS
+        reported = identity.registered and self._report(request, dict.fromkeys([mds.address, *mds.addresses]))
         writing.join(max(0.0, deadline - self._clock.monotonic()))
-        return heard
+        return reported
 
     def _write(self) -> None:
         body = {"at_ms": self.failure.at_ms, "message": self.failure.message}
@@ -89,17 +91,19 @@ class LastWord:
     def _report(self, request: mds_pb2.HeartbeatRequest, addresses: dict[str, None]) -> bool:
         """Send the report to all MDS instances concurrently, and return whether the leader accepted it."""
         calls = [
-            mds_pb2_grpc.HeartbeatStub(blocking_channel(address, self._tls)).Report.future(request, timeout=PATIENCE)
+            mds_pb2_grpc.HeartbeatStub(blocking_channel(address, self._tls)).Report.future(
+                request, timeout=REPORT_TIMEOUT_SECONDS
+            )
             for address in addresses
         ]
-        answers = [futures.Future[bool]() for _ in calls]
-        for call, answer in zip(calls, answers, strict=True):
-            call.add_done_callback(partial(_settle, answer))
+        results = [futures.Future[bool]() for _ in calls]
+        for call, result in zip(calls, results, strict=True):
+            call.add_done_callback(partial(_resolve, result))
         try:
-            return any(answer.result() for answer in futures.as_completed(answers, PATIENCE))
+            return any(result.result() for result in futures.as_completed(results, REPORT_TIMEOUT_SECONDS))
         except TimeoutError:
             return False
 
 
-def _settle(answer: futures.Future[bool], call: Any) -> None:
-    answer.set_result(call.code() is grpc.StatusCode.OK)
+def _resolve(result: futures.Future[bool], call: Any) -> None:
+    result.set_result(call.code() is grpc.StatusCode.OK)

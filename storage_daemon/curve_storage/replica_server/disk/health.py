@@ -17,7 +17,7 @@ _PROBE_SIZE = 1 << 20
 log = logs.get("disk")
 
 
-class DiskState:
+class DiskHealth:
     """The state of one disk. `on_failed` is called once, with the error after which it is no longer trusted."""
 
     def __init__(self, directory: Path, on_failed: Callable[[CurveError], None]) -> None:
@@ -26,14 +26,14 @@ class DiskState:
         self._exhausted = ""
         self.failure: CurveError | None = None
 
-    def exhausted(self, what: str) -> StoreReadOnly:
+    def exhausted(self, reason: str) -> StoreReadOnly:
         """Make the store read-only because the disk has no space even for small files, and return the error."""
         if not self._exhausted:
-            log.error("the file system is full; the store is now read-only", reason=what)
-        self._exhausted = what
+            log.error("the file system is full; the store is now read-only", reason=reason)
+        self._exhausted = reason
         return self.store_read_only()
 
-    def look_again(self) -> None:
+    def probe_free_space(self) -> None:
         """If the store is read-only, write a probe file, and make the store writable again if that succeeds."""
         if not self._exhausted:
             return

@@ -22,13 +22,13 @@ from curve_storage.telemetry import logs
 FILE = "identity"
 LOCK = "lock"
 VERSION = 1
-_HARMLESS = {"lost+found", LOCK, FILE + ".tmp"}
+_ALLOWED_IN_EMPTY_DIRECTORY = {"lost+found", LOCK, FILE + ".tmp"}
 
 log = logs.get("identity")
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class DiskIdentity:
     """Identifies a disk to the MDS. Before registration, `chunkserver_id` is 0 and the other IDs are empty."""
 
     uuid: str
@@ -40,7 +40,7 @@ class Identity:
     def registered(self) -> bool:
         return self.chunkserver_id != 0
 
-    def registered_as(self, chunkserver_id: int, secret: str, cluster_id: str, *, where: str) -> Identity:
+    def registered_as(self, chunkserver_id: int, secret: str, cluster_id: str, *, where: str) -> DiskIdentity:
         """Return this identity with the values that the MDS assigned.
 
         Raises FailedPrecondition if the disk is already registered with another cluster or under another ID.
@@ -62,26 +62,26 @@ class Identity:
         return replace(self, chunkserver_id=chunkserver_id, secret=secret or self.secret, cluster_id=cluster_id)
 
 
-def save(directory: Path, identity: Identity) -> None:
+def save(directory: Path, identity: DiskIdentity) -> None:
     mirrored_file.save(directory / FILE, {"version": VERSION, **asdict(identity)}, write_atomic)
 
 
-def peek(directory: Path) -> Identity:
+def peek(directory: Path) -> DiskIdentity:
     """Read the identity without writing to the disk, or return an empty one if neither file is readable.
 
     This identifies a disk that has failed so badly that it cannot even be locked.
     """
-    for path in (directory / FILE, mirrored_file.copy_of(directory / FILE)):
+    for path in (directory / FILE, mirrored_file.mirror_path(directory / FILE)):
         try:
             body = mirrored_file.decode(path.read_bytes())
             if body.pop("version", None) == VERSION:
-                return Identity(**body)
+                return DiskIdentity(**body)
         except (OSError, ValueError, TypeError):
             continue
-    return Identity("")
+    return DiskIdentity("")
 
 
-def load(directory: Path) -> Identity:
+def load(directory: Path) -> DiskIdentity:
     """Load the disk's identity, or create one if the directory is empty or absent.
 
     A damaged file is repaired from its copy.
@@ -107,8 +107,8 @@ def load(directory: Path) -> Identity:
         return intact
     except ValueError as error:
         raise _damaged(path) from error
-    for sentence in repaired:
-        log.warning("repaired a damaged identity file from its copy", what=sentence)
+    for description in repaired:
+        log.warning("repaired a damaged identity file from its copy", what=description)
     version = body.pop("version", None)
     if version != VERSION:
         raise FailedPrecondition(
@@ -117,13 +117,13 @@ def load(directory: Path) -> Identity:
             todo="Run a chunkserver of the version that wrote it, or newer",
         )
     try:
-        return Identity(**body)
+        return DiskIdentity(**body)
     except TypeError as error:
         raise _damaged(path) from error
 
 
-def _new(directory: Path) -> Identity:
-    foreign = sorted(set(os.listdir(directory)) - _HARMLESS)
+def _new(directory: Path) -> DiskIdentity:
+    foreign = sorted(set(os.listdir(directory)) - _ALLOWED_IN_EMPTY_DIRECTORY)
     if foreign:
         raise FailedPrecondition(
             f"the directory is not empty ({', '.join(foreign[:3])}{', …' if len(foreign) > 3 else ''}) "
@@ -131,16 +131,16 @@ def _new(directory: Path) -> Identity:
             where=str(directory),
             todo="Give an empty directory as `data`, or remove what is in it if it is not needed",
         )
-    identity = Identity(uuid=str(uuid_module.uuid4()))
+    identity = DiskIdentity(uuid=str(uuid_module.uuid4()))
     save(directory, identity)
     return identity
 
 
-def check(directory: Path, identity: Identity) -> list[str]:
+def check(directory: Path, identity: DiskIdentity) -> list[str]:
     """Rewrite the identity files that differ from `identity`, and return their paths. Raises OSError."""
     expected = mirrored_file.encode({"version": VERSION, **asdict(identity)})
     repaired = []
-    for path in (directory / FILE, mirrored_file.copy_of(directory / FILE)):
+    for path in (directory / FILE, mirrored_file.mirror_path(directory / FILE)):
         if not path.exists() or path.read_bytes() != expected:
             write_atomic(path, expected)
             repaired.append(str(path))

@@ -18,20 +18,20 @@ from curve_storage.system.atomic_file import write_atomic
 from curve_storage.telemetry import logs
 
 FILE = "metadata.json"
-_KEEP_TIME_EVERY = 600_000
+_TIME_UPDATE_INTERVAL_MS = 600_000
 """Milliseconds between updates of the stored time. Tokens are valid for longer than this."""
 
 log = logs.get("metadata_version")
 
 
-class MetadataMark:
+class MetadataVersionFile:
     """The content of the metadata version file, which is written on the executor `io`."""
 
     def __init__(self, path: Path, io: Executor) -> None:
         """Load the file. A damaged one counts as empty, since other servers have the mark too. Raises OSError."""
         self._path = path
         self._io = io
-        self.shown = mds_pb2.MetadataMark()
+        self.stored = mds_pb2.MetadataMark()
         self.now_ms = 0
         """The MDS's last stored Unix time in milliseconds, or 0 if it is unknown."""
         self.kept_ms = 0
@@ -39,7 +39,7 @@ class MetadataMark:
 
         It starts as `now_ms` and advances with it, but never goes back.
         """
-        self.unjudged = 0
+        self.pending_registrations = 0
         """The number of unanswered registrations that carry `kept_ms`, which must not change until they are answered.
 
         A newer value in heartbeats would hide a rollback of this disk, or would make a healthy disk look rolled back if
@@ -50,7 +50,7 @@ class MetadataMark:
         self._writing = False
         try:
             body = mirrored_file.decode(path.read_bytes())
-            self.shown = mds_pb2.MetadataMark(cluster_id=body["cluster"], term=body["term"], stamp=body["stamp"])
+            self.stored = mds_pb2.MetadataMark(cluster_id=body["cluster"], term=body["term"], stamp=body["stamp"])
             self.now_ms = int(body.get("now_ms", 0))
             self.kept_ms = int(body.get("kept_ms", self.now_ms))
             self.election_timeout_ms = int(body.get("election_timeout_ms", 0))
@@ -60,21 +60,21 @@ class MetadataMark:
             log.warning("the stored metadata version is unreadable; waiting for the MDS to send it", error=str(error))
         self._kept_timeout_ms = self.election_timeout_ms
 
-    def wants(self, told: mds_pb2.MetadataMark, now_ms: int = 0) -> bool:
+    def needs_update(self, received: mds_pb2.MetadataMark, now_ms: int = 0) -> bool:
         """Return whether the file is out of date and not being written. An older MDS sends no mark at all."""
-        late = bool(now_ms) and not self.unjudged and abs(now_ms - self.now_ms) >= _KEEP_TIME_EVERY
+        late = bool(now_ms) and not self.pending_registrations and abs(now_ms - self.now_ms) >= _TIME_UPDATE_INTERVAL_MS
         late = late or self.election_timeout_ms != self._kept_timeout_ms
-        return bool(told.term) and (told != self.shown or late) and not self._writing
+        return bool(received.term) and (received != self.stored or late) and not self._writing
 
-    async def keep(self, told: mds_pb2.MetadataMark, now_ms: int = 0) -> None:
+    async def store(self, received: mds_pb2.MetadataMark, now_ms: int = 0) -> None:
         """Durably store the mark, unless the file system is full. Raises DiskFailed."""
         self._writing = True
-        now_ms = self.now_ms if self.unjudged or not now_ms else now_ms
+        now_ms = self.now_ms if self.pending_registrations or not now_ms else now_ms
         kept_ms = self.kept_ms + max(0, now_ms - self.now_ms)
         timeout_ms = self.election_timeout_ms
         data = mirrored_file.encode(
             {
-                "cluster": told.cluster_id, "term": told.term, "stamp": told.stamp, "now_ms": now_ms,
+                "cluster": received.cluster_id, "term": received.term, "stamp": received.stamp, "now_ms": now_ms,
                 "kept_ms": kept_ms, "election_timeout_ms": timeout_ms,
             }
         )  # fmt: skip
@@ -87,4 +87,4 @@ class MetadataMark:
             return
         finally:
             self._writing = False
-        self.shown, self.now_ms, self.kept_ms, self._kept_timeout_ms = told, now_ms, kept_ms, timeout_ms
+        self.stored, self.now_ms, self.kept_ms, self._kept_timeout_ms = received, now_ms, kept_ms, timeout_ms

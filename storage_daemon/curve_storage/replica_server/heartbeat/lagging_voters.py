@@ -11,33 +11,35 @@ from typing import Final
 
 from curve_storage.consensus.api import GroupStatus
 
-BEHIND_AFTER: Final = 15.0
+LAG_TIMEOUT_SECONDS: Final = 15.0
 """Seconds without progress after which a voter that lacks committed entries is reported."""
 
 
-class Stragglers:
+class LaggingVoters:
     """Tracks for how long each lagging voter's match index has stayed the same."""
 
     def __init__(self) -> None:
         self._since: dict[int, dict[tuple[int, int], float]] = {}
         """For each group, maps (voter, match index) to the time since which the voter has lagged at that index."""
 
-    def look(self, status: GroupStatus, now: float) -> tuple[int, ...]:
+    def update(self, status: GroupStatus, now: float) -> tuple[int, ...]:
         """Return the voters that lack committed entries and have made no progress for `LAG_TIMEOUT_SECONDS`.
 
         The result is empty unless this member is the leader. `now` is in monotonic seconds.
         """
         before = self._since.pop(status.group, {})
         lacking = {
-            (node, match): before.get((node, match), now)
-            for node, match in status.match.items()
-            if match < status.commit and node in status.membership.voters
+            (member_id, match): before.get((member_id, match), now)
+            for member_id, match in status.match.items()
+            if match < status.commit and member_id in status.membership.voters
         }
         if not lacking:
             return ()
         self._since[status.group] = lacking
-        return tuple(sorted(node for (node, _), since in lacking.items() if now - since >= BEHIND_AFTER))
+        return tuple(
+            sorted(member_id for (member_id, _), since in lacking.items() if now - since >= LAG_TIMEOUT_SECONDS)
+        )
 
-    def forget(self, groups: Collection[int]) -> None:
+    def remove(self, groups: Collection[int]) -> None:
         for group in groups:
             self._since.pop(group, None)

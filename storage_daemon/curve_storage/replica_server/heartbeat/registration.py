@@ -11,12 +11,12 @@ from curve_storage.feature_level import LEVEL
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.config import DaemonConfig
 from curve_storage.replica_server.disk import identity as identity_file
-from curve_storage.replica_server.disk.identity import Identity
+from curve_storage.replica_server.disk.identity import DiskIdentity
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
 
 _TIMEOUT = 5.0
-_PAUSE = 1.0
+_RETRY_DELAY_SECONDS = 1.0
 
 log = logs.get("registration")
 
@@ -24,15 +24,15 @@ log = logs.get("registration")
 async def register(
     mds: MdsClient,
     config: DaemonConfig,
-    identity: Identity,
+    identity: DiskIdentity,
     mark: mds_pb2.MetadataMark,
     *,
     address: str,
     capacity: int,
     kind: mds_pb2.PoolKind.ValueType,
     kept_ms: int,
-    patience: float | None,
-) -> Identity:
+    timeout: float | None,
+) -> DiskIdentity:
     """Register the disk, store the identity that the MDS assigns, and return it.
 
     Args:
@@ -64,7 +64,7 @@ async def register(
         mark=mds_pb2.MetadataMark(cluster_id=identity.cluster_id, term=mark.term, stamp=mark.stamp),
     )
     loop = asyncio.get_running_loop()
-    deadline = None if patience is None else loop.time() + patience
+    deadline = None if timeout is None else loop.time() + timeout
     while True:
         try:
             reply = await mds.topology.RegisterChunkServer(request, timeout=_TIMEOUT)
@@ -73,7 +73,7 @@ async def register(
             if not error.retryable or (deadline is not None and loop.time() >= deadline):
                 raise
             log.warning("failed to register with the MDS; will retry", error=str(error))
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_RETRY_DELAY_SECONDS)
     registered = identity.registered_as(
         reply.chunkserver_id, reply.secret, reply.cluster_id, where=str(Path(config.data).absolute())
     )

@@ -69,7 +69,7 @@ DAMAGED: tuple[object, ...] = ("damaged",)
 """The signature of a replica that cannot be loaded."""
 
 
-def founding_membership(order: mds_pb2.CopysetOrder) -> Membership:
+def initial_membership(order: mds_pb2.CopysetOrder) -> Membership:
     """Return the membership for a CREATE order. A server that is not in it joins the copyset as a learner."""
     voters = tuple(sorted(order.members))
     return Membership(voters=voters, epoch=max(1, order.epoch))
@@ -81,18 +81,18 @@ def voters_after(order: mds_pb2.CopysetOrder, membership: Membership) -> tuple[i
     Raises FailedPrecondition if no voter would remain.
     """
     voters = set(membership.voters)
-    wanted = set(voters)
+    desired = set(voters)
     if order.kind == mds_pb2.CopysetOrder.ADD_PEER:
-        wanted.add(order.target)
+        desired.add(order.target)
     elif order.kind == mds_pb2.CopysetOrder.REMOVE_PEER:
-        wanted.discard(order.target)
+        desired.discard(order.target)
     elif order.kind == mds_pb2.CopysetOrder.CHANGE_PEER:
-        wanted.discard(order.old)
-        wanted.add(order.target)
+        desired.discard(order.old)
+        desired.add(order.target)
     leftover = order.kind == mds_pb2.CopysetOrder.REMOVE_PEER and order.target in membership.learners
     # Any change removes leftover learners, even a change to the same voters.
-    if wanted == voters and not leftover:
+    if desired == voters and not leftover:
         return None
-    if not wanted:
+    if not desired:
         raise FailedPrecondition("the order would leave no voter", where=f"copyset {order.pool_id}/{order.copyset_id}")
-    return tuple(sorted(wanted))
+    return tuple(sorted(desired))

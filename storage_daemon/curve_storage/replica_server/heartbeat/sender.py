@@ -17,43 +17,43 @@ from typing import Any
 
 from curve_storage import __version__
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.clock import ClusterClock, to_next
+from curve_storage.clock import ClusterClock, seconds_to_next_tick
 from curve_storage.consensus.api import ConsensusHost, GroupStatus, Role
-from curve_storage.consensus.host.disk_watchdog import DiskWait
+from curve_storage.consensus.host.disk_watchdog import DiskWatchdog
 from curve_storage.errors import CurveError, DiskFailed, NewerVersion, NotFound
 from curve_storage.feature_level import LEVEL, FeatureLevel
 from curve_storage.proto import mds_pb2
 from curve_storage.replica_server.copysets import Copysets
 from curve_storage.replica_server.disk.address_book import AddressBook
-from curve_storage.replica_server.disk.identity import Identity
-from curve_storage.replica_server.disk.metadata_version import MetadataMark
+from curve_storage.replica_server.disk.identity import DiskIdentity
+from curve_storage.replica_server.disk.metadata_version import MetadataVersionFile
 from curve_storage.replica_server.heartbeat import reports
-from curve_storage.replica_server.heartbeat.lagging_voters import Stragglers
-from curve_storage.replica_server.store import Store
+from curve_storage.replica_server.heartbeat.lagging_voters import LaggingVoters
+from curve_storage.replica_server.store import ReplicaStore
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
 from curve_storage.wire.messages import group_id
 
 _Order = mds_pb2.CopysetOrder
-HUNG_AFTER = 600.0
+HUNG_WRITE_SECONDS = 600.0
 """Seconds after which a hung write marks the disk as failed. The MDS waits as long for missing heartbeats."""
 
 log = logs.get("heartbeat")
 
 
-class Heartbeat:
+class HeartbeatSender:
     """The heartbeat loop of one server."""
 
     def __init__(
         self,
         mds: MdsClient,
-        identity: Identity,
+        identity: DiskIdentity,
         address: str,
         host: ConsensusHost,
         copysets: Copysets[Any],
-        store: Store,
+        store: ReplicaStore,
         book: AddressBook,
-        mark: MetadataMark,
+        mark: MetadataVersionFile,
         clock: ClusterClock,
         *,
         interval: float,
@@ -67,23 +67,23 @@ class Heartbeat:
         self._host = host
         self._copysets = copysets
         self._store = store
-        self._book = book
+        self._address_book = book
         self._mark = mark
         self._clock = clock
         self.unreached: Callable[[GroupStatus], frozenset[int]] = lambda _: frozenset()
         """Returns the members of a copyset led by this server that some client cannot reach."""
         self.on_unknown: Callable[[], None] = lambda: None
         """Called when the MDS does not know this disk, for example because it was restored from a backup."""
-        self.disk_wait = DiskWait(clock.monotonic, lambda: False)
+        self.disk_watchdog = DiskWatchdog(clock.monotonic, lambda: False)
         """Detects hung writes. The daemon replaces it with the Raft host's, which also covers the write-ahead log."""
         self.failure = mds_pb2.DiskFailure()
         """The most recent failure of this disk, as recorded by an earlier process."""
         self._interval = interval
         self._full_every = full_every
-        self._quiet = 0.0
+        self._max_quiet_seconds = 0.0
         self._beats = 0
         self._want_full = True
-        self._wanted = asyncio.Event()
+        self._requested = asyncio.Event()
         self._last: mds_pb2.HeartbeatRequest | None = None
         # The signature of the last report that the MDS has acknowledged for each group.
         self._sent: dict[int, tuple[object, ...]] = {}
@@ -91,36 +91,36 @@ class Heartbeat:
         self.last_success: float | None = None
         self.problem = ""
         self.retired = False
-        self._stragglers = Stragglers()
+        self._lagging_voters = LaggingVoters()
         self._level = level or FeatureLevel()
 
     async def run(self) -> None:
         """Send heartbeats until cancelled."""
         try:
             while True:
-                wanted = self._wanted.is_set()
+                requested = self._requested.is_set()
                 # Clear the event first, so that a request made during this heartbeat triggers another one.
-                self._wanted.clear()
-                await self.beat(sparing=not wanted)
+                self._requested.clear()
+                await self.beat(may_skip=not requested)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(to_next(self._interval, self._clock.monotonic())):
-                        await self._wanted.wait()
+                    async with asyncio.timeout(seconds_to_next_tick(self._interval, self._clock.monotonic())):
+                        await self._requested.wait()
         finally:
             await self._tasks.cancel_and_wait()
 
     def report(self) -> None:
         """Send the next heartbeat immediately."""
-        self._wanted.set()
+        self._requested.set()
 
-    async def beat(self, *, sparing: bool = False) -> bool:
+    async def beat(self, *, may_skip: bool = False) -> bool:
         """Send one heartbeat, execute the orders in the reply, and return whether the MDS accepted it.
 
         With `may_skip`, a heartbeat without changes is omitted if the MDS can wait for the next one.
         """
         request, signatures = self._request()
-        if sparing and request == self._last and self._can_wait():
+        if may_skip and request == self._last and self._can_wait():
             return True
-        request.now_ms = int(self._clock.own_wall() * 1000)
+        request.now_ms = int(self._clock.local_wall() * 1000)
         try:
             reply = await self._mds.heartbeat.Report(request, timeout=max(3.0, 3 * self._interval))
         except CurveError as error:
@@ -136,10 +136,10 @@ class Heartbeat:
             self.problem = ""
         self.last_success = self._clock.monotonic()
         if reply.now_ms:
-            self._clock.hear(reply.now_ms / 1000)
-        self._level.hear(reply.cluster_level)
+            self._clock.update(reply.now_ms / 1000)
+        self._level.update(reply.cluster_level)
         self._want_full = reply.want_full
-        self._quiet = reply.quiet_ms / 1000
+        self._max_quiet_seconds = reply.quiet_ms / 1000
         # The timestamp must not count as a change when the next request is compared with this one.
         request.ClearField("now_ms")
         self._last = request
@@ -147,12 +147,12 @@ class Heartbeat:
         if reply.retired and not self.retired:
             log.warning("the MDS has retired this chunkserver")
         self.retired = reply.retired
-        self._book.update(reply.addresses)
-        if self._mark.wants(reply.mark, reply.now_ms):
-            self._start(self._keep(reply.mark, reply.now_ms))
+        self._address_book.update(reply.addresses)
+        if self._mark.needs_update(reply.mark, reply.now_ms):
+            self._start(self._store_mark(reply.mark, reply.now_ms))
         for order in reply.orders:
             try:
-                self._carry_out(order)
+                self._execute_order(order)
             except DiskFailed as error:
                 self._store.failed(error)
             except CurveError as error:
@@ -164,44 +164,44 @@ class Heartbeat:
                 )
         return True
 
-    async def _keep(self, mark: mds_pb2.MetadataMark, now_ms: int) -> None:
+    async def _store_mark(self, mark: mds_pb2.MetadataMark, now_ms: int) -> None:
         try:
-            await self.disk_wait.write(self._mark.keep(mark, now_ms))
+            await self.disk_watchdog.track_write(self._mark.store(mark, now_ms))
         except DiskFailed as error:
             self._store.failed(error)
 
     def _can_wait(self) -> bool:
         next_one = self._clock.monotonic() + self._interval
-        return self.last_success is not None and next_one - self.last_success <= self._quiet
+        return self.last_success is not None and next_one - self.last_success <= self._max_quiet_seconds
 
     def _request(self) -> tuple[mds_pb2.HeartbeatRequest, dict[int, tuple[object, ...]]]:
-        copysets, changed = self._copysets, self._host.news()
+        copysets, changed = self._copysets, self._host.take_changed_statuses()
         gone = self._sent.keys() - copysets.by_group.keys() - copysets.damaged.keys() - copysets.sealed
         full = self._want_full or bool(gone) or self._beats % self._full_every == 0
         self._beats += 1
         known = {} if full else self._sent
         statuses = self._host.statuses() if full else changed
         signatures = dict(known)
-        self._stragglers.forget(gone)
-        news, now = [], self._clock.monotonic()
-        for one in statuses:
-            unreached, behind = self.unreached(one), self._stragglers.look(one, now)
-            signatures[one.group] = reports.signature(one, unreached, behind)
-            if known.get(one.group) != signatures[one.group]:
-                halted_ms = self._time_of_day(one.halted_since) if one.halted else 0
-                news.append(reports.report(one, unreached, halted_ms, behind))
+        self._lagging_voters.remove(gone)
+        changed_reports, now = [], self._clock.monotonic()
+        for status in statuses:
+            unreached, behind = self.unreached(status), self._lagging_voters.update(status, now)
+            signatures[status.group] = reports.signature(status, unreached, behind)
+            if known.get(status.group) != signatures[status.group]:
+                halted_ms = self._to_wall_ms(status.halted_since) if status.halted else 0
+                changed_reports.append(reports.report(status, unreached, halted_ms, behind))
         signatures.update(dict.fromkeys(copysets.damaged, reports.DAMAGED))
-        news += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
+        changed_reports += [reports.damaged(group) for group in copysets.damaged if known.get(group) != reports.DAMAGED]
         usage = self._store.usage()
-        if self.disk_wait.seconds(now) >= HUNG_AFTER:
-            hangs = f"a write has not returned for more than {HUNG_AFTER:g} s"
+        if self.disk_watchdog.longest_wait_seconds(now) >= HUNG_WRITE_SECONDS:
+            hangs = f"a write has not returned for more than {HUNG_WRITE_SECONDS:g} s"
             usage = replace(usage, state=mds_pb2.DISK_STATE_ERROR, message=hangs)
         request = mds_pb2.HeartbeatRequest(
             chunkserver_id=self._identity.chunkserver_id,
             secret=self._identity.secret,
             address=self._address,
             full=full,
-            copysets=news,
+            copysets=changed_reports,
             disk=usage.state,
             disk_message=usage.message,
             capacity=usage.capacity,
@@ -213,16 +213,16 @@ class Heartbeat:
             write_bps=usage.write_bps,
             version=__version__,
             level=LEVEL,
-            mark=self._mark.shown,
+            mark=self._mark.stored,
             failure=self.failure,
             kept_ms=self._mark.kept_ms,
         )
         return request, signatures
 
-    def _time_of_day(self, monotonic: float) -> int:
+    def _to_wall_ms(self, monotonic: float) -> int:
         return int(1000 * (self._clock.wall() - self._clock.monotonic() + monotonic))
 
-    def _carry_out(self, order: mds_pb2.CopysetOrder) -> None:
+    def _execute_order(self, order: mds_pb2.CopysetOrder) -> None:
         group = group_id(order.pool_id, order.copyset_id)
         if order.kind not in _Order.Kind.values():
             raise NewerVersion(
@@ -230,7 +230,7 @@ class Heartbeat:
                 todo="Upgrade this server",
             )
         if order.kind == _Order.CREATE:
-            self._copysets.create(group, reports.founding_membership(order), self._host)
+            self._copysets.create(group, reports.initial_membership(order), self._host)
             return
         if order.kind == _Order.DELETE_COPYSET:
             if group in self._copysets.by_group:
@@ -259,7 +259,7 @@ class Heartbeat:
         if group in self._copysets.by_group:
             status = self._host.status(group)
             newer = epoch and epoch < status.membership.epoch
-            if newer or (status.role is Role.LEADER and self._host.node_id in status.membership.voters):
+            if newer or (status.role is Role.LEADER and self._host.member_id in status.membership.voters):
                 log.warning(
                     "ignoring an order to remove a replica that is still a member of its group",
                     group=group,
@@ -278,10 +278,10 @@ class Heartbeat:
         except CurveError as error:
             log.warning("failed to remove a replica", group=group, error=str(error))
 
-    async def keep_house(self, interval: float = 1.0) -> None:
+    async def run_housekeeping(self, interval: float = 1.0) -> None:
         """Run the store's housekeeping every `interval` seconds until cancelled."""
         while True:
-            await asyncio.sleep(to_next(interval, self._clock.monotonic()))
+            await asyncio.sleep(seconds_to_next_tick(interval, self._clock.monotonic()))
             try:
                 await self._store.housekeeping()
             except DiskFailed as error:

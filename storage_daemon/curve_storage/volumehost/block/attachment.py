@@ -18,53 +18,59 @@ from curve_storage.block.attach.volume_file import FILE_NAME
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, InUse, NotFound, OutOfRange
 from curve_storage.fuse import mount
-from curve_storage.system.mountinfo import Mount, mounts, visible
+from curve_storage.system.mountinfo import Mount, find_topmost, mounts
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import fuse_abort
-from curve_storage.volumehost.block.loop_detach import Unbinder
-from curve_storage.volumehost.block.loop_search import remembered, search
+from curve_storage.volumehost.block.loop_detach import LoopDetacher
+from curve_storage.volumehost.block.loop_search import find_recorded_device, search_loop_device
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.ipc.client import KeeperClient
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
-from curve_storage.volumehost.supervisor.supervised import CLOSE, PROBE, STOP, Condition, Served
-from curve_storage.volumehost.supervisor.warm_spare import Spare
+from curve_storage.volumehost.supervisor.supervised import (
+    CLOSE_TIMEOUT,
+    PROBE_TIMEOUT,
+    STOP_TIMEOUT,
+    Health,
+    SupervisedProcess,
+)
+from curve_storage.volumehost.supervisor.warm_spare import WarmSpare
 
 _log = logs.get("attachment")
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class AttachmentContext:
     """The configuration and services that all attachments of one volume host share."""
 
     config: VolumeHostConfig
     store: StateStore
     keeper: KeeperClient
     clock: Clock
-    spare: Spare
-    host: str = ""
+    spare: WarmSpare
+    machine_id: str = ""
     """The ID of this machine (see `machine_id`)."""
 
 
-def kept_name(volume_id: int) -> str:
+def keeper_key(volume_id: int) -> str:
     """Return the name under which the keeper holds the descriptor of a volume."""
     return f"volume-{volume_id}"
 
 
-class Attachment(Served):
+class Attachment(SupervisedProcess):
     """A block volume that is attached to this node, as a loop device over a FUSE file or as an NBD socket."""
 
-    def __init__(self, node: Node, state: VolumeState) -> None:
+    def __init__(self, context: AttachmentContext, state: VolumeState) -> None:
         number = state.volume_id
         super().__init__(
-            node.config, node.keeper, node.clock, node.spare,
-            folder=node.store.folder(number), mount_point=node.store.mount_point(number), where=state.path,
-            kept=kept_name(number) if state.backend is Backend.LOOP else "",
+            context.config, context.keeper, context.clock, context.spare,
+            directory=context.store.directory(number), mount_point=context.store.mount_point(number), where=state.path,
+            keeper_key=keeper_key(number) if state.backend is Backend.LOOP else "",
         )  # fmt: skip
         self.state = state
-        self._node = node
+        self._context = context
         self._log = self._log.bind(volume=number)
-        self._unbinder = Unbinder()
+        self._loop_detacher = LoopDetacher()
 
     # -- Properties
 
@@ -75,16 +81,16 @@ class Attachment(Served):
     @property
     def file(self) -> Path:
         """The file in the FUSE mount that backs the loop device."""
-        return self._node.store.mount_point(self.volume_id) / FILE_NAME
+        return self._context.store.mount_point(self.volume_id) / FILE_NAME
 
     @property
     def nbd_socket(self) -> Path:
-        return self._node.store.nbd_socket(self.volume_id)
+        return self._context.store.nbd_socket(self.volume_id)
 
-    def condition(self) -> tuple[Condition, str]:
+    def condition(self) -> tuple[Health, str]:
         if self._failure is None and self.state.fenced:
             return (
-                Condition.FENCED,
+                Health.FENCED,
                 "the volume was attached to another node, so all I/O on this node fails; unmount and detach it",
             )
         return super().condition()
@@ -93,23 +99,23 @@ class Attachment(Served):
         """Return the loop device that is bound to this volume's file, in whichever mount namespace it was set up."""
         if self.state.backend is not Backend.LOOP:
             return None
-        device = remembered(self.state, self.file)
+        device = find_recorded_device(self.state, self.file)
         if device is None:
-            found = self._mount()
-            device = await search(self.file, found) if found is not None else None
+            found = self._find_mount()
+            device = await search_loop_device(self.file, found) if found is not None else None
             if device is not None:
-                self._remember(device)
+                self._save_loop_device(device)
         return device
 
-    def _remember(self, device: loop.LoopDevice) -> None:
+    def _save_loop_device(self, device: loop.LoopDevice) -> None:
         """Save the identity of the loop device and of the FUSE connection below it, if the binding has changed."""
         if (device.number, device.sequence) != (self.state.loop_number, self.state.loop_sequence):
-            number = fuse_abort.connection_of(self.state, self._mount(), None) or 0
+            number = fuse_abort.find_connection(self.state, self._find_mount(), None) or 0
             self._save(loop_number=device.number, loop_sequence=device.sequence, connection=number)
 
-    def _mount(self) -> Mount | None:
-        target = self._node.store.mount_point(self.volume_id)
-        found = visible(target, mounts())
+    def _find_mount(self) -> Mount | None:
+        target = self._context.store.mount_point(self.volume_id)
+        found = find_topmost(target, mounts())
         return found if found is not None and found.filesystem == mount.FILESYSTEM_TYPE else None
 
     # -- Attaching
@@ -128,10 +134,10 @@ class Attachment(Served):
                 if descriptor is not None:
                     os.close(descriptor)
             self.process = process
-            self._observe(await process.wait_ready(self._node.config.open_timeout))
+            self._observe(await process.wait_ready(self._context.config.open_timeout))
             self._supervise()
             if self.state.backend is Backend.LOOP:
-                await self._node.keeper.store(kept_name(self.volume_id), self._blob())
+                await self._context.keeper.store(keeper_key(self.volume_id), self._keeper_blob())
                 await self.bind()
             self._save(phase=Phase.ATTACHED)
         except BaseException:
@@ -140,12 +146,12 @@ class Attachment(Served):
 
     async def _mount_new(self) -> int:
         """Open and mount a new FUSE connection, give a copy of its descriptor to the keeper, and return it."""
-        target = self._node.store.mount_point(self.volume_id)
+        target = self._context.store.mount_point(self.volume_id)
         target.mkdir(parents=True, exist_ok=True, mode=0o700)
         descriptor = mount.open_device()
         try:
             mount.mount(descriptor, target, f"curve:{self.volume_id}")
-            await self._node.keeper.store(kept_name(self.volume_id), self._blob(), descriptor)
+            await self._context.keeper.store(keeper_key(self.volume_id), self._keeper_blob(), descriptor)
         except BaseException:
             os.close(descriptor)
             raise
@@ -157,22 +163,22 @@ class Attachment(Served):
             return None
         device = await self.loop_device()
         if device is None:
-            block = self._node.config.loop_block_size
+            block = self._context.config.loop_block_size
             device = await asyncio.to_thread(
                 loop.attach, self.file, read_only=self.state.read_only, block_size=0 if block == 512 else block
             )
-            self._remember(device)
+            self._save_loop_device(device)
         else:
             loop.ensure_node(device)
         return device
 
-    def _blob(self) -> dict[str, Any]:
+    def _keeper_blob(self) -> dict[str, Any]:
         state = self.state
         return {
             "volume_id": state.volume_id,
-            "mount": str(self._node.store.mount_point(state.volume_id)),
+            "mount": str(self._context.store.mount_point(state.volume_id)),
             "generation": state.generation,
-            "facts": self._facts,
+            "facts": self._session_facts,
         }
 
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
@@ -180,7 +186,7 @@ class Attachment(Served):
         state = self.state
         arguments = [
             "--volume-id", str(state.volume_id), "--path", state.path, "--epoch", str(state.epoch),
-            "--backend", state.backend, "--size", str(state.size), "--host", self._node.host,
+            "--backend", state.backend, "--size", str(state.size), "--host", self._context.machine_id,
         ]  # fmt: skip
         if state.read_only:
             arguments.append("--read-only")
@@ -202,7 +208,7 @@ class Attachment(Served):
             )
             await self._tear_down()
             return
-        if state.backend is Backend.LOOP and self._mount() is None and not await self._hidden():
+        if state.backend is Backend.LOOP and self._find_mount() is None and not await self._is_servable_without_mount():
             _log.warning(
                 "removing a volume attachment that did not survive a reboot of the node",
                 volume=state.volume_id,
@@ -212,20 +218,22 @@ class Attachment(Served):
             return
         await self._adopt()
 
-    async def _hidden(self) -> bool:
+    async def _is_servable_without_mount(self) -> bool:
         """Return whether the loop device can still be served although its mount is not visible.
 
         This happens when the mount disappeared with the container in which it was created.
         """
-        names = await self._node.keeper.names()
-        return remembered(self.state, self.file) is not None and kept_name(self.volume_id) in names
+        names = await self._context.keeper.names()
+        return find_recorded_device(self.state, self.file) is not None and keeper_key(self.volume_id) in names
 
-    async def _connection_lost(self) -> None:
+    async def _on_connection_lost(self) -> None:
         self._failure = (
             "the volume's FUSE connection is lost because its data process and the keeper exited at the same time; "
             "unmount and detach the volume"
         )
-        fuse_abort.end(self.state, self._mount(), remembered(self.state, self.file), kept=False)
+        fuse_abort.abort_if_abandoned(
+            self.state, self._find_mount(), find_recorded_device(self.state, self.file), kept=False
+        )
 
     def _observe(self, report: dict[str, Any]) -> None:
         """Save the reported size and fencing state, which a later volume host needs even without a data process."""
@@ -240,13 +248,13 @@ class Attachment(Served):
         if (size, fenced) != (self.state.size, self.state.fenced):
             self._save(size=size, fenced=fenced or self.state.fenced)
 
-    async def ensure_kept(self, names: dict[str, Any]) -> None:
+    async def sync_keeper(self, names: dict[str, Any]) -> None:
         if self.state.phase is Phase.ATTACHED:
-            await super().ensure_kept(names)
+            await super().sync_keeper(names)
 
     # -- Resizing
 
-    async def resize(self, wanted: int) -> int:
+    async def resize(self, min_size: int) -> int:
         """Apply the volume's current size to the device, and return that size in bytes.
 
         The caller must hold `lock`.
@@ -254,18 +262,18 @@ class Attachment(Served):
         Raises:
             OutOfRange: The volume is smaller than `min_size`.
         """
-        process = self._living()
-        reply = await process.ask("resize", timeout=PROBE)
+        process = self._require_process()
+        reply = await process.call("resize", timeout=PROBE_TIMEOUT)
         size = int(reply["size"])
         self._save(size=size)
         device = await self.loop_device()
         if device is not None:
             # The stat call makes the kernel fetch the new size of the file.
-            await probe("stat", self.file, deadline=PROBE)
+            await probe("stat", self.file, deadline=PROBE_TIMEOUT)
             await asyncio.to_thread(loop.set_capacity, device)
-        if size < wanted:
+        if size < min_size:
             raise OutOfRange(
-                f"cannot resize the device to {wanted} bytes: the volume has only {size} bytes",
+                f"cannot resize the device to {min_size} bytes: the volume has only {size} bytes",
                 where=self.state.path,
                 todo="Extend the volume first with `curve volume extend`",
             )
@@ -282,25 +290,27 @@ class Attachment(Served):
         device = await self.loop_device()
         if device is not None:
             try:
-                patience = 0.2 if force else 2.0
-                await self._unbinder.detach(device, patience=patience, deadline=PROBE, where=self.state.path)
+                busy_timeout = 0.2 if force else 2.0
+                await self._loop_detacher.detach(
+                    device, busy_timeout=busy_timeout, deadline=PROBE_TIMEOUT, where=self.state.path
+                )
             except InUse:
                 if not force:
                     raise
                 await self._tear_down()
                 return
         process = self.process if self.state.backend is Backend.NBD and not force else None
-        if process is not None and await process.connected(timeout=self._node.config.watchdog):
+        if process is not None and await process.has_nbd_clients(timeout=self._context.config.watchdog):
             raise InUse(
                 "cannot detach the volume: clients are connected to its NBD socket",
                 where=self.state.path,
                 todo="Disconnect them first",
             )
         # The data process exits when the mount is removed, and must not be replaced then.
-        await self.release()
-        if self._mount() is not None:
+        await self.stop_supervising()
+        if self._find_mount() is not None:
             try:
-                await probe("unmount", self._node.store.mount_point(self.volume_id), deadline=PROBE)
+                await probe("unmount", self._context.store.mount_point(self.volume_id), deadline=PROBE_TIMEOUT)
             except NotFound:
                 pass
             except CurveError:
@@ -311,31 +321,33 @@ class Attachment(Served):
 
     async def _tear_down(self) -> None:
         """Remove every part of the attachment, in an order in which no step waits for a process that has exited."""
-        node, volume_id = self._node, self.volume_id
-        await self.release()
+        context, volume_id = self._context, self.volume_id
+        await self.stop_supervising()
         if self.state.phase is Phase.ATTACHED:
             # Once this phase is saved, no volume host starts a successor.
             self._save(phase=Phase.DETACHING)
         processes = [self.process] if self.process is not None else await self._find_processes()
         for process in processes:
-            await process.leave(timeout=STOP)
+            await process.request_stop(timeout=STOP_TIMEOUT)
         # The abort fails all pending requests, which also releases a process that is deadlocked on its own device.
-        fuse_abort.end(self.state, self._mount(), remembered(self.state, self.file), kept=True)
+        fuse_abort.abort_if_abandoned(
+            self.state, self._find_mount(), find_recorded_device(self.state, self.file), kept=True
+        )
         for process in processes:
-            await process.end(CLOSE)
+            await process.wait_or_kill(CLOSE_TIMEOUT)
         device = await self.loop_device()
         if self.state.backend is Backend.LOOP:
-            await node.keeper.delete(kept_name(volume_id))
+            await context.keeper.delete(keeper_key(volume_id))
         if device is not None:
-            await asyncio.to_thread(loop.detach, device, force=True, patience=0.5)
-        if self._mount() is not None:
+            await asyncio.to_thread(loop.detach, device, force=True, timeout=0.5)
+        if self._find_mount() is not None:
             try:
-                await probe("unmount-lazy", node.store.mount_point(volume_id), deadline=PROBE)
+                await probe("unmount-lazy", context.store.mount_point(volume_id), deadline=PROBE_TIMEOUT)
             except NotFound:
                 pass
-        node.store.remove(volume_id)
+        context.store.remove(volume_id)
         self.process = None
 
     def _save(self, **changes: Any) -> None:
         self.state = replace(self.state, **changes)
-        self._node.store.save(self.state)
+        self._context.store.save(self.state)

@@ -9,7 +9,7 @@ from curve_storage.block.attach import loop
 from curve_storage.errors import InUse
 
 
-class Unbinder:
+class LoopDetacher:
     """Detaches the loop device of one attachment on a dedicated thread.
 
     A call that times out keeps its thread blocked. With a shared pool, a few retries would use up the threads of all
@@ -19,14 +19,14 @@ class Unbinder:
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "unbind")
 
-    async def detach(self, device: loop.LoopDevice, *, patience: float, deadline: float, where: str) -> None:
+    async def detach(self, device: loop.LoopDevice, *, busy_timeout: float, deadline: float, where: str) -> None:
         """Detach the device.
 
         Raises InUse if it stays open for `busy_timeout` seconds or blocks for `deadline` seconds.
         """
         try:
             async with asyncio.timeout(deadline):
-                await asyncio.wrap_future(self._thread.submit(loop.detach, device, patience=patience))
+                await asyncio.wrap_future(self._thread.submit(loop.detach, device, patience=busy_timeout))
         except TimeoutError:
             todo = "Check `curve status`, or detach with force, which discards data that has not been written yet"
             raise InUse("cannot detach the loop device: its I/O is stalled", where=where, todo=todo) from None

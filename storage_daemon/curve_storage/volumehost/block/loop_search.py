@@ -13,31 +13,31 @@ from curve_storage.block.attach.volume_file import FILE_INODE
 from curve_storage.system.mountinfo import Mount
 from curve_storage.volumehost.state import VolumeState
 
-_PATIENCE = 5.0
+_QUERY_TIMEOUT = 5.0
 """Seconds to wait for the kernel to identify the backing file of one device."""
 
 
-def remembered(state: VolumeState, file: Path) -> loop.LoopDevice | None:
+def find_recorded_device(state: VolumeState, file: Path) -> loop.LoopDevice | None:
     """Return the loop device that is recorded in the state, if that binding still exists.
 
     The path of the backing file must match too, because the kernel's sequence numbers restart after a reboot.
     """
-    device = loop.known(state.loop_number, state.loop_sequence)
+    device = loop.find_binding(state.loop_number, state.loop_sequence)
     return device if device is not None and device.backing in (str(file), f"/{file.name}") else None
 
 
-async def search(file: Path, mounted: Mount) -> loop.LoopDevice | None:
+async def search_loop_device(file: Path, mounted: Mount) -> loop.LoopDevice | None:
     """Return the loop device that is bound to `file` on the FUSE mount `mounted`, or None."""
-    wanted = loop.BackingFile(mounted.device, FILE_INODE)
+    expected = loop.BackingFile(mounted.device, FILE_INODE)
 
     async def is_ours(device: loop.LoopDevice) -> bool:
         try:
-            async with asyncio.timeout(_PATIENCE):
-                return await asyncio.to_thread(loop.backing_file, device) == wanted
+            async with asyncio.timeout(_QUERY_TIMEOUT):
+                return await asyncio.to_thread(loop.backing_file, device) == expected
         except TimeoutError:
             # The query hangs if no process serves the backing file, so the device belongs to another volume.
             return False
 
-    devices = loop.candidates(file)
-    answers = await asyncio.gather(*(is_ours(device) for device in devices))
-    return next((device for device, ours in zip(devices, answers, strict=True) if ours), None)
+    devices = loop.find_candidates(file)
+    matches = await asyncio.gather(*(is_ours(device) for device in devices))
+    return next((device for device, ours in zip(devices, matches, strict=True) if ours), None)

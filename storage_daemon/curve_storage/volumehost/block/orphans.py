@@ -16,33 +16,33 @@ from curve_storage.fuse.mount import FILESYSTEM_TYPE
 from curve_storage.system.mountinfo import Mount, mounts
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import fuse_abort
-from curve_storage.volumehost.block.attachment import Node, kept_name
+from curve_storage.volumehost.block.attachment import AttachmentContext, keeper_key
 from curve_storage.volumehost.probe import probe
-from curve_storage.volumehost.supervisor.process_handle import listener
+from curve_storage.volumehost.supervisor.process_handle import find_listener_pid
 
 _log = logs.get("orphans")
-_DEADLINE = 10.0
+_CALL_TIMEOUT = 10.0
 """Timeout in seconds for each call that may hang on an orphaned mount."""
 
 
-def volume_of(target: Path, volumes: Path) -> int | None:
+def volume_id_from_mount_point(target: Path, volumes: Path) -> int | None:
     """Return the volume ID if `target` is `<volumes>/<id>/mount`, and None otherwise."""
     if target.name != "mount" or target.parent.parent != volumes or not target.parent.name.isdecimal():
         return None
     return int(target.parent.name)
 
 
-async def _served(node: Node, volume_id: int, entry: Mount) -> bool:
+async def _is_served(context: AttachmentContext, volume_id: int, entry: Mount) -> bool:
     """Return whether a data process still serves an orphaned mount.
 
     A process that listens on a control socket counts even if it is slow. If there is no socket, for example because the
     directory was emptied by hand, the mount itself is probed.
     """
-    controls = node.store.controls(volume_id)
+    controls = context.store.control_sockets(volume_id)
     if controls:
-        return any(listener(control) is not None for control in controls)
+        return any(find_listener_pid(control) is not None for control in controls)
     try:
-        await probe("statfs", entry.target, deadline=_DEADLINE)
+        await probe("statfs", entry.target, deadline=_CALL_TIMEOUT)
     except CurveError:
         return False
     return True
@@ -50,12 +50,12 @@ async def _served(node: Node, volume_id: int, entry: Mount) -> bool:
 
 async def _detach_devices(entry: Mount, *, force: bool) -> None:
     file = loop.BackingFile(entry.device, FILE_INODE)
-    for device in loop.candidates(entry.target / FILE_NAME):
-        if await asyncio.wait_for(asyncio.to_thread(loop.backing_file, device), _DEADLINE) == file:
-            await asyncio.wait_for(asyncio.to_thread(loop.detach, device, force=force, patience=0.5), _DEADLINE)
+    for device in loop.find_candidates(entry.target / FILE_NAME):
+        if await asyncio.wait_for(asyncio.to_thread(loop.backing_file, device), _CALL_TIMEOUT) == file:
+            await asyncio.wait_for(asyncio.to_thread(loop.detach, device, force=force, timeout=0.5), _CALL_TIMEOUT)
 
 
-async def clean(node: Node, owned: Container[int]) -> list[str]:
+async def remove_orphans(context: AttachmentContext, owned: Container[int]) -> list[str]:
     """Remove the mounts, loop devices and keeper entries of all volumes that are not in `owned`.
 
     A mount that no process serves is removed even if it is in use, because it will never be served again. A loop device
@@ -67,18 +67,18 @@ async def clean(node: Node, owned: Container[int]) -> list[str]:
     """
     problems: list[str] = []
     busy: set[int] = set()
-    volumes = node.config.volumes
+    volumes = context.config.volumes
     for entry in mounts():
-        volume_id = volume_of(entry.target, volumes)
+        volume_id = volume_id_from_mount_point(entry.target, volumes)
         if volume_id is None or volume_id in owned or entry.filesystem != FILESYSTEM_TYPE:
             continue
         try:
-            lost = fuse_abort.abandoned(None, kept=True, served=await _served(node, volume_id, entry))
+            lost = fuse_abort.is_abandoned(None, kept=True, served=await _is_served(context, volume_id, entry))
             # Without an abort its users would hang forever, and so would every sync(2).
             if lost:
                 fuse_abort.abort(entry.device[1])
             await _detach_devices(entry, force=lost)
-            await probe("unmount-lazy" if lost else "unmount", entry.target, deadline=_DEADLINE)
+            await probe("unmount-lazy" if lost else "unmount", entry.target, deadline=_CALL_TIMEOUT)
             _log.warning(
                 "removed an orphaned mount that belongs to no attached volume",
                 target=str(entry.target),
@@ -87,16 +87,16 @@ async def clean(node: Node, owned: Container[int]) -> list[str]:
         except (CurveError, OSError, TimeoutError) as error:
             busy.add(volume_id)
             problems.append(f"volume {volume_id} is not attached, but its orphaned device cannot be removed: {error}")
-    for name in await node.keeper.names():
+    for name in await context.keeper.names():
         number = name.removeprefix("volume-")
-        if not number.isdecimal() or name != kept_name(int(number)):
+        if not number.isdecimal() or name != keeper_key(int(number)):
             continue
         if int(number) not in owned and int(number) not in busy:
-            await node.keeper.delete(name)
+            await context.keeper.delete(name)
             _log.warning("removed an orphaned descriptor from the keeper", name=name)
-    for volume_id in node.store.volume_ids():
+    for volume_id in context.store.volume_ids():
         if volume_id not in owned and volume_id not in busy:
-            node.store.remove(volume_id)
+            context.store.remove(volume_id)
     for problem in problems:
         _log.error(problem)
     return problems

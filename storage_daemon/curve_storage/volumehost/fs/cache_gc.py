@@ -14,39 +14,39 @@ from typing import Final
 
 from curve_storage.clock import Clock
 from curve_storage.fs.client.cache import retained
-from curve_storage.fs.client.cache.cached_file import SUMS
+from curve_storage.fs.client.cache.cached_file import CHECKSUM_SUFFIX
 from curve_storage.volumehost.config import FileCacheConfig
 
-_LOOK_EVERY: Final = 2.0
+_POLL_INTERVAL: Final = 2.0
 """Seconds between checks of the limits."""
-_SOONER: Final = 0.01
+_EXTRA_FREE_FRACTION: Final = 0.01
 """Additional fraction of the disk to keep free, so that retained caches shrink before those in use."""
 
 
-class LeftCaches:
+class RetainedCacheCollector:
     """Enforces the age, size and free-space limits on the retained caches in one directory."""
 
-    def __init__(self, folder: Path, config: FileCacheConfig) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, config: FileCacheConfig) -> None:
+        self._directory = directory
         self._config = config
         self._sizes: dict[Path, int] = {}
         """The size of each cache in bytes. It can be remembered, because nothing else modifies a retained cache."""
 
-    async def keep(self, clock: Clock) -> None:
+    async def run(self, clock: Clock) -> None:
         """Trim the caches periodically until the task is cancelled."""
         while True:
-            if retained.caches(self._folder):
+            if retained.list_caches(self._directory):
                 with suppress(OSError):
                     await asyncio.to_thread(self.trim, clock.wall())
-            await asyncio.sleep(_LOOK_EVERY)
+            await asyncio.sleep(_POLL_INTERVAL)
 
     def trim(self, wall: float) -> None:
         """Delete files until the limits are met, starting with the oldest files of the oldest cache. Raises OSError."""
-        found = retained.caches(self._folder)
+        found = retained.list_caches(self._directory)
         self._sizes = {
-            cache: self._sizes.get(cache) or sum(size for _, size, _ in _contents(cache)) for _, cache in found
+            cache: self._sizes.get(cache) or sum(size for _, size, _ in _list_cached_files(cache)) for _, cache in found
         }
-        disk, share = os.statvfs(self._folder), self._config.free + _SOONER
+        disk, share = os.statvfs(self._directory), self._config.free + _EXTRA_FREE_FRACTION
         short = int((disk.f_blocks * share - disk.f_bavail) * disk.f_frsize)
         size, files = max(short, sum(self._sizes.values()) - self._config.size), disk.f_files * share - disk.f_favail
         for time, cache in found:
@@ -54,10 +54,10 @@ class LeftCaches:
             if not (expired or size > 0 or files > 0):
                 continue
             del self._sizes[cache]
-            for _, used, name in sorted(_contents(cache)):
+            for _, used, name in sorted(_list_cached_files(cache)):
                 if not (expired or size > 0 or files > 0):
                     break
-                (cache / (name + SUMS)).unlink(missing_ok=True)
+                (cache / (name + CHECKSUM_SUFFIX)).unlink(missing_ok=True)
                 (cache / name).unlink(missing_ok=True)
                 size, files = size - used, files - 2
             else:
@@ -67,12 +67,12 @@ class LeftCaches:
                     cache.rmdir()
 
 
-def _contents(cache: Path) -> list[tuple[int, int, str]]:
+def _list_cached_files(cache: Path) -> list[tuple[int, int, str]]:
     """Return the modification time, the disk usage including checksums, and the name of each cached file."""
     found: dict[str, tuple[int, int, str]] = {}
     with suppress(FileNotFoundError, NotADirectoryError):
         for entry in os.listdir(cache):
-            if (name := entry.removesuffix(SUMS)).isdecimal():
-                facts, (time, size, _) = os.stat(cache / entry), found.get(name, (0, 0, name))
-                found[name] = max(time, facts.st_mtime_ns), size + 512 * facts.st_blocks, name
+            if (name := entry.removesuffix(CHECKSUM_SUFFIX)).isdecimal():
+                status, (time, size, _) = os.stat(cache / entry), found.get(name, (0, 0, name))
+                found[name] = max(time, status.st_mtime_ns), size + 512 * status.st_blocks, name
     return list(found.values())

@@ -29,16 +29,16 @@ from curve_storage.volumehost.fs import kept_writes, mount_state
 from curve_storage.volumehost.fs.mount_state import MountState
 
 _PROGRAM: Final = "curve_storage.volumehost.salvage_process"
-_GATHERED: Final = "salvage"
+_COLLECT_DIRECTORY: Final = "salvage"
 """The subdirectory of a mount in which the files are collected before they are moved to `salvage/<id>`."""
-_LONGEST_PAUSE: Final = 60.0
+_MAX_RETRY_DELAY: Final = 60.0
 """Maximum seconds between two recovery attempts."""
 _TRIM_INTERVAL: Final = 60.0
 
 _log = logs.get("crash_recovery")
 
 
-class Salvages:
+class CrashRecovery:
     """Runs and retries the recovery processes of this node's lost mounts.
 
     Attributes:
@@ -60,54 +60,54 @@ class Salvages:
         # Create the directory early, because the disk may be full when it is needed.
         with suppress(OSError):
             self._config.salvage.mkdir(mode=0o700, exist_ok=True)
-        for folder in sorted(self._config.salvage.glob("[0-9a-f]" * 16)):
+        for directory in sorted(self._config.salvage.glob("[0-9a-f]" * 16)):
             try:
-                if (state := mount_state.load(folder)) is None:
-                    shutil.rmtree(folder)
+                if (state := mount_state.load(directory)) is None:
+                    shutil.rmtree(directory)
                 else:
-                    self._begin(state)
+                    self._start_recovery(state)
             except (CurveError, OSError) as error:
-                self.unreadable.add(int(folder.name, 16))
-                problems.append(f"cannot recover the unsent writes of mount {folder.name}: {error}")
+                self.unreadable.add(int(directory.name, 16))
+                problems.append(f"cannot recover the unsent writes of mount {directory.name}: {error}")
                 _log.error(
                     "failed to read the recovery state of a lost mount; its unsent writes are not recovered",
-                    folder=str(folder),
+                    folder=str(directory),
                     reason=str(error),
                 )
         return problems
 
-    def take(self, folder: Path, state: MountState, parts: Sequence[str]) -> None:
+    def submit(self, directory: Path, state: MountState, parts: Sequence[str]) -> None:
         """Move the subdirectories `parts` out of a mount's directory and start their recovery, unless they are empty.
 
         No data process of the mount may be running. The call can be repeated after any interruption. Raises OSError.
         """
-        gathered = folder / _GATHERED
-        left = [part for part in parts if (folder / part).is_dir() and os.listdir(folder / part)]
+        gathered = directory / _COLLECT_DIRECTORY
+        left = [part for part in parts if (directory / part).is_dir() and os.listdir(directory / part)]
         if state.id in self.pending or not (left or gathered.exists()):
             return
         self._config.salvage.mkdir(mode=0o700, exist_ok=True)
         mount_state.save(gathered, state)
         for part in left:
-            (folder / part).rename(gathered / part)
+            (directory / part).rename(gathered / part)
         gathered.rename(self._config.salvage / state.name)
-        self._begin(state)
+        self._start_recovery(state)
 
-    def take_with_folder(self, folder: Path, state: MountState, parts: Sequence[str]) -> None:
+    def submit_whole_directory(self, directory: Path, state: MountState, parts: Sequence[str]) -> None:
         """Start the recovery by renaming the mount's whole directory, after `submit` has failed.
 
         This needs no free disk space, because the directory already has a state file. Use it only if the directory is
         about to be removed.
         """
-        for each in folder.iterdir():
-            if each.is_dir() and each.name not in (*parts, _GATHERED):
+        for each in directory.iterdir():
+            if each.is_dir() and each.name not in (*parts, _COLLECT_DIRECTORY):
                 shutil.rmtree(each, ignore_errors=True)
         for part in parts:
             with suppress(FileNotFoundError):
-                (folder / _GATHERED / part).rename(folder / part)
-        folder.rename(self._config.salvage / state.name)
-        self._begin(state)
+                (directory / _COLLECT_DIRECTORY / part).rename(directory / part)
+        directory.rename(self._config.salvage / state.name)
+        self._start_recovery(state)
 
-    async def ended(self, mount: int) -> None:
+    async def wait_finished(self, mount: int) -> None:
         """Wait until the recovery of this mount, if any, has finished."""
         if (task := self._tasks.get(mount)) is not None:
             await asyncio.shield(task)
@@ -128,39 +128,39 @@ class Salvages:
                     kept_writes.trim, self._config.kept, SystemClock().wall(), max_age=limits.keep, max_size=limits.size
                 )
 
-    def _begin(self, state: MountState) -> None:
+    def _start_recovery(self, state: MountState) -> None:
         self.pending[state.id] = state
-        self._tasks[state.id] = asyncio.get_running_loop().create_task(self._save(state))
+        self._tasks[state.id] = asyncio.get_running_loop().create_task(self._recover(state))
 
-    async def _save(self, state: MountState) -> None:
+    async def _recover(self, state: MountState) -> None:
         """Run the recovery process with exponential backoff until it succeeds, then delete the recovered files."""
-        folder, pause = self._config.salvage / state.name, 0.1
+        directory, pause = self._config.salvage / state.name, 0.1
         log = _log.bind(filesystem=state.filesystem, path=state.path, mount=state.name)
         log.info("recovering the unsent writes of a lost mount")
         while True:
             try:
                 state = replace(state, generation=state.generation + 1)
-                mount_state.save(folder, state)
-                if not (status := await self._run(folder, state)):
+                mount_state.save(directory, state)
+                if not (status := await self._run(directory, state)):
                     break
                 reason = f"the recovery process exited with status {status}"
             except OSError as error:
                 reason = str(error)
             log.warning("recovery of a lost mount's unsent writes failed; retrying", reason=reason)
             await asyncio.sleep(pause)
-            pause = min(2 * pause, _LONGEST_PAUSE)
-        await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
+            pause = min(2 * pause, _MAX_RETRY_DELAY)
+        await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
         log.info("finished the recovery of a lost mount")
         del self.pending[state.id], self._tasks[state.id]
 
-    async def _run(self, folder: Path, state: MountState) -> int:
+    async def _run(self, directory: Path, state: MountState) -> int:
         """Run one recovery process and return its exit status.
 
         It writes to the volume host's log, because its own directory is deleted afterwards.
         """
         config = self._config
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", _PROGRAM, f"--folder={folder}", f"--filesystem={state.filesystem}",
+            sys.executable, "-m", _PROGRAM, f"--folder={directory}", f"--filesystem={state.filesystem}",
             f"--mount={state.id}", f"--path={state.path}", f"--generation={state.generation}",
             f"--kept={config.kept / state.name}", f"--late-limit={config.late_writes.limit}",
             f"--node={config.node}", f"--log-level={config.log_level}",

@@ -17,13 +17,13 @@ from typing import Final
 
 import msgspec
 
-from curve_storage.fs.client.data.staging import Stage
+from curve_storage.fs.client.data.staging import StagingFile
 from curve_storage.fs.client.kept_writes import ORIGIN
 from curve_storage.fs.client.open_file import batches_of
 from curve_storage.fs.client.write_behind.journal import Journal
 from curve_storage.telemetry import logs
 
-FOLDER: Final = "kept"
+DIRECTORY_NAME: Final = "kept"
 
 _log = logs.get("kept_writes")
 
@@ -39,10 +39,10 @@ class KeptWrites:
     since: float
 
 
-def find(folder: Path) -> list[KeptWrites]:
+def find(directory: Path) -> list[KeptWrites]:
     """List the kept writes in the directory, oldest first."""
     found = []
-    for each in folder.glob("[0-9a-f]" * 16):
+    for each in directory.glob("[0-9a-f]" * 16):
         filesystem = path = ""
         # The file may be missing if the disk was full.
         with suppress(OSError, ValueError, KeyError, TypeError):
@@ -55,14 +55,14 @@ def find(folder: Path) -> list[KeptWrites]:
     return sorted(found, key=lambda kept: kept.since)
 
 
-def trim(folder: Path, now: float, *, max_age: float, max_size: int) -> None:
+def trim(directory: Path, now: float, *, max_age: float, max_size: int) -> None:
     """Delete kept writes older than `max_age` seconds, then the oldest until at most `max_size` bytes remain."""
-    found = find(folder)
+    found = find(directory)
     total = sum(kept.size for kept in found)
     for kept in found:
         if now - kept.since > max_age or total > max_size:
             _log.warning("deleting kept writes that exceed the age or size limit", mount=kept.mount, bytes=kept.size)
-            shutil.rmtree(folder / kept.mount, ignore_errors=True)
+            shutil.rmtree(directory / kept.mount, ignore_errors=True)
             total -= kept.size
 
 
@@ -81,20 +81,20 @@ def export(source: Path, target: Path) -> list[str]:
         (target / f"journal-{path.name}.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(changes))
     problems = []
     with (target / "ranges.txt").open("w") as index:
-        for node, number in sorted(_numbers(path.name) for path in source.glob("staged/[0-9]*.[0-9]*")):
-            stage = Stage(source / "staged", node, number)
-            output = os.open(target / f"inode-{node}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        for ino, number in sorted(_numbers(path.name) for path in source.glob("staged/[0-9]*.[0-9]*")):
+            stage = StagingFile(source / "staged", ino, number)
+            output = os.open(target / f"inode-{ino}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                list(stage.check())
+                list(stage.verify())
             except OSError as error:
-                problems.append(f"the staged writes {node}.{number} are exported, but are damaged: {error}")
+                problems.append(f"the staged writes {ino}.{number} are exported, but are damaged: {error}")
             try:
                 for ranges in batches_of(stage):
                     for start, end in ranges:
                         os.pwrite(output, stage.read(start, end - start), start)
-                        index.write(f"inode-{node} {start} {end - start}\n")
+                        index.write(f"inode-{ino} {start} {end - start}\n")
             except OSError as error:
-                problems.append(f"the staged writes {node}.{number} are exported only in part: {error}")
+                problems.append(f"the staged writes {ino}.{number} are exported only in part: {error}")
             finally:
                 os.close(output)
                 stage.close()

@@ -21,22 +21,28 @@ from curve_storage.errors import CurveError, DeadlineExceeded, InUse, NotFound
 from curve_storage.fs.client.cache import retained
 from curve_storage.fuse import mount
 from curve_storage.system.atomic_file import write_atomic
-from curve_storage.system.mountinfo import Mount, mounts, visible
+from curve_storage.system.mountinfo import Mount, find_topmost, mounts
 from curve_storage.volumehost import fuse_abort
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs import mount_state
-from curve_storage.volumehost.fs.crash_recovery import Salvages
+from curve_storage.volumehost.fs.crash_recovery import CrashRecovery
 from curve_storage.volumehost.fs.mount_state import FINISHED, UNRELEASED, MountState
 from curve_storage.volumehost.ipc.client import KeeperClient
 from curve_storage.volumehost.probe import probe
-from curve_storage.volumehost.supervisor.supervised import CLOSE, PROBE, STOP, Condition, Served
-from curve_storage.volumehost.supervisor.warm_spare import Spare
+from curve_storage.volumehost.supervisor.supervised import (
+    CLOSE_TIMEOUT,
+    PROBE_TIMEOUT,
+    STOP_TIMEOUT,
+    Health,
+    SupervisedProcess,
+)
+from curve_storage.volumehost.supervisor.warm_spare import WarmSpare
 
-_FINISH = 30.0
+_FLUSH_TIMEOUT = 30.0
 """Seconds that an unmount waits for the remaining writes to be flushed."""
 
 
-class FileMount(Served):
+class FileMount(SupervisedProcess):
     """A FUSE mount of a Curve file system.
 
     The `on_gone` callback runs once the mount has been removed completely.
@@ -46,36 +52,36 @@ class FileMount(Served):
     """
 
     def __init__(
-        self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, spare: Spare, state: MountState,
-        salvages: Salvages, on_gone: Callable[[FileMount], None],
+        self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, spare: WarmSpare, state: MountState,
+        crash_recovery: CrashRecovery, on_gone: Callable[[FileMount], None],
     ) -> None:  # fmt: skip
         super().__init__(
-            config, keeper, clock, spare, folder=config.mounts / state.name, mount_point=Path(state.path),
-            where=state.path, kept=f"mount-{state.name}",
+            config, keeper, clock, spare, directory=config.mounts / state.name, mount_point=Path(state.path),
+            where=state.path, keeper_key=f"mount-{state.name}",
         )  # fmt: skip
         self.state = state
         self.released = False
-        self._salvages = salvages
+        self._crash_recovery = crash_recovery
         self._on_gone = on_gone
         self._gone = asyncio.Event()
 
-    def mounted(self) -> list[Mount]:
+    def find_mounts(self) -> list[Mount]:
         """Return all mountinfo entries of this mount, including bind mounts and those hidden below other mounts."""
         return [each for each in mounts() if (each.filesystem, each.source) == (mount.SHARED_TYPE, self._source)]
 
     @property
-    def ending(self) -> bool:
+    def is_defunct(self) -> bool:
         """Whether the mount was in use but now has neither a mount point nor a data process, as after a reboot."""
-        return self.process is None and self.state.served and not self.mounted()
+        return self.process is None and self.state.served and not self.find_mounts()
 
     @property
     def _source(self) -> str:
         return f"curve:{self.state.filesystem}:{self.state.name}"
 
-    def condition(self) -> tuple[Condition, str]:
+    def condition(self) -> tuple[Health, str]:
         if lost := self.report.get("lost"):
             return (
-                Condition.FENCED,
+                Health.FENCED,
                 f"the mount has lost access to the file system, so all I/O fails; unmount it. {lost}",
             )
         return super().condition()
@@ -92,12 +98,12 @@ class FileMount(Served):
                 await asyncio.to_thread(
                     mount.mount_shared, descriptor, self._mount_point, self._source, read_only=self.state.read_only
                 )
-                await self._keeper.store(self._kept, self._blob(), descriptor)
+                await self._keeper.store(self._keeper_key, self._keeper_blob(), descriptor)
                 self.process = self._spawn(descriptor, takeover=False)
             finally:
                 os.close(descriptor)
             self._observe(await self.process.wait_ready(self._config.open_timeout))
-            await self._keeper.store(self._kept, self._blob())
+            await self._keeper.store(self._keeper_key, self._keeper_blob())
             self._save(served=True)
         except BaseException:
             await self._tear_down()
@@ -121,24 +127,24 @@ class FileMount(Served):
             InUse: The mount is busy or has bind mounts, and `force` is not set.
             DeadlineExceeded: The remaining writes are still pending, and `force` is not set.
         """
-        found = self.mounted()
-        if visible(self._mount_point, mounts()) in found:
+        found = self.find_mounts()
+        if find_topmost(self._mount_point, mounts()) in found:
             try:
-                await probe("unmount", self._mount_point, deadline=PROBE)
+                await probe("unmount", self._mount_point, deadline=PROBE_TIMEOUT)
             except NotFound:
                 pass
             except CurveError:
                 if not force:
                     raise
-        if not force and (others := self.mounted()):
+        if not force and (others := self.find_mounts()):
             raise InUse(
                 f"cannot unmount the file system: it is still mounted at {others[0].target}",
                 where=self.where,
                 todo="Unmount that path too",
             )
-        if self._failure is None and not (force and self.mounted()):
+        if self._failure is None and not (force and self.find_mounts()):
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._gone.wait(), STOP if force else _FINISH)
+                await asyncio.wait_for(self._gone.wait(), STOP_TIMEOUT if force else _FLUSH_TIMEOUT)
         if self._gone.is_set():
             return
         if not force and self._failure is None:
@@ -149,7 +155,7 @@ class FileMount(Served):
                 todo="Wait for it to finish automatically, or use --force to discard writes that were not closed "
                 "or synced",
             )
-        await self.release()
+        await self.stop_supervising()
         await self._tear_down()
 
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
@@ -157,7 +163,7 @@ class FileMount(Served):
         state, cache = self.state, self._config.file_cache
         arguments = [
             f"--filesystem={state.filesystem}", f"--mount={state.id}", f"--path={state.path}",
-            f"--folder={self._folder}", f"--generation={state.generation}", f"--caches={self._config.caches}",
+            f"--folder={self._directory}", f"--generation={state.generation}", f"--caches={self._config.caches}",
             f"--cache-size={cache.size}", f"--cache-free={cache.free}", f"--passthrough={cache.passthrough}",
             f"--entry-timeout={cache.entry_timeout}", f"--attribute-timeout={cache.attribute_timeout}",
             f"--kept={self._config.kept / state.name}", f"--late-limit={self._config.late_writes.limit}",
@@ -168,36 +174,36 @@ class FileMount(Served):
             arguments.append("--no-write-behind")
         return state.generation, arguments
 
-    def _blob(self) -> dict[str, Any]:
-        return {"facts": self._facts}
+    def _keeper_blob(self) -> dict[str, Any]:
+        return {"facts": self._session_facts}
 
-    def _wanted(self) -> bool:
-        return super()._wanted() and not (self._folder / FINISHED).exists()
+    def _needs_process(self) -> bool:
+        return super()._needs_process() and not (self._directory / FINISHED).exists()
 
-    async def _connection_lost(self) -> None:
+    async def _on_connection_lost(self) -> None:
         for process in await self._find_processes():
             process.kill()
-            await process.end(STOP)
+            await process.wait_or_kill(STOP_TIMEOUT)
         # If this fails, `_tear_down` tries again.
         with suppress(OSError):
-            self._leave_behind(staged=True, last=False)
+            self._preserve_local_data(staged=True, last=False)
         self._failure = (
             "the mount is lost: the node was restarted, or its data process and the keeper exited at the same time"
         )
 
-    async def _keep_served(self) -> None:
-        await super()._keep_served()
+    async def _supervision_loop(self) -> None:
+        await super()._supervision_loop()
         self.released = self._failure is None
         # A lost mount stays in place until the user unmounts it. Otherwise applications would write to the directory
         # below the mount point.
-        while not self.released and self.mounted():
-            await asyncio.sleep(STOP)
+        while not self.released and self.find_mounts():
+            await asyncio.sleep(STOP_TIMEOUT)
         while True:
             try:
                 return await self._tear_down()
             except (CurveError, OSError) as error:
                 self._log.warning("failed to clean up after an unmount; retrying", reason=str(error))
-                await asyncio.sleep(STOP)
+                await asyncio.sleep(STOP_TIMEOUT)
 
     async def _tear_down(self) -> None:
         """Remove every part of the mount, in an order in which no step waits for a process that has exited."""
@@ -206,32 +212,32 @@ class FileMount(Served):
             with suppress(OSError):
                 # Once this is saved, no volume host starts a successor.
                 self._save(served=False)
-        found = self.mounted()
+        found = self.find_mounts()
         if found:
             fuse_abort.abort(found[0].device[1])
         for process in [self.process] if self.process is not None else await self._find_processes():
             if not self.released:
                 process.kill()
-            await process.end(CLOSE)
-        await self._keeper.delete(self._kept)
+            await process.wait_or_kill(CLOSE_TIMEOUT)
+        await self._keeper.delete(self._keeper_key)
         try:
-            self._leave_behind(staged=self._failure is not None, last=True)
+            self._preserve_local_data(staged=self._failure is not None, last=True)
         # A full disk must not prevent the unmount.
         except OSError as error:
             self._log.error("failed to preserve the unsent writes of a mount; data was lost", reason=str(error))
-        if visible(self._mount_point, mounts()) in found:
+        if find_topmost(self._mount_point, mounts()) in found:
             with suppress(NotFound):
-                await probe("unmount-lazy", self._mount_point, deadline=PROBE)
+                await probe("unmount-lazy", self._mount_point, deadline=PROBE_TIMEOUT)
         if not self.released:
             # A full disk must not prevent the unmount.
             with suppress(OSError):
-                write_atomic(self._folder.with_suffix(UNRELEASED), b"")
-        await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
+                write_atomic(self._directory.with_suffix(UNRELEASED), b"")
+        await asyncio.to_thread(shutil.rmtree, self._directory, ignore_errors=True)
         self.process = None
         self._gone.set()
         self._on_gone(self)
 
-    def _leave_behind(self, *, staged: bool, last: bool) -> None:
+    def _preserve_local_data(self, *, staged: bool, last: bool) -> None:
         """Retain the mount's cache, and hand its unsent writes to crash recovery. No data process may be running.
 
         Args:
@@ -241,16 +247,18 @@ class FileMount(Served):
         Raises:
             OSError: The files could not be moved.
         """
-        retained.put(self._config.caches, self._folder / retained.CACHE, self.state.id, self._clock.wall())
+        retained.retain(
+            self._config.caches, self._directory / retained.CACHE_DIRECTORY, self.state.id, self._clock.wall()
+        )
         parts = ("journals", "staged") if staged else ("journals",)
         try:
             if not self.released:
-                self._salvages.take(self._folder, self.state, parts)
+                self._crash_recovery.submit(self._directory, self.state, parts)
         except OSError:
             if not last:
                 raise
-            self._salvages.take_with_folder(self._folder, self.state, parts)
+            self._crash_recovery.submit_whole_directory(self._directory, self.state, parts)
 
     def _save(self, **changes: Any) -> None:
         self.state = msgspec.structs.replace(self.state, **changes)
-        mount_state.save(self._folder, self.state)
+        mount_state.save(self._directory, self.state)

@@ -49,19 +49,19 @@ class MountState(msgspec.Struct, frozen=True):
         return f"{self.id:016x}"
 
 
-def save(folder: Path, state: MountState) -> None:
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    mirrored_file.save(folder / STATE, msgspec.to_builtins(state), write_atomic)
+def save(directory: Path, state: MountState) -> None:
+    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+    mirrored_file.save(directory / STATE, msgspec.to_builtins(state), write_atomic)
 
 
-def load(folder: Path) -> MountState | None:
+def load(directory: Path) -> MountState | None:
     """Load the state from a mount's directory, or return None if there is none.
 
     Raises:
         Corruption: Both copies of the file are damaged.
         NewerVersion: The file has an unknown format version.
     """
-    path = folder / STATE
+    path = directory / STATE
     try:
         body, _ = mirrored_file.load(path, write_atomic)
         if body.get("version") != _VERSION:

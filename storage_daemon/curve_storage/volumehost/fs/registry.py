@@ -16,22 +16,22 @@ from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs import mount_state
-from curve_storage.volumehost.fs.cache_gc import LeftCaches
-from curve_storage.volumehost.fs.crash_recovery import Salvages
+from curve_storage.volumehost.fs.cache_gc import RetainedCacheCollector
+from curve_storage.volumehost.fs.crash_recovery import CrashRecovery
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.fs.mount_state import UNRELEASED, MountState
 from curve_storage.volumehost.ipc.client import KeeperClient
-from curve_storage.volumehost.supervisor.warm_spare import Spare
+from curve_storage.volumehost.supervisor.warm_spare import WarmSpare
 
 _log = logs.get("mounts")
-_RETRY = 5.0
+_RETRY_INTERVAL = 5.0
 """Seconds between attempts to release a mount at the MDS."""
 _MDS_TIMEOUT = 5.0
-_PREDECESSORS = 10.0
+_RECOVERY_WAIT_SECONDS = 10.0
 """Seconds that a new mount waits for the crash recovery of lost mounts of the same file system."""
 
 
-class FileMounts:
+class MountRegistry:
     """Creates, resumes and removes the file system mounts of this node.
 
     The `mds` argument returns the MDS client, and raises CurveError if none is configured.
@@ -40,38 +40,42 @@ class FileMounts:
     def __init__(
         self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, mds: Callable[[], MdsClient]
     ) -> None:
-        self.all: dict[int, FileMount] = {}
-        self.spare = Spare(config.root, "curve_storage.volumehost.filesystem_process")
+        self.by_id: dict[int, FileMount] = {}
+        self.spare = WarmSpare(config.root, "curve_storage.volumehost.filesystem_process")
         """The warm spare for mounts. It is started only once the node has a mount."""
         self._config = config
         self._keeper = keeper
         self._clock = clock
         self._mds = mds
         self._releases = TaskSet()
-        self._salvages = Salvages(config)
+        self._crash_recovery = CrashRecovery(config)
         self._trimming: asyncio.Task[None] | None = None
 
     async def start(self) -> list[str]:
         """Resume all mounts of the previous volume host, and return a message for each one that failed."""
-        problems = self._salvages.start()
-        self._trimming = asyncio.create_task(LeftCaches(self._config.caches, self._config.file_cache).keep(self._clock))
+        problems = self._crash_recovery.start()
+        self._trimming = asyncio.create_task(
+            RetainedCacheCollector(self._config.caches, self._config.file_cache).run(self._clock)
+        )
         for note in self._config.mounts.glob("[0-9a-f]" * 16 + UNRELEASED):
-            self._release_beside(int(note.stem, 16))
-        for folder in sorted(self._config.mounts.glob("[0-9a-f]" * 16)):
+            self._release_in_background(int(note.stem, 16))
+        for directory in sorted(self._config.mounts.glob("[0-9a-f]" * 16)):
             try:
-                state = mount_state.load(folder)
+                state = mount_state.load(directory)
                 if state is None:
-                    shutil.rmtree(folder)
+                    shutil.rmtree(directory)
                     continue
                 mount = self._add(state)
                 async with mount.lock:
                     await mount.resume()
             except (CurveError, OSError) as error:
-                problems.append(f"mount {folder.name}: {error}")
+                problems.append(f"mount {directory.name}: {error}")
                 _log.error(
-                    "failed to resume a mount after a restart of the volume host", folder=str(folder), reason=str(error)
+                    "failed to resume a mount after a restart of the volume host",
+                    folder=str(directory),
+                    reason=str(error),
                 )
-        if self.all:
+        if self.by_id:
             self.spare.start()
         return problems
 
@@ -81,9 +85,9 @@ class FileMounts:
         self._releases.cancel()
         if self._trimming is not None:
             self._trimming.cancel()
-        for mount in list(self.all.values()):
-            await mount.release()
-        await self._salvages.stop()
+        for mount in list(self.by_id.values()):
+            await mount.stop_supervising()
+        await self._crash_recovery.stop()
 
     async def mount(self, filesystem: str, path: str, *, read_only: bool) -> FileMount:
         """Mount a file system at `path`, or return the identical mount that is already there.
@@ -101,23 +105,23 @@ class FileMounts:
                 f"cannot mount at {path!r}: the path is relative or overlaps the volume host's root directory",
                 todo="Choose the absolute path of a directory",
             )
-        if not self._at(path):
+        if not self._mounts_at(path):
             await self._refuse_to_hide_store(filesystem, path)
-        if not any(there.mounted() for there in self._at(path)):
+        if not any(existing.find_mounts() for existing in self._mounts_at(path)):
             await self._wait_for_predecessors(filesystem)
-        for there in self._at(path):
-            async with there.lock:
-                if not any(each.target == Path(path) for each in there.mounted()):
+        for existing in self._mounts_at(path):
+            async with existing.lock:
+                if not any(each.target == Path(path) for each in existing.find_mounts()):
                     # This one is already unmounted, and is removed automatically when it has finished.
                     continue
-                if (there.state.filesystem, there.state.read_only) != (filesystem, read_only):
-                    how = " read-only" if there.state.read_only else ""
+                if (existing.state.filesystem, existing.state.read_only) != (filesystem, read_only):
+                    how = " read-only" if existing.state.read_only else ""
                     raise FailedPrecondition(
-                        f"cannot mount at this path: {there.state.filesystem} is mounted there{how}",
+                        f"cannot mount at this path: {existing.state.filesystem} is mounted there{how}",
                         where=path,
                         todo="Unmount it first",
                     )
-                return there
+                return existing
         mount = self._add(MountState(secrets.randbits(63) or 1, filesystem, path, read_only))
         async with mount.lock:
             await mount.mount()
@@ -130,10 +134,10 @@ class FileMounts:
         Restarted applications should see what they wrote before. If they changed the same files first, the recovered
         writes would be refused.
         """
-        until = self._clock.monotonic() + _PREDECESSORS
+        until = self._clock.monotonic() + _RECOVERY_WAIT_SECONDS
         while self._clock.monotonic() < until and (
-            any(each.filesystem == filesystem for each in self._salvages.pending.values())
-            or any(each.state.filesystem == filesystem and each.ending for each in self.all.values())
+            any(each.filesystem == filesystem for each in self._crash_recovery.pending.values())
+            or any(each.state.filesystem == filesystem and each.is_defunct for each in self.by_id.values())
         ):
             await asyncio.sleep(0.05)
 
@@ -152,42 +156,42 @@ class FileMounts:
 
     async def unmount(self, path: str, *, force: bool) -> None:
         """Unmount all Curve file systems at `path`. Raises NotFound, and the errors of `FileMount.unmount`."""
-        if not (found := self._at(path)):
+        if not (found := self._mounts_at(path)):
             raise NotFound("no Curve file system is mounted at this path", where=path, todo="See `curve fs mounts`")
         for mount in reversed(found):
             async with mount.lock:
-                if mount.state.id in self.all:
+                if mount.state.id in self.by_id:
                     await mount.unmount(force=force)
 
-    def _at(self, path: str) -> list[FileMount]:
-        return [each for each in self.all.values() if each.state.path == path]
+    def _mounts_at(self, path: str) -> list[FileMount]:
+        return [each for each in self.by_id.values() if each.state.path == path]
 
     def _add(self, state: MountState) -> FileMount:
-        mount = self.all[state.id] = FileMount(
-            self._config, self._keeper, self._clock, self.spare, state, self._salvages, self._gone
+        mount = self.by_id[state.id] = FileMount(
+            self._config, self._keeper, self._clock, self.spare, state, self._crash_recovery, self._on_mount_removed
         )
         return mount
 
-    def _gone(self, mount: FileMount) -> None:
-        self.all.pop(mount.state.id, None)
+    def _on_mount_removed(self, mount: FileMount) -> None:
+        self.by_id.pop(mount.state.id, None)
         _log.info("unmounted", filesystem=mount.state.filesystem, path=mount.state.path)
         if not mount.released:
-            self._release_beside(mount.state.id)
+            self._release_in_background(mount.state.id)
 
-    def _release_beside(self, number: int) -> None:
-        self._releases.spawn(self._release(number))
+    def _release_in_background(self, mount_id: int) -> None:
+        self._releases.spawn(self._release(mount_id))
 
-    async def _release(self, number: int) -> None:
+    async def _release(self, mount_id: int) -> None:
         """Release a mount at the MDS on behalf of a data process that did not, once its crash recovery has finished."""
-        if number in self._salvages.unreadable:
+        if mount_id in self._crash_recovery.unreadable:
             # Keep the mount registered, because a later volume host may be able to recover its writes.
             return
-        await self._salvages.ended(number)
+        await self._crash_recovery.wait_finished(mount_id)
         while True:
             try:
-                await self._mds().filesystems.ReleaseMount(filesystems_pb2.ReleaseRequest(mount_id=number))
-                (self._config.mounts / f"{number:016x}{UNRELEASED}").unlink(missing_ok=True)
+                await self._mds().filesystems.ReleaseMount(filesystems_pb2.ReleaseRequest(mount_id=mount_id))
+                (self._config.mounts / f"{mount_id:016x}{UNRELEASED}").unlink(missing_ok=True)
                 return
             except CurveError as error:
                 _log.warning("failed to release an unmounted mount at the MDS; retrying", reason=str(error))
-            await asyncio.sleep(_RETRY)
+            await asyncio.sleep(_RETRY_INTERVAL)

@@ -28,7 +28,7 @@ async def request(
         try:
             connection.connect(str(path))
             packet.send(connection, {"version": packet.VERSION, **message}, descriptors)
-            await _readable(connection, timeout, path)
+            await _wait_readable(connection, timeout, path)
             received = packet.receive(connection)
         except (OSError, ValueError) as error:
             raise Unavailable(f"no answer: {error}", where=str(path)) from error
@@ -38,16 +38,16 @@ async def request(
         if not reply.get("ok"):
             for descriptor in found:
                 os.close(descriptor)
-            raise _refusal(reply, path)
+            raise _error_from_reply(reply, path)
         return reply, found
     finally:
         connection.close()
 
 
-async def _readable(connection: socket.socket, timeout: float, path: Path) -> None:
+async def _wait_readable(connection: socket.socket, timeout: float, path: Path) -> None:
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[None] = loop.create_future()
-    loop.add_reader(connection.fileno(), _fulfil, ready)
+    loop.add_reader(connection.fileno(), _set_ready, ready)
     try:
         async with asyncio.timeout(timeout):
             await ready
@@ -57,12 +57,12 @@ async def _readable(connection: socket.socket, timeout: float, path: Path) -> No
         loop.remove_reader(connection.fileno())
 
 
-def _fulfil(ready: asyncio.Future[None]) -> None:
+def _set_ready(ready: asyncio.Future[None]) -> None:
     if not ready.done():
         ready.set_result(None)
 
 
-def _refusal(reply: dict[str, Any], path: Path) -> CurveError:
+def _error_from_reply(reply: dict[str, Any], path: Path) -> CurveError:
     error = reply.get("error")
     if isinstance(error, dict):
         return decode_error(error)

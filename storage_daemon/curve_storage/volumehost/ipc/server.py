@@ -38,7 +38,7 @@ class ControlServer:
 
     def start(self) -> None:
         self._listener = packet.listen(str(self._path))
-        self._file = self._path.stat()
+        self._socket_stat = self._path.stat()
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
     def stop(self) -> None:
@@ -46,7 +46,7 @@ class ControlServer:
             self._loop.remove_reader(self._listener.fileno())
             with suppress(FileNotFoundError):
                 # Socket names restart with each attachment, so the path may belong to another process by now.
-                if os.path.samestat(self._path.stat(), self._file):
+                if os.path.samestat(self._path.stat(), self._socket_stat):
                     self._path.unlink()
             self._listener.close()
             self._listener = None
@@ -58,9 +58,9 @@ class ControlServer:
         except OSError:
             return
         connection.setblocking(False)
-        self._loop.add_reader(connection.fileno(), self._readable, connection)
+        self._loop.add_reader(connection.fileno(), self._on_readable, connection)
 
-    def _readable(self, connection: socket.socket) -> None:
+    def _on_readable(self, connection: socket.socket) -> None:
         try:
             received = packet.receive(connection)
         except BlockingIOError:
@@ -76,9 +76,9 @@ class ControlServer:
             os.close(descriptor)
         # Each connection carries one request, so stop reading from it.
         self._loop.remove_reader(connection.fileno())
-        self._tasks.spawn(self._answer(connection, message))
+        self._tasks.spawn(self._reply(connection, message))
 
-    async def _answer(self, connection: socket.socket, message: dict[str, Any]) -> None:
+    async def _reply(self, connection: socket.socket, message: dict[str, Any]) -> None:
         try:
             try:
                 reply, descriptors = await self._handler(message)

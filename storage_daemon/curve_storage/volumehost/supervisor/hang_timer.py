@@ -11,7 +11,7 @@ from pathlib import Path
 from curve_storage.clock import Clock
 
 
-def _scheduled(pid: int) -> tuple[bool, float, float]:
+def _read_scheduler_stats(pid: int) -> tuple[bool, float, float]:
     """Return whether the main thread is runnable, and the seconds that it has spent on a CPU and in the run queue."""
     try:
         ran, waited, _ = map(int, Path(f"/proc/{pid}/schedstat").read_text().split())
@@ -22,18 +22,18 @@ def _scheduled(pid: int) -> tuple[bool, float, float]:
     return state == "R" and ran > 0, ran / 1e9, waited / 1e9
 
 
-class Silence:
+class HangTimer:
     """A stopwatch for an unresponsive process. It starts when it is created."""
 
     def __init__(self, pid: int, clock: Clock) -> None:
         self._pid = pid
         self._clock = clock
         self._since = clock.monotonic()
-        _, self._ran, self._waited = _scheduled(pid)
+        _, self._ran, self._waited = _read_scheduler_stats(pid)
 
     def seconds(self) -> float:
         """Return the elapsed seconds, excluding the time that the process waited for a CPU."""
-        runnable, ran, waited = _scheduled(self._pid)
+        runnable, ran, waited = _read_scheduler_stats(self._pid)
         # The kernel accounts for a wait in the run queue only when it ends, so count just the CPU time.
         if runnable:
             return ran - self._ran

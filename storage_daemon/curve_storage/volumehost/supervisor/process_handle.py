@@ -21,15 +21,15 @@ from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc import packet
 from curve_storage.volumehost.ipc.client import request
-from curve_storage.volumehost.supervisor.hang_timer import Silence
-from curve_storage.volumehost.supervisor.warm_spare import Spare, child_environment
+from curve_storage.volumehost.supervisor.hang_timer import HangTimer
+from curve_storage.volumehost.supervisor.warm_spare import WarmSpare, child_environment
 
 _log = logs.get("data_process")
 # Seconds that a new process may take to answer its first ping, even on a heavily loaded machine.
-_START = 60.0
-_POLL = 0.02
+_STARTUP_TIMEOUT = 60.0
+_POLL_INTERVAL = 0.02
 # Seconds to wait for an NBD client that is just closing its connection.
-_LEAVING = 1.0
+_DISCONNECT_GRACE_SECONDS = 1.0
 _LOG_LIMIT = 4 << 20
 """Size in bytes above which the log file is rotated when a process starts."""
 _LOG_TAIL = 2048
@@ -55,7 +55,7 @@ class DataProcess:
         self._loop = asyncio.get_running_loop()
         self._pidfd = os.pidfd_open(pid)
         self.exited: asyncio.Future[None] = self._loop.create_future()
-        self._loop.add_reader(self._pidfd, self._gone)
+        self._loop.add_reader(self._pidfd, self._on_exit)
 
     @classmethod
     def spawn(
@@ -66,7 +66,7 @@ class DataProcess:
         descriptor: int | None,
         log_file: Path,
         clock: Clock,
-        spare: Spare | None,
+        spare: WarmSpare | None,
     ) -> DataProcess:
         """Start the module `program` with a copy of the FUSE descriptor, using the warm spare if one is ready."""
         log = _open_log(log_file)
@@ -96,10 +96,10 @@ class DataProcess:
 
         A process that listens but hangs for `timeout` seconds is killed, and None is returned.
         """
-        if (pid := listener(control)) is None:
+        if (pid := find_listener_pid(control)) is None:
             control.unlink(missing_ok=True)
             return None
-        silence = Silence(pid, clock)
+        hang_timer = HangTimer(pid, clock)
         while True:
             try:
                 reply, _ = await request(control, {"op": "ping"}, timeout=timeout)
@@ -108,8 +108,8 @@ class DataProcess:
                 control.unlink(missing_ok=True)
                 return None
             except DeadlineExceeded:
-                if silence.seconds() >= timeout:
-                    await _end_silent(control, clock)
+                if hang_timer.seconds() >= timeout:
+                    await _kill_unresponsive(control, clock)
                     return None
         try:
             process = cls(int(reply["pid"]), control, clock)
@@ -118,7 +118,7 @@ class DataProcess:
         process.report = reply
         return process
 
-    def _gone(self) -> None:
+    def _on_exit(self) -> None:
         self._loop.remove_reader(self._pidfd)
         os.close(self._pidfd)
         self._pidfd = -1
@@ -133,7 +133,7 @@ class DataProcess:
         return not self.exited.done()
 
     @property
-    def own(self) -> bool:
+    def is_child(self) -> bool:
         """Whether this volume host started the process, which means that they share a container."""
         if self._child is not None:
             return True
@@ -150,7 +150,7 @@ class DataProcess:
             return "ended"
         return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit status {code}"
 
-    async def ask(self, operation: str, *, timeout: float) -> dict[str, Any]:
+    async def call(self, operation: str, *, timeout: float) -> dict[str, Any]:
         """Send a control request and return the reply.
 
         Raises:
@@ -163,35 +163,35 @@ class DataProcess:
             os.close(descriptor)
         return reply
 
-    async def leave(self, *, timeout: float) -> None:
+    async def request_stop(self, *, timeout: float) -> None:
         """Ask the process to complete its pending requests, close its volume and exit. Errors are ignored."""
         try:
-            await self.ask("stop", timeout=timeout)
+            await self.call("stop", timeout=timeout)
         except CurveError:
             # The process is already exiting or hangs. The caller kills it if necessary.
             pass
 
-    async def descriptor(self, *, timeout: float) -> int:
+    async def fetch_descriptor(self, *, timeout: float) -> int:
         """Return a copy of the FUSE descriptor that the process serves. The caller must close it."""
         _, descriptors = await request(self.control, {"op": "descriptor"}, timeout=timeout)
         return descriptors[0]
 
-    async def connected(self, *, timeout: float) -> bool:
+    async def has_nbd_clients(self, *, timeout: float) -> bool:
         """Return whether clients are connected to the NBD socket, allowing a moment for those that are disconnecting.
 
         If the process does not reply, its last report is used.
         """
-        until = self._clock.monotonic() + _LEAVING
+        until = self._clock.monotonic() + _DISCONNECT_GRACE_SECONDS
         while self.alive:
             try:
-                self.report = await self.ask("ping", timeout=timeout)
+                self.report = await self.call("ping", timeout=timeout)
             except (Unavailable, DeadlineExceeded):
                 return bool(self.report.get("connections"))
             if not self.report.get("connections"):
                 break
             if self._clock.monotonic() > until:
                 return True
-            await asyncio.sleep(_POLL)
+            await asyncio.sleep(_POLL_INTERVAL)
         return False
 
     async def wait_ready(self, timeout: float) -> dict[str, Any]:
@@ -216,36 +216,36 @@ class DataProcess:
                 _log.error("a data process exited during startup", pid=self.pid, last_lines=_last_lines(log))
                 raise reported or Unavailable(f"the data process {self.status}", where=str(log))
             try:
-                self.report = await self.ask("wait_ready", timeout=left)
+                self.report = await self.call("wait_ready", timeout=left)
                 return self.report
             except Unavailable as error:
                 # An error about the control socket means that the process is not listening yet, or has exited.
                 # Any other error is the reason that the process itself gives, shortly before it exits.
                 if error.where != str(self.control):
                     reported = error
-                await asyncio.wait([self.exited], timeout=_POLL)
+                await asyncio.wait([self.exited], timeout=_POLL_INTERVAL)
 
-    async def watch(self, interval: float, patience: float, observe: Callable[[dict[str, Any]], None]) -> None:
+    async def watch(self, interval: float, hang_timeout: float, observe: Callable[[dict[str, Any]], None]) -> None:
         """Ping the process until it exits, and pass each report to `observe`.
 
         The process is killed if it hangs for `hang_timeout` seconds, as measured by `HangTimer`.
         """
-        silence = Silence(self.pid, self._clock)
-        allowed = max(_START, patience)
+        hang_timer = HangTimer(self.pid, self._clock)
+        allowed = max(_STARTUP_TIMEOUT, hang_timeout)
         while self.alive:
             try:
-                self.report = await self.ask("ping", timeout=patience)
-                silence, allowed = Silence(self.pid, self._clock), patience
+                self.report = await self.call("ping", timeout=hang_timeout)
+                hang_timer, allowed = HangTimer(self.pid, self._clock), hang_timeout
                 observe(self.report)
             except CurveError as error:
-                if silence.seconds() >= allowed and self.alive:
+                if hang_timer.seconds() >= allowed and self.alive:
                     _log.error(
                         "data process does not answer pings; killing and replacing it", pid=self.pid, reason=str(error)
                     )
                     self.kill()
-                    await asyncio.wait([self.exited], timeout=patience)
+                    await asyncio.wait([self.exited], timeout=hang_timeout)
                     return
-                interval_now = _POLL * 5
+                interval_now = _POLL_INTERVAL * 5
             else:
                 interval_now = interval
             await asyncio.wait([self.exited], timeout=interval_now)
@@ -260,7 +260,7 @@ class DataProcess:
     def kill(self) -> None:
         self.signal(signal.SIGKILL)
 
-    async def end(self, timeout: float) -> None:
+    async def wait_or_kill(self, timeout: float) -> None:
         """Wait for the process to exit, and kill it after `timeout` seconds."""
         await asyncio.wait([self.exited], timeout=timeout)
         if self.alive:
@@ -268,7 +268,7 @@ class DataProcess:
             await asyncio.wait([self.exited], timeout=10.0)
 
 
-def listener(control: Path) -> int | None:
+def find_listener_pid(control: Path) -> int | None:
     """Return the PID of the process that listens on a control socket, whether or not it replies.
 
     Returns:
@@ -279,7 +279,7 @@ def listener(control: Path) -> int | None:
     try:
         connection.connect(str(control))
         pid = packet.peer_pid(connection)
-        return None if pid and exiting(Path(f"/proc/{pid}/stat").read_text()) else pid
+        return None if pid and is_exiting(Path(f"/proc/{pid}/stat").read_text()) else pid
     except BlockingIOError:
         # The listen backlog is full, so a process exists but its PID is unknown.
         return 0
@@ -289,14 +289,14 @@ def listener(control: Path) -> int | None:
         connection.close()
 
 
-def exiting(stat: str) -> bool:
+def is_exiting(stat: str) -> bool:
     """Return whether the content of /proc/PID/stat shows a process that is exiting (PF_EXITING)."""
     return bool(int(stat.rpartition(")")[2].split()[6]) & 4)
 
 
-async def _end_silent(control: Path, clock: Clock) -> None:
+async def _kill_unresponsive(control: Path, clock: Clock) -> None:
     """Kill the process that listens on a control socket but does not reply."""
-    pid = listener(control)
+    pid = find_listener_pid(control)
     if pid is None or pid <= 1:
         return
     try:
@@ -304,7 +304,7 @@ async def _end_silent(control: Path, clock: Clock) -> None:
     except (ProcessLookupError, OSError):
         return
     _log.error("killing a data process that does not answer on its control socket", pid=pid)
-    await process.end(0.0)
+    await process.wait_or_kill(0.0)
 
 
 def _last_lines(log: Path) -> str:

@@ -17,31 +17,31 @@ from typing import Any
 
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NotFound
-from curve_storage.fuse.handshake import SessionFacts
+from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.ipc.client import KeeperClient
 from curve_storage.volumehost.probe import probe
-from curve_storage.volumehost.state import controls_in
+from curve_storage.volumehost.state import list_control_sockets
 from curve_storage.volumehost.supervisor.process_handle import DataProcess
-from curve_storage.volumehost.supervisor.warm_spare import Spare
+from curve_storage.volumehost.supervisor.warm_spare import WarmSpare
 
-_PING_EVERY = 1.0
+_PING_INTERVAL = 1.0
 # Timeout in seconds for a file system call on a mount.
-PROBE = 15.0
+PROBE_TIMEOUT = 15.0
 # Seconds that a data process may take to close its volume or file system after the unmount.
-CLOSE = 8.0
-STOP = 5.0
+CLOSE_TIMEOUT = 8.0
+STOP_TIMEOUT = 5.0
 # Seconds to wait for a restarting keeper while adopting data processes.
 """Timeout in seconds for a control request, and for a killed process to exit."""
-_KEEPER = 60.0
+_KEEPER_TIMEOUT = 60.0
 # A process that ran for fewer seconds than this is replaced with exponential backoff.
-_SHORT_LIFE = 1.0
+_MIN_STABLE_SECONDS = 1.0
 # A volume counts as stalled when its oldest request is older than this many seconds.
 _STALL_AFTER = 15.0
 
 
-class Condition(Enum):
+class Health(Enum):
     """The health of an attached volume or a mount."""
 
     HEALTHY = "healthy"
@@ -51,7 +51,7 @@ class Condition(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Upgraded:
+class UpgradeResult:
     """The result of a live upgrade. `stall` is the time in seconds during which no process read requests."""
 
     old_pid: int
@@ -59,16 +59,16 @@ class Upgraded:
     stall: float
 
 
-async def _go_on(process: DataProcess) -> None:
+async def _cancel_upgrade(process: DataProcess) -> None:
     """Return a process to normal operation after a cancelled upgrade, or kill it if it has withheld replies."""
     with suppress(CurveError):
-        if not (await process.ask("resume", timeout=STOP)).get("withheld"):
+        if not (await process.call("resume", timeout=STOP_TIMEOUT)).get("withheld"):
             return
     # The kernel resends the requests with withheld replies to the process that takes over.
     process.kill()
 
 
-class Served(ABC):
+class SupervisedProcess(ABC):
     """The base class of attachments and mounts, which keeps one data process running for each.
 
     Args:
@@ -79,8 +79,8 @@ class Served(ABC):
     """
 
     def __init__(
-        self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, spare: Spare,
-        *, folder: Path, mount_point: Path, where: str, kept: str,
+        self, config: VolumeHostConfig, keeper: KeeperClient, clock: Clock, spare: WarmSpare,
+        *, directory: Path, mount_point: Path, where: str, keeper_key: str,
     ) -> None:  # fmt: skip
         # Every operation that changes the volume or mount holds this lock.
         self.lock = asyncio.Lock()
@@ -89,11 +89,11 @@ class Served(ABC):
         self._keeper = keeper
         self._clock = clock
         self._spare = spare
-        self._folder = folder
+        self._directory = directory
         self._mount_point = mount_point
         self.where = where
-        self._kept = kept
-        self._facts: dict[str, Any] | None = None
+        self._keeper_key = keeper_key
+        self._session_facts: dict[str, Any] | None = None
         self._failure: str | None = None
         self._supervision: asyncio.Task[None] | None = None
         self._log = logs.get("supervisor").bind(path=where)
@@ -103,17 +103,17 @@ class Served(ABC):
         """Increment and save the generation, and return it with the arguments for the next data process."""
 
     @abstractmethod
-    def _blob(self) -> dict[str, Any]:
+    def _keeper_blob(self) -> dict[str, Any]:
         """Return the JSON value that the keeper stores with the descriptor."""
 
     @abstractmethod
-    async def _connection_lost(self) -> None:
+    async def _on_connection_lost(self) -> None:
         """Handle the loss of the FUSE connection after the data process and the keeper both exited.
 
         The implementation must set `_failure`.
         """
 
-    def _wanted(self) -> bool:
+    def _needs_process(self) -> bool:
         """Return whether a data process that exits must be replaced."""
         return self._failure is None
 
@@ -123,28 +123,28 @@ class Served(ABC):
         return self.process.report if self.process is not None else {}
 
     @property
-    def loading(self) -> bool:
+    def is_starting(self) -> bool:
         """Whether a data process is needed but has not finished starting."""
-        return self.report.get("stage", "opening") == "opening" and self._wanted()
+        return self.report.get("stage", "opening") == "opening" and self._needs_process()
 
-    def condition(self) -> tuple[Condition, str]:
+    def condition(self) -> tuple[Health, str]:
         """Return the health and an explanation for users, which is empty if it is healthy."""
         report, process = self.report, self.process
         if self._failure is not None:
-            return Condition.FAILED, self._failure
+            return Health.FAILED, self._failure
         if process is None or not process.alive or not report:
-            return Condition.STALLED, "the data process is being replaced"
+            return Health.STALLED, "the data process is being replaced"
         if report.get("error"):
-            return Condition.FAILED, str(report["error"].get("what"))
+            return Health.FAILED, str(report["error"].get("what"))
         if report.get("stalled"):
-            return Condition.STALLED, str(report["stalled"])
+            return Health.STALLED, str(report["stalled"])
         if report.get("oldest", 0.0) > _STALL_AFTER:
-            return Condition.STALLED, f"a request has been waiting for {report['oldest']:.0f} s"
-        return Condition.HEALTHY, ""
+            return Health.STALLED, f"a request has been waiting for {report['oldest']:.0f} s"
+        return Health.HEALTHY, ""
 
     def _observe(self, report: dict[str, Any]) -> None:
         if (facts := report.get("facts")) is not None:
-            self._facts = facts
+            self._session_facts = facts
 
     def _spawn(self, descriptor: int | None, *, takeover: bool, standby: bool = False) -> DataProcess:
         """Start a data process of the next generation."""
@@ -156,14 +156,14 @@ class Served(ABC):
             arguments.append("--takeover")
         if standby:
             arguments.append("--standby")
-        if self._facts is not None:
-            arguments += ["--facts", json.dumps(self._facts)]
+        if self._session_facts is not None:
+            arguments += ["--facts", json.dumps(self._session_facts)]
         return DataProcess.spawn(
             self._spare.program,
             arguments,
-            self._folder / f"control.{generation}",
+            self._directory / f"control.{generation}",
             descriptor,
-            self._folder / "process.log",
+            self._directory / "process.log",
             self._clock,
             # An upgrade must run the currently installed code, and the spare may be older.
             None if standby else self._spare,
@@ -174,7 +174,7 @@ class Served(ABC):
     async def _find_processes(self) -> list[DataProcess]:
         return [
             process
-            for control in controls_in(self._folder)
+            for control in list_control_sockets(self._directory)
             if (process := await DataProcess.find(control, self._clock, self._config.watchdog)) is not None
         ]
 
@@ -185,33 +185,33 @@ class Served(ABC):
         best = min(found, key=lambda each: ranks.get(each.report.get("stage"), 3), default=None)
         if best is not None:
             self._observe(best.report)
-        await self._collect(sorted(found, key=lambda each: each is not best))
+        await self._secure_descriptor(sorted(found, key=lambda each: each is not best))
         self.process = best if best is not None and best.report.get("stage") in ("serving", "opening") else None
         for process in found:
             if process is not self.process:
                 process.kill()
-                await process.end(STOP)
+                await process.wait_or_kill(STOP_TIMEOUT)
         # The previous volume host may have been interrupted while upgrading this process.
         if self.process is not None:
             if self.report.get("prepared"):
-                await _go_on(self.process)
+                await _cancel_upgrade(self.process)
             elif "prepared" not in self.report and len(found) > 1:
                 # A process of release 0.1.0 cannot withhold errors, so it would fail requests once its successor has
                 # fenced it.
                 self.process.kill()
         self._supervise()
 
-    async def _collect(self, found: list[DataProcess]) -> None:
+    async def _secure_descriptor(self, found: list[DataProcess]) -> None:
         """Make sure that the keeper holds the descriptor, fetching it from the first of these processes that replies.
 
         Call this before killing any of them, because one may hold the last copy.
         """
-        until = self._clock.monotonic() + _KEEPER
+        until = self._clock.monotonic() + _KEEPER_TIMEOUT
         for process in found:
             self.process = process
             while True:
                 try:
-                    await self.ensure_kept(await self._keeper.names())
+                    await self.sync_keeper(await self._keeper.names())
                 except (CurveError, OSError) as error:
                     if getattr(error, "where", "") == str(self._keeper.path) and self._clock.monotonic() < until:
                         await asyncio.sleep(0.2)
@@ -219,20 +219,20 @@ class Served(ABC):
                 break
         self.process = None
 
-    async def _rescued(self) -> bool:
+    async def _recover_descriptor(self) -> bool:
         """Try to recover a descriptor that the keeper has lost, and return whether that succeeded.
 
         While the connection is alive, a process that is still starting may hold a copy.
         """
-        until = self._clock.monotonic() + PROBE
+        until = self._clock.monotonic() + PROBE_TIMEOUT
         while self._clock.monotonic() < until:
             if found := await self._find_processes():
                 self._observe(found[0].report)
-                await self._collect(found)
-                if self._kept in await self._keeper.names():
+                await self._secure_descriptor(found)
+                if self._keeper_key in await self._keeper.names():
                     for process in found:
                         process.kill()
-                        await process.end(STOP)
+                        await process.wait_or_kill(STOP_TIMEOUT)
                     return True
             try:
                 await probe("statfs", self._mount_point, deadline=3.0)
@@ -244,44 +244,46 @@ class Served(ABC):
             break
         return False
 
-    def _watched(self, report: dict[str, Any]) -> None:
+    def _on_report(self, report: dict[str, Any]) -> None:
         self._observe(report)
         if report.get("stage") == "standby" and self.process is not None:
             # No upgrade is in progress, so this process would stay on standby forever.
             self.process.kill()
 
     def _supervise(self) -> None:
-        self._supervision = asyncio.get_running_loop().create_task(self._keep_served())
+        self._supervision = asyncio.get_running_loop().create_task(self._supervision_loop())
 
-    async def release(self) -> None:
+    async def stop_supervising(self) -> None:
         """Stop supervising. The data process continues to run."""
         if self._supervision is not None:
             self._supervision.cancel()
             await asyncio.wait([self._supervision])
             self._supervision = None
 
-    async def _keep_served(self) -> None:
+    async def _supervision_loop(self) -> None:
         """Monitor the data process, and replace it whenever it exits while one is still needed."""
         clock = self._clock
-        delay, born = 0.0, clock.monotonic()
-        while self._wanted():
+        delay, started_at = 0.0, clock.monotonic()
+        while self._needs_process():
             process = self.process
             if process is not None and process.alive:
-                await process.watch(_PING_EVERY, self._config.watchdog, self._watched)
-                if not self._wanted():
+                await process.watch(_PING_INTERVAL, self._config.watchdog, self._on_report)
+                if not self._needs_process():
                     return
                 if process.alive:
                     self._log.error(
                         "killed data process has not exited; starting its replacement anyway", pid=process.pid
                     )
-                served = process.report.get("stage") == "serving" and clock.monotonic() - born > _SHORT_LIFE
+                served = (
+                    process.report.get("stage") == "serving" and clock.monotonic() - started_at > _MIN_STABLE_SECONDS
+                )
                 delay = 0.0 if served else min(5.0, delay * 2 or 0.1)
                 self._log.warning("data process exited; starting a replacement", pid=process.pid, status=process.status)
                 self.process = None
                 if delay > 0.1:
                     await asyncio.sleep(delay)
             try:
-                born = clock.monotonic()
+                started_at = clock.monotonic()
                 await self._take_over()
             except (CurveError, OSError) as error:
                 self._log.error("failed to start a data process; retrying", reason=str(error))
@@ -291,117 +293,117 @@ class Served(ABC):
     async def _take_over(self) -> None:
         """Start a replacement data process on the descriptor that the keeper holds."""
         descriptor = None
-        if self._kept:
+        if self._keeper_key:
             try:
-                descriptor, blob = await self._keeper.get(self._kept)
+                descriptor, blob = await self._keeper.get(self._keeper_key)
             except NotFound:
-                if await self._rescued():
+                if await self._recover_descriptor():
                     # The next iteration of the supervision loop starts the process.
                     return
-                await self._connection_lost()
+                await self._on_connection_lost()
                 self._log.error(str(self._failure))
                 return
-            self._facts = blob.get("facts") if isinstance(blob, dict) else None
+            self._session_facts = blob.get("facts") if isinstance(blob, dict) else None
         try:
             self.process = self._spawn(descriptor, takeover=True)
         finally:
             if descriptor is not None:
                 os.close(descriptor)
-        if self._facts is not None and not SessionFacts.from_dict(self._facts).resend:
+        if self._session_facts is not None and not SessionParameters.from_dict(self._session_facts).supports_resend:
             # Kernels before Linux 6.9 do not resend requests. The ID of a new request tells the new process which
             # earlier requests were lost.
             try:
-                await probe("statfs", self._mount_point, deadline=PROBE)
+                await probe("statfs", self._mount_point, deadline=PROBE_TIMEOUT)
             except CurveError as error:
                 self._log.warning("mount does not respond after its data process was replaced", reason=str(error))
 
-    async def ensure_kept(self, names: dict[str, Any]) -> None:
+    async def sync_keeper(self, names: dict[str, Any]) -> None:
         """Update the keeper's entry. If the keeper has restarted, restore the descriptor from the data process.
 
         Args:
             names: The keeper's current entries.
         """
         process = self.process
-        if not self._kept or process is None or not process.alive or process.report.get("facts") is None:
+        if not self._keeper_key or process is None or not process.alive or process.report.get("facts") is None:
             return
-        if self._kept not in names:
-            descriptor = await process.descriptor(timeout=STOP)
+        if self._keeper_key not in names:
+            descriptor = await process.fetch_descriptor(timeout=STOP_TIMEOUT)
             try:
-                await self._keeper.store(self._kept, self._blob(), descriptor)
+                await self._keeper.store(self._keeper_key, self._keeper_blob(), descriptor)
             finally:
                 os.close(descriptor)
             self._log.warning("restored a FUSE descriptor to the keeper after the keeper restarted")
-        elif names[self._kept] != self._blob():
-            await self._keeper.store(self._kept, self._blob())
+        elif names[self._keeper_key] != self._keeper_blob():
+            await self._keeper.store(self._keeper_key, self._keeper_blob())
 
     # -- Live upgrade
 
-    async def upgrade(self) -> Upgraded:
+    async def upgrade(self) -> UpgradeResult:
         """Replace the data process with one that runs the currently installed code, without failing any request."""
-        old = self._living()
-        await self.release()
+        old = self._require_process()
+        await self.stop_supervising()
         descriptor = None
         try:
-            if self._kept:
-                descriptor, _ = await self._keeper.get(self._kept)
+            if self._keeper_key:
+                descriptor, _ = await self._keeper.get(self._keeper_key)
             return await self._hand_over(old, descriptor)
         finally:
             try:
                 if descriptor is not None:
-                    await self._let_go(descriptor)
+                    await self._close_when_kept(descriptor)
             finally:
                 self._supervise()
 
-    async def _let_go(self, descriptor: int) -> None:
+    async def _close_when_kept(self, descriptor: int) -> None:
         """Close our copy of the descriptor once the keeper is known to hold one, or after a timeout.
 
         The keeper may have restarted and both data processes may have exited, which would make this the last copy.
         """
-        until = self._clock.monotonic() + PROBE
+        until = self._clock.monotonic() + PROBE_TIMEOUT
         try:
             while self._clock.monotonic() < until:
                 with suppress(CurveError, OSError):
-                    if self._kept not in await self._keeper.names():
-                        await self._keeper.store(self._kept, self._blob(), descriptor)
+                    if self._keeper_key not in await self._keeper.names():
+                        await self._keeper.store(self._keeper_key, self._keeper_blob(), descriptor)
                     return
                 await asyncio.sleep(0.2)
             self._log.warning("closing a FUSE descriptor although the keeper has not confirmed that it holds a copy")
         finally:
             os.close(descriptor)
 
-    async def _hand_over(self, old: DataProcess, descriptor: int | None) -> Upgraded:
+    async def _hand_over(self, old: DataProcess, descriptor: int | None) -> UpgradeResult:
         """Start a new process on standby, stop the old one, and let the new one serve.
 
         The old process first starts to withhold errors, because the new one may fence it when it opens the volume.
         """
         new = None
         try:
-            await old.ask("prepare", timeout=STOP)
+            await old.call("prepare", timeout=STOP_TIMEOUT)
             new = self._spawn(descriptor, takeover=True, standby=True)
             await new.wait_ready(self._config.open_timeout)
         except BaseException:
             if new is not None:
                 new.kill()
-                await new.end(STOP)
-            await _go_on(old)
+                await new.wait_or_kill(STOP_TIMEOUT)
+            await _cancel_upgrade(old)
             raise
         stopped = self._clock.monotonic()
         try:
-            await old.ask("stop", timeout=STOP)
+            await old.call("stop", timeout=STOP_TIMEOUT)
         except CurveError as error:
             self._log.warning(
                 "old data process did not stop cleanly during an upgrade; killing it", pid=old.pid, reason=str(error)
             )
             old.kill()
-            await old.end(STOP)
+            await old.wait_or_kill(STOP_TIMEOUT)
         self.process = new
-        new.report = await new.ask("go", timeout=STOP)
+        new.report = await new.call("go", timeout=STOP_TIMEOUT)
         stall = self._clock.monotonic() - stopped
-        await old.end(CLOSE)
+        await old.wait_or_kill(CLOSE_TIMEOUT)
         self._log.info("upgraded", old_pid=old.pid, new_pid=new.pid, stall_ms=round(stall * 1e3, 1))
-        return Upgraded(old.pid, new.pid, stall)
+        return UpgradeResult(old.pid, new.pid, stall)
 
-    def _living(self) -> DataProcess:
+    def _require_process(self) -> DataProcess:
         """Return the running data process. Raises FailedPrecondition if there is none."""
         if self.process is None or not self.process.alive:
             condition, message = self.condition()

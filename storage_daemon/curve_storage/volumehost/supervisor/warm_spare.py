@@ -19,24 +19,24 @@ from curve_storage.volumehost.ipc import packet
 
 _log = logs.get("spare")
 # Seconds before a used spare is replaced, so that the process that is taking over gets the CPU first.
-_REFILL = 2.0
-_LOOK_AGAIN = 0.5
-_MOST_LOOKS = 120
-_HOST = "CURVE_HOST_PID"
+_REFILL_DELAY = 2.0
+_POSTPONE_INTERVAL = 0.5
+_MAX_POSTPONEMENTS = 120
+_HOST_PID_VARIABLE = "CURVE_HOST_PID"
 """The environment variable that holds the PID of the volume host."""
 
 
 def child_environment() -> dict[str, str]:
     """Return the environment for a data process, which includes the PID of this volume host."""
-    return {**os.environ, _HOST: str(os.getpid())}
+    return {**os.environ, _HOST_PID_VARIABLE: str(os.getpid())}
 
 
-def orphaned() -> bool:
+def is_orphaned() -> bool:
     """Return whether the volume host that started the current data process has exited."""
-    return os.environ.get(_HOST, str(os.getppid())) != str(os.getppid())
+    return os.environ.get(_HOST_PID_VARIABLE, str(os.getppid())) != str(os.getppid())
 
 
-class Spare:
+class WarmSpare:
     """The volume host's single warm spare of one program.
 
     The `root` argument appears on the spare's command line only to distinguish volume hosts in a process list.
@@ -49,22 +49,22 @@ class Spare:
 
     def __init__(self, root: Path, program: str) -> None:
         self.program = program
-        self.others_load: Callable[[], bool] = lambda: False
+        self.is_other_process_starting: Callable[[], bool] = lambda: False
         self._root = root
         self._child: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self._refill: asyncio.TimerHandle | None = None
         self._closed = False
 
-    def start(self, looks: int = _MOST_LOOKS) -> None:
+    def start(self, postponements_left: int = _MAX_POSTPONEMENTS) -> None:
         """Start a spare unless one exists, postponing it while other data processes are starting."""
         if self._refill is not None:
             self._refill.cancel()
         self._refill = None
         if self._closed or self._child is not None:
             return
-        if looks and self.others_load():
-            self._refill = asyncio.get_running_loop().call_later(_LOOK_AGAIN, self.start, looks - 1)
+        if postponements_left and self.is_other_process_starting():
+            self._refill = asyncio.get_running_loop().call_later(_POSTPONE_INTERVAL, self.start, postponements_left - 1)
             return
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
@@ -87,7 +87,7 @@ class Spare:
         child, connection = self._child, self._socket
         self._child = self._socket = None
         if self._refill is None and not self._closed:
-            self._refill = asyncio.get_running_loop().call_later(_REFILL, self.start)
+            self._refill = asyncio.get_running_loop().call_later(_REFILL_DELAY, self.start)
         if child is None or connection is None:
             return None
         descriptors = [log] if descriptor is None else [log, descriptor]
@@ -110,7 +110,7 @@ class Spare:
             self._child.wait()
             self._child = self._socket = None
         if self._refill is None and not self._closed:
-            self._refill = asyncio.get_running_loop().call_later(_REFILL, self.start)
+            self._refill = asyncio.get_running_loop().call_later(_REFILL_DELAY, self.start)
 
     def close(self) -> None:
         """Kill the spare. Data processes that were created from earlier spares continue to run."""
@@ -124,12 +124,12 @@ class Spare:
             self._child.wait()
 
 
-def await_arguments(number: int) -> list[str] | None:
+def await_arguments(descriptor: int) -> list[str] | None:
     """Wait in the spare until it is activated, redirect its output to the log, and return its arguments.
 
     Returns None if the volume host has exited.
     """
-    connection = socket.socket(fileno=number)
+    connection = socket.socket(fileno=descriptor)
     try:
         received = packet.receive(connection)
     except (OSError, ValueError):

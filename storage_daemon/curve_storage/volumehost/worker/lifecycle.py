@@ -28,26 +28,26 @@ import uvloop
 from curve_storage import __version__
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError, FailedPrecondition, Unimplemented
-from curve_storage.fuse.handshake import SessionFacts
+from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.fuse.ops import Operations
-from curve_storage.fuse.session import DEFAULT_SLABS, Session
+from curve_storage.fuse.session import DEFAULT_SLABS, FuseSession
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.client import encode_error
 from curve_storage.volumehost.ipc.server import ControlServer, Reply
-from curve_storage.volumehost.supervisor.warm_spare import await_arguments, orphaned
-from curve_storage.volumehost.worker.memory_protection import name_process
+from curve_storage.volumehost.supervisor.warm_spare import await_arguments, is_orphaned
+from curve_storage.volumehost.worker.memory_protection import set_process_name
 
 # Seconds that a stopping process gets to complete its requests. The kernel resends the rest to the successor.
-DRAIN = 1.0
-_CLOSE = 3.0
+DRAIN_TIMEOUT = 1.0
+_CLOSE_TIMEOUT = 3.0
 """Timeout in seconds for closing the volume or file system."""
-_RETRY = 0.5
+_RETRY_INTERVAL = 0.5
 # Seconds that an orphaned process waits to be found while a new volume host is running.
-_ORPHAN = 20.0
+_ORPHAN_TIMEOUT = 20.0
 _log = logs.get("worker")
 
 
-class Stage(StrEnum):
+class WorkerStage(StrEnum):
     """The stage of a data process. The values are part of the control protocol."""
 
     OPENING = "opening"
@@ -57,7 +57,7 @@ class Stage(StrEnum):
     FAILED = "failed"
 
 
-class Serving(ABC):
+class Worker(ABC):
     """The base class of data processes.
 
     Args:
@@ -71,11 +71,11 @@ class Serving(ABC):
         self._what = what
         self._where = where
         self._clock = SystemClock()
-        self._stage = Stage.OPENING
-        self._waiting: str | None = f"opening {what}"
+        self._stage = WorkerStage.OPENING
+        self._stall_reason: str | None = f"opening {what}"
         self._error: CurveError | None = None
-        self._session: Session | None = None
-        self._facts = SessionFacts.from_dict(json.loads(arguments.facts)) if arguments.facts else None
+        self._session: FuseSession | None = None
+        self._facts = SessionParameters.from_dict(json.loads(arguments.facts)) if arguments.facts else None
         self._awaits_go: bool = arguments.standby
         self._ready = asyncio.Event()
         self._finished = asyncio.Event()
@@ -93,10 +93,10 @@ class Serving(ABC):
     async def _close(self) -> None:
         """Close the volume or file system before the process exits. Raises CurveError or OSError."""
 
-    async def _drained(self) -> None:  # noqa: B027
+    async def _on_drained(self) -> None:  # noqa: B027
         """Run after the process has stopped reading requests, just before the unfinished ones are abandoned."""
 
-    async def _stopped(self) -> None:  # noqa: B027
+    async def _on_stopped(self) -> None:  # noqa: B027
         """Run after the process has stopped replying to requests."""
 
     async def run(self) -> int:
@@ -104,44 +104,44 @@ class Serving(ABC):
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, lambda: loop.create_task(self._stop()))
-        if orphaned() and not _connected(self._arguments.descriptor):
+        if is_orphaned() and not _is_connection_alive(self._arguments.descriptor):
             # There is no connection to hand over, and another process may be using the socket's name by now.
             return 0
         self._control.start()
-        opening = loop.create_task(self._stand_aside() if orphaned() else self._begin())
+        opening = loop.create_task(self._wait_as_orphan() if is_orphaned() else self._open_and_serve())
         await self._finished.wait()
         opening.cancel()
         try:
-            async with asyncio.timeout(_CLOSE):
+            async with asyncio.timeout(_CLOSE_TIMEOUT):
                 await self._close()
         except (CurveError, TimeoutError, OSError) as error:
             _log.warning(f"failed to close {self._what} cleanly", reason=repr(error))
         self._control.stop()
-        return 1 if self._stage is Stage.FAILED else 0
+        return 1 if self._stage is WorkerStage.FAILED else 0
 
-    async def _stand_aside(self) -> None:
+    async def _wait_as_orphan(self) -> None:
         """Hold the descriptor without serving, because the volume host that started this process has exited.
 
         The next volume host may have searched before this process had a control socket, and started another one. If
         not, it may need the descriptor from this process.
         """
         _log.warning("volume host exited while this data process was starting; holding the connection without serving")
-        self._stage = Stage.STANDBY
+        self._stage = WorkerStage.STANDBY
         # The `state` module describes the directory layout.
-        left, host = _ORPHAN, self._arguments.control.parents[2] / "host.sock"
-        while left > 0 and _connected(self._arguments.descriptor):
-            await asyncio.sleep(_RETRY)
-            left = left - _RETRY if _listens(host) else _ORPHAN
+        left, host = _ORPHAN_TIMEOUT, self._arguments.control.parents[2] / "host.sock"
+        while left > 0 and _is_connection_alive(self._arguments.descriptor):
+            await asyncio.sleep(_RETRY_INTERVAL)
+            left = left - _RETRY_INTERVAL if _is_listening(host) else _ORPHAN_TIMEOUT
         self._finished.set()
 
-    async def _begin(self) -> None:
+    async def _open_and_serve(self) -> None:
         try:
             await self._open()
-            self._waiting = None
+            self._stall_reason = None
             gc.collect()
             gc.freeze()
             if self._arguments.standby:
-                self._stage = Stage.STANDBY
+                self._stage = WorkerStage.STANDBY
                 self._ready.set()
             else:
                 await self._serve()
@@ -152,46 +152,46 @@ class Serving(ABC):
             _log.exception(f"cannot open {self._what}")
             self._fail(FailedPrecondition(f"cannot open {self._what}: {error!r}", where=self._where))
 
-    async def _wait_after(self, error: CurveError) -> None:
+    async def _pause_or_raise(self, error: CurveError) -> None:
         """Pause before the next attempt to open, or raise the error if it is permanent.
 
         A process that takes over an existing connection never gives up.
         """
         if not error.retryable and not self._arguments.takeover:
             raise error
-        if self._waiting != str(error):
+        if self._stall_reason != str(error):
             _log.warning(f"failed to open {self._what}; retrying", reason=str(error))
-        self._waiting = str(error)
-        await asyncio.sleep(_RETRY)
+        self._stall_reason = str(error)
+        await asyncio.sleep(_RETRY_INTERVAL)
 
-    def _start_session(self, ops: Operations, on_end: Callable[[], None], slabs: int = DEFAULT_SLABS) -> Session:
-        self._session = session = Session(
-            self._arguments.descriptor, ops, clock=self._clock, facts=self._facts, on_facts=self._negotiated,
+    def _start_session(self, ops: Operations, on_end: Callable[[], None], slabs: int = DEFAULT_SLABS) -> FuseSession:
+        self._session = session = FuseSession(
+            self._arguments.descriptor, ops, clock=self._clock, parameters=self._facts, on_negotiated=self._on_negotiated,
             on_end=on_end, slabs=slabs,
         )  # fmt: skip
         session.start(takeover=self._arguments.takeover)
         if self._facts is not None:
-            self._negotiated(self._facts)
+            self._on_negotiated(self._facts)
         return session
 
-    def _negotiated(self, facts: SessionFacts) -> None:
+    def _on_negotiated(self, facts: SessionParameters) -> None:
         self._facts = facts
-        self._serving()
+        self._mark_serving()
 
-    def _serving(self) -> None:
-        self._stage = Stage.SERVING
+    def _mark_serving(self) -> None:
+        self._stage = WorkerStage.SERVING
         self._ready.set()
         _log.info("serving", path=self._where, takeover=self._arguments.takeover)
 
     def _fail(self, error: CurveError) -> None:
         _log.error(f"failed to start serving {self._what}; the data process exits", reason=str(error))
         self._error = error
-        self._stage = Stage.FAILED
+        self._stage = WorkerStage.FAILED
         self._ready.set()
         # Stay alive long enough for the volume host to fetch the error.
         asyncio.get_running_loop().call_later(10.0, self._finished.set)
 
-    def _give_way(self) -> None:
+    def _exit_for_successor(self) -> None:
         """Exit without failing any request, so that the kernel resends the unanswered ones to a successor."""
         if self._session is not None:
             self._session.stop_reading()
@@ -200,16 +200,16 @@ class Serving(ABC):
 
     async def _stop(self) -> int:
         """Stop serving, and return the number of unfinished requests that are left to the successor."""
-        if self._stage is Stage.STOPPING:
+        if self._stage is WorkerStage.STOPPING:
             return 0
-        self._stage = Stage.STOPPING
+        self._stage = WorkerStage.STOPPING
         left = 0
         if self._session is not None:
             self._session.stop_reading()
-            left = await self._session.drain(DRAIN)
-            await self._drained()
+            left = await self._session.drain(DRAIN_TIMEOUT)
+            await self._on_drained()
             self._session.abandon()
-        await self._stopped()
+        await self._on_stopped()
         asyncio.get_running_loop().call_soon(self._finished.set)
         return left
 
@@ -240,18 +240,18 @@ class Serving(ABC):
                 session.withhold_errors = True
             elif session.withheld:
                 # The kernel resends the withheld requests only to a successor.
-                self._give_way()
-            elif not self._finished.is_set() and self._stage is not Stage.STOPPING:
+                self._exit_for_successor()
+            elif not self._finished.is_set() and self._stage is not WorkerStage.STOPPING:
                 session.withhold_errors = False
             return {"withheld": session.withheld}, []
         if operation == "stop":
             return {"left": await self._stop()}, []
         if operation == "go":
-            if self._stage is not Stage.STANDBY:
+            if self._stage is not WorkerStage.STANDBY:
                 raise FailedPrecondition(f"cannot start serving: the data process is {self._stage}, not on standby")
             if self._finished.is_set():
                 raise FailedPrecondition("cannot start serving: the data process is exiting")
-            self._stage, self._awaits_go = Stage.OPENING, False
+            self._stage, self._awaits_go = WorkerStage.OPENING, False
             try:
                 await self._serve()
             except Exception:
@@ -269,16 +269,16 @@ class Serving(ABC):
             "pid": os.getpid(),
             "version": __version__,
             # Report standby early. A new volume host would adopt a process that is opening, and never send it "go".
-            "stage": Stage.STANDBY if self._awaits_go and self._stage is Stage.OPENING else self._stage,
+            "stage": WorkerStage.STANDBY if self._awaits_go and self._stage is WorkerStage.OPENING else self._stage,
             "prepared": self._session is not None and self._session.withhold_errors,
-            "stalled": self._waiting,
+            "stalled": self._stall_reason,
             "error": encode_error(self._error) if self._error is not None else None,
             "facts": self._facts.as_dict() if self._facts is not None else None,
-            **load_of(self._session),
+            **io_statistics(self._session),
         }
 
 
-def _connected(descriptor: int) -> bool:
+def _is_connection_alive(descriptor: int) -> bool:
     """Return whether the descriptor belongs to a FUSE connection that is still alive."""
     if descriptor < 0:
         return False
@@ -287,33 +287,33 @@ def _connected(descriptor: int) -> bool:
     return not poll.poll(0)
 
 
-def _listens(path: Path) -> bool:
+def _is_listening(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as connection:
         return connection.connect_ex(str(path)) == 0
 
 
-def load_of(source: Any) -> dict[str, Any]:
+def io_statistics(source: Any) -> dict[str, Any]:
     """Return the I/O statistics for a status report. `source` is a FUSE session, an NBD server or None."""
     if source is None:
         return {"inflight": 0, "oldest": 0.0, "statistics": None}
     return {"inflight": source.inflight, "oldest": source.oldest(), "statistics": source.statistics.as_dict()}
 
 
-def parser(program: str, description: str) -> argparse.ArgumentParser:
+def create_parser(program: str, description: str) -> argparse.ArgumentParser:
     """Return a parser with the arguments that all data processes accept."""
-    made = argparse.ArgumentParser(prog=program, description=f"{description} Started by curve-volumehost.")
-    made.add_argument("--read-only", action="store_true")
-    made.add_argument("--config", type=Path, help="client configuration")
-    made.add_argument("--control", type=Path, required=True, help="control socket to listen on")
-    made.add_argument("--descriptor", type=int, default=-1, help="inherited descriptor of /dev/fuse, mounted")
-    made.add_argument("--takeover", action="store_true", help="take over the descriptor from an earlier process")
-    made.add_argument(
+    result = argparse.ArgumentParser(prog=program, description=f"{description} Started by curve-volumehost.")
+    result.add_argument("--read-only", action="store_true")
+    result.add_argument("--config", type=Path, help="client configuration")
+    result.add_argument("--control", type=Path, required=True, help="control socket to listen on")
+    result.add_argument("--descriptor", type=int, default=-1, help="inherited descriptor of /dev/fuse, mounted")
+    result.add_argument("--takeover", action="store_true", help="take over the descriptor from an earlier process")
+    result.add_argument(
         "--standby", action="store_true", help="open, then wait for the volume host's signal to start serving"
     )
-    made.add_argument("--facts", default="", help="parameters negotiated by FUSE_INIT, as JSON")
-    made.add_argument("--node", default="")
-    made.add_argument("--log-level", default="info")
-    return made
+    result.add_argument("--facts", default="", help="parameters negotiated by FUSE_INIT, as JSON")
+    result.add_argument("--node", default="")
+    result.add_argument("--log-level", default="info")
+    return result
 
 
 def command_line(load: Callable[[], None]) -> list[str]:
@@ -328,13 +328,13 @@ def command_line(load: Callable[[], None]) -> list[str]:
     return found
 
 
-def serve(arguments: argparse.Namespace, component: str, name: str, make: Callable[[], Serving]) -> None:
+def serve(arguments: argparse.Namespace, component: str, name: str, create_worker: Callable[[], Worker]) -> None:
     """Run a data process and exit with its status. `name` is the process name that `ps` shows."""
 
     async def run() -> int:
-        return await make().run()
+        return await create_worker().run()
 
-    name_process(name)
+    set_process_name(name)
     logs.configure(arguments.log_level, component, arguments.node)
     if arguments.descriptor >= 0:
         os.set_blocking(arguments.descriptor, False)

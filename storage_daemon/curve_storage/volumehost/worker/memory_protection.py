@@ -16,12 +16,12 @@ _PR_SET_NAME = 15
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def name_process(name: str) -> None:
+def set_process_name(name: str) -> None:
     """Set the process name that ps and top show. The kernel keeps only 15 characters."""
     _libc.prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
 
 
-def protect() -> list[str]:
+def protect_from_memory_pressure() -> list[str]:
     """Apply every protection that the process is permitted to, and return a message for each one that failed."""
     missing = []
     # MCL_ONFAULT locks pages only once they are used. Otherwise the whole stack of every thread would become resident.

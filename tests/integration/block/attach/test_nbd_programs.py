@@ -26,19 +26,19 @@ pytestmark = [pytest.mark.timeout(180)]
 class Server:
     """A volume process that exports a local file over NBD on a Unix socket."""
 
-    def __init__(self, folder: Path, *options: str, delay: float) -> None:
-        self.file = folder / "1"
-        self.socket = folder / "nbd.sock"
+    def __init__(self, directory: Path, *options: str, delay: float) -> None:
+        self.file = directory / "1"
+        self.socket = directory / "nbd.sock"
         self.uri = f"nbd+unix:///?socket={self.socket}"
         with open(self.file, "wb") as file:
             file.truncate(SIZE)
         self.process = subprocess.Popen(
             [
                 sys.executable, "-m", file_volume_process.PROGRAM, "--backend", "nbd", "--path", "/demo",
-                "--control", str(folder / "control"), "--nbd-socket", str(self.socket), "--volume-id", "1",
+                "--control", str(directory / "control"), "--nbd-socket", str(self.socket), "--volume-id", "1",
                 *options,
             ],
-            env=file_volume_process.environment(folder, delay),
+            env=file_volume_process.environment(directory, delay),
             stderr=subprocess.DEVNULL,
         )  # fmt: skip
         deadline = time.monotonic() + 60

@@ -23,7 +23,7 @@ import yaml
 
 from curve_storage.errors import ChunkNotExist, CurveError, NotLeader, PermissionDenied
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.channel import ChannelPool
@@ -57,7 +57,7 @@ class ScriptedMds(mds_pb2_grpc.TopologyServicer, mds_pb2_grpc.HeartbeatServicer)
         self.address = ""
 
     async def start(self) -> None:
-        self._server = make_server()
+        self._server = create_server()
         mds_pb2_grpc.add_TopologyServicer_to_server(self, self._server)
         mds_pb2_grpc.add_HeartbeatServicer_to_server(self, self._server)
         port = listen(self._server, "127.0.0.1:0")

@@ -19,13 +19,13 @@ from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset import state_machine as copyset_module
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
 from curve_storage.block.chunkserver.copyset.registry import create_directory
-from curve_storage.block.chunkserver.copyset.state_machine import Copyset, Surroundings
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.disk.writeback import write_back
 from curve_storage.consensus.api import Membership
 from curve_storage.consensus.config import LogConfig
-from curve_storage.consensus.entry import Entry, HardState
+from curve_storage.consensus.entry import HardState, LogEntry
 from curve_storage.consensus.wal.disk import RealDisk
 from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import CurveError, DiskFailed
@@ -62,7 +62,7 @@ async def test_checkpoint_fails_after_transient_write_error(failing: Disk, monke
     while pool.step():
         pass
     with ThreadPoolExecutor(1) as io:
-        around = Surroundings(
+        around = CopysetContext(
             pool, OpenFiles(16), io, DiskMonitor(root, pool, failures.append), lambda error: failures.append(error)
         )
         path = root / "copyset"
@@ -70,14 +70,14 @@ async def test_checkpoint_fails_after_transient_write_error(failing: Disk, monke
         copyset = Copyset(path, GROUP, around)
         meta = ChunkMeta(GROUP, 1, 5, 1, 1, 0, BLOCK_SIZE, 0, 1, 1)
         copyset.apply(1, 1, commands.WRITE_PREFIX + meta.pack(), memoryview(b"a" * BLOCK_SIZE))
-        copyset.settle()
+        copyset.flush_applied()
 
         def failing_for_a_moment(descriptor: int) -> None:
-            failing.tell("eio 1.0 write")
+            failing.send_command("eio 1.0 write")
             try:
                 write_back(descriptor)
             finally:
-                assert failing.tell("ok")["write"]
+                assert failing.send_command("ok")["write"]
 
         monkeypatch.setattr(copyset_module, "write_back", failing_for_a_moment)
         with pytest.raises(DiskFailed):
@@ -108,20 +108,20 @@ def test_log_reopened_after_failed_sync_ignores_page_cache(failing: Disk) -> Non
     with closing:
         log = opened()
         group = log.create_group(GROUP, Membership(voters=(1, 2, 3)))
-        log.save(group, HardState(3, 0), [Entry(1, 3, 0, b"h", b"x" * 8000)], None)
+        log.save(group, HardState(3, 0), [LogEntry(1, 3, 0, b"h", b"x" * 8000)], None)
         sync(log)
-        log.save(group, None, [Entry(2, 3, 0, b"h", os.urandom(8000))], None)
-        failing.tell("eio 1.0 write")
+        log.save(group, None, [LogEntry(2, 3, 0, b"h", os.urandom(8000))], None)
+        failing.send_command("eio 1.0 write")
         with pytest.raises(DiskFailed):
             sync(log)
-        failing.tell("ok")
+        failing.send_command("ok")
         log.close()
         again = opened()
         assert again.groups[GROUP].last_index == 1 and not again.groups[GROUP].corrupt
-        again.save(again.groups[GROUP], None, [Entry(2, 3, 0, b"h", b"y" * 8000)], None)
+        again.save(again.groups[GROUP], None, [LogEntry(2, 3, 0, b"h", b"y" * 8000)], None)
         sync(again)
         again.close()
-        failing.forget_cache()
+        failing.drop_page_cache()
         third = opened()
         assert third.groups[GROUP].last_index == 2 and not third.damage
 
@@ -137,12 +137,12 @@ async def test_chunkserver_reports_disk_failure_to_mds_before_exiting(failing: D
         group = await cluster.copyset(1, [1])
         client = cluster.client(group)
         await client.write(1, 0, block(1))
-        failing.tell("eio 1.0 write")
+        failing.send_command("eio 1.0 write")
         write = asyncio.create_task(client.write(1, 1, block(2)))
         assert await process.wait() == EXIT_DISK
         write.cancel()
         await asyncio.gather(write, return_exceptions=True)
-        failing.tell("ok")
+        failing.send_command("ok")
         heard.append(cluster.mds.beats[1])
         if heard[-1].disk == mds_pb2.DISK_STATE_ERROR:
             break

@@ -31,7 +31,7 @@ def chunk_path(cluster: Any, node: int, group: int, chunk: int) -> Path:
     return found
 
 
-def rot(path: Path, number: int) -> None:
+def corrupt_block(path: Path, number: int) -> None:
     """Flip one bit in the given block of a chunk file."""
     with open(path, "r+b") as file:
         file.seek(DATA_START + number * BLOCK_SIZE + 77)
@@ -57,7 +57,7 @@ async def test_single_chunkserver_keeps_data_across_restarts_and_detects_corrupt
         await client.verify()
         await client.write(9, 9, os.urandom(BLOCK_SIZE))
     assert len(cluster.mds.ids) == 1
-    rot(chunk_path(cluster, 1, group, 1), 1)
+    corrupt_block(chunk_path(cluster, 1, group, 1), 1)
     with pytest.raises(Corruption, match="chunk 1 block 1"):
         await client.read(1, 1)
 
@@ -85,16 +85,16 @@ async def test_replicas_are_identical_and_flipped_bit_is_repaired_on_read(cluste
             await asyncio.sleep(0.05)
         assert (tables[chunk][0] is None) == (chunk == 3)
     path = chunk_path(cluster, leader, group, 0)
-    rot(path, 0)
-    rot(path, 5)
-    rot(path, 395)
+    corrupt_block(path, 0)
+    corrupt_block(path, 5)
+    corrupt_block(path, 395)
     await client.verify()
     with open(path, "rb") as file:
         file.seek(DATA_START + 395 * BLOCK_SIZE)
         assert file.read(BLOCK_SIZE) == block(395), "repaired on the disk"
     others = [node for node in (1, 2, 3) if node != leader]
     for node in (leader, *others):
-        rot(chunk_path(cluster, node, group, 1), 1)
+        corrupt_block(chunk_path(cluster, node, group, 1), 1)
     with pytest.raises(Corruption, match="chunk 1 block 1"):
         await client.read(1, 1)
     await client.write(1, 1, block(777))

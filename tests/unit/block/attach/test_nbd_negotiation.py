@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from curve_storage.block.attach import nbd_protocol as nbd
-from curve_storage.block.attach.nbd_server import error_number
+from curve_storage.block.attach.nbd_server import nbd_error_for
 from curve_storage.errors import CurveError, Fenced, InvalidArgument, NoSpace, OutOfRange, PermissionDenied
 
 EXPORT = nbd.Export("demo", "Curve volume 7", 1 << 30)
@@ -128,4 +128,4 @@ def test_fragmented_input_produces_same_reply(step: int) -> None:
     ],
 )  # fmt: skip
 def test_errors_map_to_nbd_error_numbers(error: CurveError, number: int) -> None:
-    assert error_number(error) == number
+    assert nbd_error_for(error) == number

@@ -19,7 +19,7 @@ from curve_storage.fuse.request import Request
 from e2e.chaos.file_device import FileDevice
 
 SIZE = 1 << 20
-ROOT = Request(unique=2, repeated=False, uid=0, gid=0, pid=1)
+ROOT = Request(fuse_request_id=2, resent=False, uid=0, gid=0, pid=1)
 
 
 class MemoryDevice:
@@ -96,7 +96,7 @@ async def test_file_size_changes_only_after_resize_notification() -> None:
     file = VolumeFile(device)
     device.data += bytes(SIZE)
     assert (await file.getattr(ROOT, FILE_INODE)).size == SIZE
-    file.resized()
+    file.update_size()
     assert (await file.getattr(ROOT, FILE_INODE)).size == 2 * SIZE
     with pytest.raises(PermissionError):
         await file.setattr(ROOT, FILE_INODE, abi.SetAttr.SIZE, Attributes(inode=2, mode=0, size=7))
@@ -160,18 +160,18 @@ def test_loop_structs_match_kernel_sizes() -> None:
 def test_bound_devices_are_those_with_a_backing_file(tmp_path: Path) -> None:
     sys = tmp_path / "sys"
     for number, backing in ((0, "/a/volume"), (1, None), (12, "/b c/volume (deleted)")):
-        folder = sys / "block" / f"loop{number}"
-        folder.mkdir(parents=True)
+        directory = sys / "block" / f"loop{number}"
+        directory.mkdir(parents=True)
         if backing is not None:
-            (folder / "loop").mkdir()
-            (folder / "loop" / "backing_file").write_text(backing + "\n")
-            (folder / "diskseq").write_text(f"{100 + number}\n")
+            (directory / "loop").mkdir()
+            (directory / "loop" / "backing_file").write_text(backing + "\n")
+            (directory / "diskseq").write_text(f"{100 + number}\n")
     found = list(loop.bound_devices(sys))
     assert [(device.number, device.backing) for device in found] == [(0, "/a/volume"), (12, "/b c/volume (deleted)")]
-    assert [device.number for device in loop.candidates(Path("/a/volume"), sys)] == [0]
-    assert loop.candidates(tmp_path / "x", sys) == []
-    again = loop.known(0, 100, sys)
+    assert [device.number for device in loop.find_candidates(Path("/a/volume"), sys)] == [0]
+    assert loop.find_candidates(tmp_path / "x", sys) == []
+    again = loop.find_binding(0, 100, sys)
     assert again is not None and again.backing == "/a/volume" and loop.is_bound(again)
-    assert loop.known(0, 99, sys) is None, "bound anew meanwhile"
+    assert loop.find_binding(0, 99, sys) is None, "bound anew meanwhile"
     (sys / "block" / "loop0" / "diskseq").write_text("200\n")
     assert not loop.is_bound(again)

@@ -18,11 +18,11 @@ from curve_storage.block.chunkserver.config import PoolConfig
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.block.chunkserver.copyset.chunk_directory import OpenFiles
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets, create_directory
-from curve_storage.block.chunkserver.copyset.state_machine import Copyset, Surroundings
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
-from curve_storage.consensus.api import Ended, GroupStatus, Membership, Role
-from curve_storage.consensus.host.context import settle_future
+from curve_storage.consensus.api import CompletionCallback, GroupStatus, Membership, Role
+from curve_storage.consensus.host.context import future_callback
 from curve_storage.errors import Aborted, CurveError, NotFound, NotLeader
 from curve_storage.units import MiB
 from curve_storage.wire.messages import ChunkMeta
@@ -46,7 +46,7 @@ class FakeHost:
     """A single-member `ConsensusHost` that commits immediately. Clear `leading` to make it a follower."""
 
     def __init__(self, node_id: int = 1) -> None:
-        self.node_id = node_id
+        self.member_id = node_id
         self.notice: Callable[[], int] = lambda: 0
         self.notices: dict[int, int] = {}
         self.last_notices: dict[int, int] = {}
@@ -69,11 +69,11 @@ class FakeHost:
 
     def add_group(self, group: int, machine: Any, membership: Membership | None = None) -> None:
         self.machines[group] = machine
-        self.memberships.setdefault(group, membership or Membership(voters=(self.node_id,)))
+        self.memberships.setdefault(group, membership or Membership(voters=(self.member_id,)))
         log = self.logs.setdefault(group, [])
         for index in range(machine.durable_index() + 1, len(log) + 1):
             machine.apply(index, 1, log[index - 1][0], memoryview(log[index - 1][1]))
-            machine.settle()
+            machine.flush_applied()
         machine.on_membership(self.memberships[group])
         machine.on_role(self.leading, 1)
 
@@ -85,12 +85,12 @@ class FakeHost:
     def propose(self, group: int, header: bytes, payload: Any = b"") -> asyncio.Future[Any]:
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         try:
-            self.submit(group, header, payload, settle_future(future))
+            self.submit(group, header, payload, future_callback(future))
         except CurveError as error:
             future.set_exception(error)
         return future
 
-    def submit(self, group: int, header: bytes, payload: Any, ended: Ended) -> None:
+    def submit(self, group: int, header: bytes, payload: Any, on_complete: CompletionCallback) -> None:
         if group not in self.machines:
             raise NotFound("no such group")
         if not self.leading:
@@ -100,8 +100,8 @@ class FakeHost:
         machine, index = self.machines[group], len(log)
 
         def commit() -> None:
-            ended(machine.apply(index, 1, log[index - 1][0], memoryview(log[index - 1][1])), None)
-            machine.settle()
+            on_complete(machine.apply(index, 1, log[index - 1][0], memoryview(log[index - 1][1])), None)
+            machine.flush_applied()
 
         asyncio.get_running_loop().call_soon(commit)
 
@@ -119,7 +119,7 @@ class FakeHost:
             group=group,
             role=Role.LEADER if self.leading else Role.FOLLOWER,
             term=1,
-            leader=self.node_id if self.leading else self.leader_elsewhere,
+            leader=self.member_id if self.leading else self.leader_elsewhere,
             commit=len(self.logs[group]),
             applied=len(self.logs[group]),
             first_index=1,
@@ -131,7 +131,7 @@ class FakeHost:
     def statuses(self) -> list[GroupStatus]:
         return [self.status(group) for group in sorted(self.machines)]
 
-    news = statuses
+    take_changed_statuses = statuses
 
     def change_members(self, group: int, voters: tuple[int, ...]) -> None:
         self.changes.append((group, voters))
@@ -154,17 +154,17 @@ class Disk:
 
     def open(self) -> None:
         self.pool = ChunkPool(self.root / "pool", self.config, self.failures.append)
-        keep_margin = self.pool._keep_margin
+        keep_margin = self.pool._check_margin
 
         def margin(share: int = 1, more: int = 0) -> None:
             if self.file_system_full:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             keep_margin(share, more)
 
-        self.pool._keep_margin = margin  # type: ignore[method-assign]
+        self.pool._check_margin = margin  # type: ignore[method-assign]
         self.monitor = DiskMonitor(self.root, self.pool, self.failures.append)
         self.files = OpenFiles(self.open_limit)
-        self.around = Surroundings(self.pool, self.files, InlineExecutor(), self.monitor, self.failures.append)
+        self.around = CopysetContext(self.pool, self.files, InlineExecutor(), self.monitor, self.failures.append)
         self.copysets = BlockCopysets(self.root, self.around, trash_retention=300)
         self.pool.scan(self.copysets.count_chunk_files())
         self.settle()

@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from curve_storage.block.chunkserver.integrity.repair import RemoteReplicas, Repairer
+from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher, Repairer
 from curve_storage.block.chunkserver.service import ChunkService
-from curve_storage.block.chunkserver.statistics import Statistics
+from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.clock import SystemClock
 from curve_storage.consensus.api import Membership
 from curve_storage.feature_level import FeatureLevel
@@ -42,8 +42,8 @@ class Node:
         self.channels = ChannelPool(token=lambda: self.cluster_token, client=f"chunkserver {node}")
         self.cluster_token = self.token("cluster")
         book = SimpleNamespace(address=self.addresses.get)
-        self.repairer = Repairer(node, RemoteReplicas(self.channels, book))
-        self.statistics = Statistics()
+        self.repairer = Repairer(node, RemoteBlockFetcher(self.channels, book))
+        self.statistics = IoStatistics()
         self.service = ChunkService(
             self.host, self.copysets, self.disk.pool, self.disk.monitor, self.repairer, self.statistics, FeatureLevel()
         )
@@ -59,7 +59,7 @@ class Node:
 
     async def start(self) -> None:
         self.address = f"127.0.0.1:{await self.server.start('127.0.0.1', 0)}"
-        self.copysets.create(self.parts.GROUP, Membership(voters=(self.host.node_id,)), self.host)
+        self.copysets.create(self.parts.GROUP, Membership(voters=(self.host.member_id,)), self.host)
 
     async def stop(self) -> None:
         for pool in [*self.clients, self.channels]:

@@ -16,7 +16,7 @@ from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.chunkserver.integrity import verified_read
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.integrity.scrub import Scrubber
-from curve_storage.block.chunkserver.space.deferred_drain import Relief
+from curve_storage.block.chunkserver.space.deferred_drain import DeferredWriteDrainer
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Buffer, Membership
 from curve_storage.errors import Corruption, NoSpace, Unavailable
@@ -43,19 +43,19 @@ class LocalReplicas:
         if node in self.down:
             raise Unavailable("connection refused")
         self.before()
-        machine = await verified_read.settled(self.machines[node], request)
+        machine = await verified_read.ensure_durable(self.machines[node], request)
         if machine.applied < request.applied:
             raise Unavailable("this replica is behind")
         if request.chunk in machine.deferred:
             raise Unavailable("no space for it yet")
-        if request.chunk in machine.chunks.hollow:
+        if request.chunk in machine.chunks.missing_chunks:
             raise Corruption("its content is missing here too")
         chunk = machine.chunks.get(request.chunk)
         count = request.length // BLOCK_SIZE
         if chunk is None:
             return bytes(CRC_BYTES * count), b""
         data = chunk.read_blocking(request.offset, request.length)
-        if chunk.check(request.offset, data):
+        if chunk.verify(request.offset, data):
             raise Corruption("bad here too")
         return chunk.entries(request.offset // BLOCK_SIZE, count), data
 
@@ -88,7 +88,7 @@ class Group:
         for node in nodes:
             machine = self.machines[node]
             assert machine.apply(machine.applied + 1, 1, command[0], memoryview(command[1])) is None
-            machine.settle()
+            machine.flush_applied()
 
     def write(self, chunk: int, first: int, *values: int, nodes: tuple[int, ...] = (1, 2, 3)) -> tuple[bytes, bytes]:
         self.seq += 1
@@ -119,13 +119,15 @@ class Group:
         for chunk in (1, 2, 3):
             self.write(chunk, 0, chunk, chunk + 10)
         assert self.mine.deferred.chunks() == [3]
-        await self.relief().copyset(self.mine)
-        assert not self.mine.crowded
+        await self.relief().drain_copyset(self.mine)
+        assert not self.mine.has_deferred_writes
 
-    def relief(self, node: int = 1, **keys: Any) -> Relief:
+    def relief(self, node: int = 1, **keys: Any) -> DeferredWriteDrainer:
         copysets: Any = SimpleNamespace(by_group={self.parts.GROUP: self.machines[node]})
         repairer = Repairer(node, self.replicas, sleep=self.sleep)
-        return Relief(copysets, repairer, self.disks[node].monitor, ManualClock(), sleep=self.sleep, **keys)
+        return DeferredWriteDrainer(
+            copysets, repairer, self.disks[node].monitor, ManualClock(), sleep=self.sleep, **keys
+        )
 
     def read(self, chunk: int, first: int, count: int) -> Awaitable[Any]:
         return verified_read.read(self.mine, chunk, first * BLOCK_SIZE, count * BLOCK_SIZE, self.repairer)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from curve_storage.consensus.api import Piece
+from curve_storage.consensus.api import SnapshotPiece
 from tests.unit.block.chunkserver.single_replica import Replica
 
 
-async def copied(source: Replica, target: Replica) -> list[Piece]:
+async def copied(source: Replica, target: Replica) -> list[SnapshotPiece]:
     """Transfer a snapshot, omitting what the target already has, and return the pieces that were sent."""
     taken = await source.machine.snapshot()
     sink = await target.machine.restore()
-    taken.leave_out(sink.held)
-    pieces = [Piece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]
+    taken.exclude_existing(sink.held)
+    pieces = [SnapshotPiece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]
     for piece in pieces:
         await sink.piece(piece)
     await sink.commit(taken.index)

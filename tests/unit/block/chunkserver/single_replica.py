@@ -29,12 +29,12 @@ class Replica:
 
     def apply(self, command: tuple[bytes, bytes]) -> tuple[bytes, bytes]:
         assert self.machine.apply(self.machine.applied + 1, 1, command[0], memoryview(command[1])) is None
-        self.machine.settle()
+        self.machine.flush_applied()
         return command
 
     def content(self, chunk: int, blocks: int) -> bytes:
         opened = self.machine.chunks.get(chunk)
         assert opened is not None
         data = opened.read_blocking(0, blocks * BLOCK_SIZE)
-        assert opened.check(0, data) == []
+        assert opened.verify(0, data) == []
         return bytes(data)

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.chunkserver.integrity import verified_read
-from curve_storage.block.chunkserver.integrity.repair import FetchRequest, runs, verified
+from curve_storage.block.chunkserver.integrity.repair import FetchRequest, block_runs, verify_reply
 from curve_storage.clock import ManualClock
-from curve_storage.consensus.api import Buffer, Piece
+from curve_storage.consensus.api import Buffer, SnapshotPiece
 from curve_storage.errors import ChunkNotExist, Corruption, Unavailable
 from curve_storage.units import BLOCK_SIZE
 from tests.unit.block.chunkserver.replica_group import Group, block
@@ -29,11 +29,11 @@ async def test_corrupt_block_is_read_from_peer_and_repaired(group: Group) -> Non
     group.write(1, 0, *range(1, 9))
     group.rot(1, 3)
     group.rot(1, 6)
-    assert verified_read.read_now(group.mine, 1, 0, 8 * BLOCK_SIZE) is None
+    assert verified_read.read_cached(group.mine, 1, 0, 8 * BLOCK_SIZE) is None
     assert bytes(await group.read(1, 0, 8)) == b"".join(map(block, range(1, 9)))
     group.replicas.down = {2, 3}
     assert bytes(await group.read(1, 0, 8)) == b"".join(map(block, range(1, 9))), "healed on the disk, nobody asked"
-    assert bytes(verified_read.read_now(group.mine, 1, 3 * BLOCK_SIZE, BLOCK_SIZE) or b"") == block(4)
+    assert bytes(verified_read.read_cached(group.mine, 1, 3 * BLOCK_SIZE, BLOCK_SIZE) or b"") == block(4)
 
 
 async def test_each_corrupt_block_is_fetched_from_a_peer_with_a_good_copy(group: Group) -> None:
@@ -105,16 +105,16 @@ async def test_chunk_without_data_is_read_from_peers_and_filled_when_space_retur
 ) -> None:
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
-    assert group.mine.chunks.hollow == {3}
+    assert group.mine.chunks.missing_chunks == {3}
     assert bytes(await group.read(3, 0, 3)) == block(3) + block(13) + bytes(BLOCK_SIZE)
-    assert group.mine.chunks.hollow == {3}
+    assert group.mine.chunks.missing_chunks == {3}
     group.seq += 1
     group.apply(parts.delete(1, group.seq))
     group.disks[1].settle()
     clock = ManualClock()
     scrubber = group.scrubber(clock)
-    await scrubber.copyset(group.mine)
-    assert group.mine.chunks.hollow == set()
+    await scrubber.scrub_copyset(group.mine)
+    assert group.mine.chunks.missing_chunks == set()
     group.replicas.down = {2, 3}
     assert bytes(await group.read(3, 0, 3)) == block(3) + block(13) + bytes(BLOCK_SIZE)
 
@@ -129,16 +129,16 @@ async def test_known_bad_blocks_are_fetched_without_being_read(tmp_path: Path, p
     group.replicas.down = {2, 3}
     clock = ManualClock()
     scrubber = group.scrubber(clock)
-    assert group.mine.chunks.suspect() == [3]
-    await scrubber.copyset(group.mine)
+    assert group.mine.chunks.with_bad_blocks() == [3]
+    await scrubber.scrub_copyset(group.mine)
     asked = len(group.replicas.asked)
     assert asked > 0
-    await scrubber.copyset(group.mine)
+    await scrubber.scrub_copyset(group.mine)
     assert len(group.replicas.asked) == asked, "not again at once"
     group.replicas.down = set()
     clock.advance(61)
-    await scrubber.copyset(group.mine)
-    assert group.mine.chunks.suspect() == []
+    await scrubber.scrub_copyset(group.mine)
+    assert group.mine.chunks.with_bad_blocks() == []
     group.replicas.down = {2, 3}
     assert bytes(await group.read(3, 0, 3)) == block(3) + block(77) + bytes(BLOCK_SIZE)
 
@@ -151,10 +151,10 @@ async def test_scrub_repairs_cold_chunks_when_due(group: Group) -> None:
     group.rot(2, 7)
     clock = ManualClock()
     scrubber = group.scrubber(clock, interval=1000.0)
-    await scrubber.copyset(group.mine)
+    await scrubber.scrub_copyset(group.mine)
     assert group.replicas.asked == []
     clock.advance(1001)
-    await scrubber.copyset(group.mine)
+    await scrubber.scrub_copyset(group.mine)
     assert {(offset // BLOCK_SIZE) for _, offset, _ in group.replicas.asked} == {250, 7}
     group.replicas.down = {2, 3}
     assert bytes(await group.read(1, 250, 1)) == block(251)
@@ -174,16 +174,16 @@ async def test_scrub_resumes_within_one_interval_after_clock_is_set_back(group: 
 
     clock = Ahead()
     scrubber = group.scrubber(clock, interval=1000.0)
-    await scrubber.copyset(group.mine)
+    await scrubber.scrub_copyset(group.mine)
     clock.ahead = 1e8
-    await scrubber.copyset(group.mine)
+    await scrubber.scrub_copyset(group.mine)
     clock.ahead = 0.0
-    await scrubber.copyset(group.mine)
+    await scrubber.scrub_copyset(group.mine)
     group.rot(1, 7)
-    await scrubber.copyset(group.mine)
+    await scrubber.scrub_copyset(group.mine)
     assert group.replicas.asked == [], "not due twice for one correction"
     clock.advance(1000)
-    await scrubber.copyset(group.mine)
+    await scrubber.scrub_copyset(group.mine)
     assert [offset // BLOCK_SIZE for _, offset, _ in group.replicas.asked] == [7]
 
 
@@ -196,14 +196,14 @@ async def test_scrub_repairs_header_checksum_table_and_meta_file(group: Group) -
     meta = group.mine.path / "meta"
     clock = ManualClock()
     scrubber = group.scrubber(clock, interval=1000.0)
-    await scrubber.copyset(group.mine)
+    await scrubber.scrub_copyset(group.mine)
     for position in (3, 30, 100, 4096 + 5, 4096 + 4000):
         os.pwrite(chunk.fd, bytes([good[position] ^ 0x20]), position)
-        rotten = bytearray(meta.read_bytes())
-        rotten[position % len(rotten)] ^= 1
-        meta.write_bytes(rotten)
+        corrupted = bytearray(meta.read_bytes())
+        corrupted[position % len(corrupted)] ^= 1
+        meta.write_bytes(corrupted)
         clock.advance(1000)
-        await scrubber.copyset(group.mine)
+        await scrubber.scrub_copyset(group.mine)
         await group.mine.checkpoint()
         assert os.pread(chunk.fd, DATA_START, 0) == good, f"byte {position} is still rotten"
         assert group.disks[1].load().applied == group.mine.applied
@@ -223,7 +223,7 @@ async def test_scrub_covers_every_chunk_despite_frequent_restarts(group: Group) 
         scrubber = group.scrubber(clock, interval=1000.0)
         for _ in range(3):
             asked = len(group.replicas.asked)
-            await scrubber.copyset(group.mine)
+            await scrubber.scrub_copyset(group.mine)
             healed += [clock.monotonic()] * (len(group.replicas.asked) - asked)
             clock.advance(10)
     assert len(healed) == 3
@@ -233,22 +233,22 @@ async def test_read_of_unwritten_chunk_raises_chunk_not_exist(group: Group) -> N
     with pytest.raises(ChunkNotExist):
         await group.read(5, 0, 1)
     with pytest.raises(ChunkNotExist):
-        verified_read.read_now(group.mine, 5, 0, BLOCK_SIZE)
+        verified_read.read_cached(group.mine, 5, 0, BLOCK_SIZE)
 
 
 @given(st.lists(st.integers(0, 4095), max_size=400))
 def test_runs_cover_exactly_the_blocks(blocks: list[int]) -> None:
-    found = runs(blocks)
+    found = block_runs(blocks)
     assert [first + n for first, count in found for n in range(count)] == sorted(set(blocks))
     assert all(0 < count <= 256 for _, count in found)
 
 
 def test_block_corrupted_in_transit_is_rejected() -> None:
     with pytest.raises(Corruption):
-        verified(b"\x01\0\0\0", block(1), 1, "here")
+        verify_reply(b"\x01\0\0\0", block(1), 1, "here")
     with pytest.raises(Corruption):
-        verified(b"\x01\0\0\0", b"", 1, "here")
-    assert verified(bytes(4), b"", 1, "here")[1] == bytes(BLOCK_SIZE)
+        verify_reply(b"\x01\0\0\0", b"", 1, "here")
+    assert verify_reply(bytes(4), b"", 1, "here")[1] == bytes(BLOCK_SIZE)
 
 
 async def test_repair_overtaken_by_snapshot_does_not_restore_old_block(
@@ -261,7 +261,7 @@ async def test_repair_overtaken_by_snapshot_does_not_restore_old_block(
         group.rot(1, 0, node)
     taken, sink = await group.machines[2].snapshot(), await group.mine.restore()
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     fetch = group.replicas.fetch
 
     async def overtaken(node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
@@ -283,7 +283,7 @@ async def test_chunk_installed_early_from_snapshot_is_not_repaired_with_old_bloc
     group.rot(1, 0, node=2)
     taken, sink = await group.machines[2].snapshot(), await group.mine.restore()
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     assert await sink._make_room()  # as for the next chunk, on a full disk
     group.replicas.down = {2}
     with pytest.raises(Unavailable):

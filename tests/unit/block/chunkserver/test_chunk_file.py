@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from curve_storage.block.chunkserver.disk.chunk_file import BLOCKS, DATA_START, FILE_SIZE, HEADER_SIZE, ChunkFile
-from curve_storage.block.chunkserver.disk.crc_combine import joined
+from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
 from curve_storage.block.chunkserver.integrity import verified_read
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
@@ -31,10 +31,10 @@ def fresh(path: Path, old: bytes = b"") -> ChunkFile:
 
 
 def content(chunk: ChunkFile, offset: int, length: int) -> tuple[bytes, list[int]]:
-    data = chunk.read_now(offset, length)
+    data = chunk.read_cached(offset, length)
     if data is None:
         data = chunk.read_blocking(offset, length)
-    bad = chunk.check(offset, data)
+    bad = chunk.verify(offset, data)
     return bytes(data), bad
 
 
@@ -66,7 +66,7 @@ def test_recycled_file_never_exposes_previous_data(tmp_path: Path) -> None:
     assert content(chunk, 0, 3 * BLOCK_SIZE) == (ZEROS + block(7) + ZEROS, [])
     chunk.discard(BLOCK_SIZE, BLOCK_SIZE)
     assert content(chunk, BLOCK_SIZE, BLOCK_SIZE) == (ZEROS, [])
-    assert chunk.blank
+    assert chunk.is_blank
 
 
 def test_large_read_reports_block_with_flipped_bit(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ def test_large_read_reports_block_with_flipped_bit(tmp_path: Path) -> None:
     for number in (0, 31, 63):
         place = number * BLOCK_SIZE + 77
         data[place] ^= 4
-        assert chunk.check(3 * BLOCK_SIZE, data) == [3 + number]
+        assert chunk.verify(3 * BLOCK_SIZE, data) == [3 + number]
         data[place] ^= 4
 
 
@@ -85,9 +85,9 @@ def test_joined_checksums() -> None:
     data = os.urandom(20 * BLOCK_SIZE)
     entries = [crc32c(data[start : start + BLOCK_SIZE]) for start in range(0, len(data), BLOCK_SIZE)]
     for count in (1, 2, 20):
-        assert joined(memoryview(array("I", entries[:count]))) == crc32c(data[: count * BLOCK_SIZE])
+        assert combine_checksums(memoryview(array("I", entries[:count]))) == crc32c(data[: count * BLOCK_SIZE])
     # A discarded block's old bytes may have the checksum 0, too: its entry proves nothing.
-    assert joined(memoryview(array("I", [entries[0], 0, entries[2]]))) == -1
+    assert combine_checksums(memoryview(array("I", [entries[0], 0, entries[2]]))) == -1
 
 
 @settings(max_examples=60, deadline=None)
@@ -182,7 +182,7 @@ def test_all_blocks_marked_bad_stay_bad_after_reopen(tmp_path: Path) -> None:
     assert bad == [2, 4]
     again.install(2, 0, b"")
     assert content(again, 2 * BLOCK_SIZE, 2 * BLOCK_SIZE) == (ZEROS + block(3), [])
-    assert not again.blank
+    assert not again.is_blank
 
 
 def test_blocks_marked_bad_do_not_read_as_zeros_after_header_corruption(tmp_path: Path) -> None:
@@ -203,7 +203,7 @@ def test_a_blank_header_with_a_flipped_bit_is_still_blank(tmp_path: Path) -> Non
     for flipped in (0, 100, HEADER_SIZE - 1):
         spoil(path, flipped, b"\x10")
         chunk = ChunkFile.open(path, 1, 2)
-        assert chunk.blank and not chunk.bad
+        assert chunk.is_blank and not chunk.bad
         spoil(path, flipped, b"\0")
 
 
@@ -232,7 +232,7 @@ async def test_uncached_chunk_is_not_opened_on_event_loop(
     disk = parts.Disk(tmp_path, files=2)
     machine = disk.create()
     machine.apply(1, 1, *parts.write(1, 0, block(7), 1))
-    machine.settle()
+    machine.flush_applied()
     await machine.checkpoint()
     machine.chunks.close_all()
     cached = False
@@ -250,7 +250,7 @@ async def test_uncached_chunk_is_not_opened_on_event_loop(
 
     monkeypatch.setattr(os, "preadv", preadv)
     monkeypatch.setattr(os, "pread", pread)
-    assert verified_read.read_now(machine, 1, 0, BLOCK_SIZE) is None
+    assert verified_read.read_cached(machine, 1, 0, BLOCK_SIZE) is None
     assert not verified_read.read_into(machine, 1, 0, memoryview(bytearray(BLOCK_SIZE)))
     assert not machine.chunks.is_open(1)
     assert bytes(await verified_read.read(machine, 1, 0, BLOCK_SIZE, None)) == block(7)  # type: ignore[arg-type]

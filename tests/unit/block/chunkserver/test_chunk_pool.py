@@ -61,7 +61,7 @@ def test_taken_files_are_blank_and_come_back_blank(tmp_path: Path) -> None:
             assert file.read(DATA_START) == bytes(DATA_START)
             file.seek(0)
             file.write(b"x" * (DATA_START + 4096))
-        pool.give_back(target)
+        pool.recycle(target)
         settle(pool)
     assert pool.status().free == 2
 
@@ -76,7 +76,7 @@ def test_exhausted_pool_raises_no_space_and_recovers(tmp_path: Path) -> None:
     with pytest.raises(NoSpace):
         pool.take(tmp_path / "one-too-many")
     assert not (tmp_path / "one-too-many").exists()
-    pool.give_back(tmp_path / "chunk1")
+    pool.recycle(tmp_path / "chunk1")
     settle(pool)
     assert pool.accepts_new_chunk()
     pool.take(tmp_path / "again")
@@ -167,7 +167,7 @@ def test_the_worker_thread_formats_and_stages(tmp_path: Path) -> None:
             time.sleep(0.01)
         assert pool.status().free == 5
         pool.take(tmp_path / "chunk")
-        pool.give_back(tmp_path / "chunk")
+        pool.recycle(tmp_path / "chunk")
         while pool.status().free < 5 and time.monotonic() < deadline:
             time.sleep(0.01)
         assert pool.status().free == 5
@@ -202,7 +202,7 @@ def test_released_file_is_deleted_if_rename_fails(tmp_path: Path, monkeypatch: p
 
     with monkeypatch.context() as patch:
         patch.setattr(pool_module.os, "rename", full)
-        pool.give_back(tmp_path / "chunk")
+        pool.recycle(tmp_path / "chunk")
     assert not (tmp_path / "chunk").exists()
     assert pool.status().total == 2
     settle(pool)
@@ -219,12 +219,12 @@ def test_on_demand_allocation_leaves_space_for_raft_log(tmp_path: Path, monkeypa
     free = SimpleNamespace(f_bavail=60 * MiB // 4096, f_frsize=4096, f_blocks=1024 * MiB // 4096)
     monkeypatch.setattr(pool_module, "os", SimpleNamespace(**{**vars(os), "statvfs": lambda _: free}))
     with pytest.raises(NoSpace):
-        pool.take_beyond(tmp_path / "too much")
+        pool.take_or_allocate(tmp_path / "too much")
     (tmp_path / "log").mkdir()
     for number in range(3):
         with open(tmp_path / "log" / f"segment{number}", "wb") as file:
             file.truncate(16 * MiB)
-    pool.take_beyond(tmp_path / "chunk2")
+    pool.take_or_allocate(tmp_path / "chunk2")
 
 
 def refuse(*_: object) -> None:
@@ -237,13 +237,13 @@ def test_pool_loses_no_files_when_rename_fails_with_enospc(
 ) -> None:
     """No directory entry can be created, either for the chunk or among the staged files."""
     pool = make(tmp_path / "pool", 6, ready=6)
-    while pool.step() if staged else pool._format_some():
+    while pool.step() if staged else pool._format_batch():
         pass
     with monkeypatch.context() as patch:
         patch.setattr(pool_module.os, "rename", refuse)
         for _ in range(4):
             with pytest.raises(OSError, match="No space"):
-                pool.take_beyond(tmp_path / "chunk")
+                pool.take_or_allocate(tmp_path / "chunk")
             assert not pool._try_step()
     assert pool.free == 6 and not pool._staging
     for number in range(6):
@@ -260,7 +260,7 @@ def test_files_that_cannot_be_cleaned_are_tried_again(
     for number in range(3):
         pool.take(tmp_path / f"chunk{number}")
     for number in range(2):
-        pool.give_back(tmp_path / f"chunk{number}")
+        pool.recycle(tmp_path / f"chunk{number}")
     with monkeypatch.context() as patch:
         patch.setattr(pool_module.os, refused, refuse)
         patch.setattr(pool_module.time, "sleep", lambda _: pytest.fail("waits"))

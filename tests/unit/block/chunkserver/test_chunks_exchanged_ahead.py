@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from curve_storage.block.chunkserver.copyset import raft_snapshot
-from curve_storage.consensus.api import Piece
+from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.errors import Aborted
 from tests.unit.block.chunkserver.replica_pair import copied, written
 from tests.unit.block.chunkserver.single_replica import Replica, block
@@ -34,15 +34,15 @@ async def test_early_chunk_replacement_does_not_fsync_on_event_loop(
         real(path)
 
     monkeypatch.setattr(raft_snapshot, "fsync_directory", sync)
-    target.machine.around.io = ThreadPoolExecutor(1, "io")
+    target.machine.context.io = ThreadPoolExecutor(1, "io")
     target.disk.pool.start()
     taken, sink = await source.machine.snapshot(), await target.machine.restore()
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
-    assert sink._ahead and synced and all(name.startswith("io") for name in synced)
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
+    assert sink._replaced_early and synced and all(name.startswith("io") for name in synced)
     await sink.commit(taken.index)
     target.disk.pool.stop()
-    target.machine.around.io.shutdown()
+    target.machine.context.io.shutdown()
     assert [target.content(chunk, 2) for chunk in range(1, 7)] == [block(chunk) * 2 for chunk in range(1, 7)]
 
 
@@ -65,7 +65,7 @@ async def test_old_writes_applied_during_snapshot_do_not_corrupt_received_chunks
     worker = asyncio.create_task(clean())
     taken, sink = await source.machine.snapshot(), await target.machine.restore()
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     for command in held_back:
         target.apply(command)
     with pytest.raises(Aborted, match="written to"):
@@ -89,25 +89,25 @@ async def test_snapshot_aborted_while_waiting_for_space_does_not_affect_next_sna
 
     async def receive() -> None:
         async for piece in taken.pieces():
-            await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+            await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
 
     waiting = asyncio.create_task(receive())
-    while len(sink._ahead) < 2:
+    while len(sink._replaced_early) < 2:
         await asyncio.sleep(0)
     sink.abort()
     source.write(3, 1, 33)
     target.disk.settle()
     later, following = await source.machine.snapshot(), await target.machine.restore()
-    later.leave_out(following.held)
+    later.exclude_existing(following.held)
     async for piece in later.pieces():
-        await following.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await following.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     with pytest.raises(Aborted, match="snapshot was aborted"):
         await waiting
     with pytest.raises(Aborted, match="snapshot was aborted"):
         await sink.commit(taken.index)
     sink.abort()
     await following.commit(later.index)
-    assert not target.machine.chunks.hollow
+    assert not target.machine.chunks.missing_chunks
     assert target.content(3, 2) == source.content(3, 2) == block(3) + block(33)
 
 
@@ -120,8 +120,8 @@ async def test_snapshot_overtaken_by_log_does_not_roll_back_chunks(tmp_path: Pat
     for partly in (False, True):
         taken, sink = await source.machine.snapshot(), await target.machine.restore()
         if partly:
-            taken.leave_out(sink.held)
-        pieces = [Piece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]
+            taken.exclude_existing(sink.held)
+        pieces = [SnapshotPiece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]
         log += [source.write(chunk, number, 100 * chunk + number) for chunk in range(1, 7) for number in (0, 1, 2)]
         for command in log:
             target.apply(command)

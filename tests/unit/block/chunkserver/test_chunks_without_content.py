@@ -18,10 +18,10 @@ from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, HEADER_S
 from curve_storage.block.chunkserver.integrity import verified_read
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.space import deferred_drain as relief_module
-from curve_storage.block.chunkserver.space.peer_chunks import PlacedChunks
-from curve_storage.block.chunkserver.space.peer_space import AbsentMembers, SpaceNotices
+from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
+from curve_storage.block.chunkserver.space.peer_space import OfflineMembers, SpaceNotices
 from curve_storage.clock import ManualClock
-from curve_storage.consensus.api import Membership, Piece
+from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import StoreReadOnly, Unavailable
 from curve_storage.units import BLOCK_SIZE, MiB
 from tests.unit.block.chunkserver.replica_group import CRC_BYTES, Group, block
@@ -33,7 +33,7 @@ async def test_deferred_writes_are_kept_until_every_peer_has_them(tmp_path: Path
     await group.run_out_of_space()
     mine, third = group.mine, group.machines[3]
     group.write(3, 1, 77, nodes=(1, 2))
-    await group.relief().copyset(mine)
+    await group.relief().drain_copyset(mine)
     assert mine.deferred.chunks() == [3], "replica 3 has not shown it"
     await mine.checkpoint()
     group.disks[1].open()
@@ -42,12 +42,12 @@ async def test_deferred_writes_are_kept_until_every_peer_has_them(tmp_path: Path
     group.replicas.down = {2}
     wanted = block(3) + block(77) + bytes(BLOCK_SIZE)
     assert bytes(await group.read(3, 0, 3)) == wanted
-    mine.around.others = group.repairer
+    mine.context.peers = group.repairer
     source, sink = await mine.snapshot(), await third.restore()
     async for piece in source.pieces():
         await sink.piece(piece)
     await sink.commit(source.index)
-    assert third.chunks.hollow == set() and third.retry()
+    assert third.chunks.missing_chunks == set() and third.retry_deferred()
     assert bytes(await verified_read.read(third, 3, 0, 3 * BLOCK_SIZE, group.repairer)) == wanted
 
 
@@ -56,13 +56,13 @@ async def test_chunk_data_is_dropped_only_if_peers_have_all_changes(tmp_path: Pa
     group.disks[1].file_system_full = True
     for chunk in (1, 2, 3):
         group.write(chunk, 0, chunk)
-    changes, shown = group.mine.deferred.of(3), group.mine.applied
+    changes, shown = group.mine.deferred.changes_of(3), group.mine.applied
     # This write arrives while the peers are being queried.
     group.write(3, 1, 99)
-    group.mine.forgo(3, changes, shown)
+    group.mine.drop_deferred(3, changes, shown)
     assert bytes(await group.read(3, 0, 2)) == block(3) + block(99)
-    await group.relief().copyset(group.mine)
-    assert group.mine.chunks.hollow == {3}
+    await group.relief().drain_copyset(group.mine)
+    assert group.mine.chunks.missing_chunks == {3}
     group.write(3, 1, 55)
     assert bytes(await group.read(3, 0, 3)) == block(3) + block(55) + bytes(BLOCK_SIZE)
 
@@ -74,13 +74,13 @@ async def test_voters_keep_data_that_a_learner_has_dropped(tmp_path: Path, parts
         machine.on_membership(Membership(voters=(1, 2), learners=(3,)))
     group.use_up(3)
     command = group.write(3, 0, 7)
-    await group.relief(3).copyset(group.machines[3])
-    assert group.machines[3].chunks.hollow == {3}
+    await group.relief(3).drain_copyset(group.machines[3])
+    assert group.machines[3].chunks.missing_chunks == {3}
     restart(group)
     group.mine.on_membership(Membership(voters=(1, 2), learners=(3,)))
     group.use_up(1)
     group.apply(command, nodes=(1,))
-    await group.relief().copyset(group.mine)
+    await group.relief().drain_copyset(group.mine)
     for machine in group.machines.values():
         machine.on_membership(Membership(voters=(1, 3), epoch=2))
     group.replicas.down = {2}
@@ -92,8 +92,8 @@ async def test_lagging_learner_does_not_block_dropping_chunk_data(tmp_path: Path
     group.mine.on_membership(Membership(voters=(1, 2), learners=(3,)))
     group.use_up(1)
     group.write(3, 0, 7, nodes=(1, 2))
-    await group.relief().copyset(group.mine)
-    assert group.mine.chunks.hollow == {3}
+    await group.relief().drain_copyset(group.mine)
+    assert group.mine.chunks.missing_chunks == {3}
 
 
 async def half_filled(tmp_path: Path, parts: SimpleNamespace) -> Group:
@@ -112,7 +112,7 @@ def restart(group: Group) -> None:
     group.disks[1].open()
     group.machines[1] = group.disks[1].load()
     group.mine.on_membership(Membership(voters=(1, 2, 3)))
-    group.mine.around.others = group.repairer
+    group.mine.context.peers = group.repairer
     group.disks[1].copysets.by_group[group.parts.GROUP] = group.mine
 
 
@@ -129,7 +129,7 @@ async def test_a_half_filled_chunk_never_replaces_a_good_copy(
         chunk = group.mine.chunks.get(3)
         assert chunk is not None
         group.mine.chunks.close(chunk)
-        group.mine.around.others = group.repairer
+        group.mine.context.peers = group.repairer
     group.replicas.down = {2}
     source, sink = await group.mine.snapshot(), await third.restore()
     async for piece in source.pieces():
@@ -144,9 +144,9 @@ async def test_a_half_filled_chunk_is_filled_after_a_restart(tmp_path: Path, par
     group = await half_filled(tmp_path, parts)
     restart(group)
     copysets = group.disks[1].copysets
-    assert copysets.suspect() == {parts.GROUP}
-    await group.scrubber(ManualClock()).copyset(group.mine)
-    assert copysets.suspect() == set()
+    assert copysets.groups_with_bad_blocks() == {parts.GROUP}
+    await group.scrubber(ManualClock()).scrub_copyset(group.mine)
+    assert copysets.groups_with_bad_blocks() == set()
     group.replicas.down = {2, 3}
     assert bytes(await group.read(3, 0, 3)) == block(3) + block(77) + bytes(BLOCK_SIZE)
 
@@ -186,30 +186,30 @@ async def test_full_replica_bounds_deferred_writes_while_catching_up(
     others_answer: bool, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If no peer can confirm the data, the replica exceeds the bound, because later entries may free space."""
-    monkeypatch.setattr(relief_module, "STEP", 3 * MiB)
+    monkeypatch.setattr(relief_module, "DEFER_BUDGET", 3 * MiB)
     group = Group(tmp_path, parts, files=2)
     group.disks[1].file_system_full = True
     paused: list[bool] = [False]
     relief = group.relief(pause=lambda _group, value: paused.append(value))
-    group.disks[1].around.deferring = relief.deferring
+    group.disks[1].around.on_deferred = relief.on_deferred
     backlog = [parts.write(chunk, 0, bytes([seq]) * MiB, seq) for seq, chunk in enumerate((1, 2, *[3] * 18), 1)]
     for command in backlog:
         group.apply(command, nodes=(2, 3))
     group.replicas.down = set() if others_answer else {2, 3}
-    most = looks = 0
+    limit = looks = 0
     for command in backlog:
         if paused[-1]:
-            await relief.look()
-            relief.go_on()
+            await relief.drain_all()
+            relief.resume_all()
             looks += 1
         assert not paused[-1]
         group.apply(command, nodes=(1,))
-        most = max(most, group.mine.deferred.size)
+        limit = max(limit, group.mine.deferred.size)
     assert looks > 3
-    assert most < 5 * MiB if others_answer else most == 18 * MiB
+    assert limit < 5 * MiB if others_answer else limit == 18 * MiB
     group.replicas.down = set()
-    await relief.look()
-    assert not group.mine.crowded
+    await relief.drain_all()
+    assert not group.mine.has_deferred_writes
     assert bytes(await group.read(3, 0, 1)) == bytes([20]) * BLOCK_SIZE
 
 
@@ -222,15 +222,19 @@ async def test_full_replica_accepts_overwrites_while_a_peer_is_down(
     for chunk in (1, 2, 3, 3, 3, 3, 3):
         group.seq += 1
         group.apply(parts.write(chunk, 0, bytes(MiB), group.seq), nodes=(1, 2))
-    await group.relief().copyset(group.mine)
+    await group.relief().drain_copyset(group.mine)
     assert group.mine.deferred.size == 5 * MiB
-    asking = [PlacedChunks(Repairer(node, group.replicas, sleep=group.sleep).has_file) for node in (1, 2)]
+    asking = [PeerChunkCache(Repairer(node, group.replicas, sleep=group.sleep).has_file) for node in (1, 2)]
     notices: dict[int, int] = {}
-    full = SpaceNotices(group.disks[1].pool, {}, group.disks[1].around.crowded, asking[0], AbsentMembers({}, {}))
-    leader = SpaceNotices(group.disks[2].pool, notices, group.disks[2].around.crowded, asking[1], AbsentMembers({}, {}))
+    full = SpaceNotices(
+        group.disks[1].pool, {}, group.disks[1].around.with_deferred_writes, asking[0], OfflineMembers({}, {})
+    )
+    leader = SpaceNotices(
+        group.disks[2].pool, notices, group.disks[2].around.with_deferred_writes, asking[1], OfflineMembers({}, {})
+    )
 
     async def taken(by: SpaceNotices, copyset: Copyset, *chunks: int) -> bool:
-        notices[1] = full.own()
+        notices[1] = full.local_notice()
         for _ in range(20):  # clients repeat what is refused
             try:
                 by.check(copyset, chunks)
@@ -242,7 +246,7 @@ async def test_full_replica_accepts_overwrites_while_a_peer_is_down(
     for by, copyset in ((full, group.mine), (leader, group.machines[2])):
         assert await taken(by, copyset, 1) and await taken(by, copyset, 1, 2)
         assert not await taken(by, copyset, 3) and not await taken(by, copyset, 1, 3)
-    assert leader.room(group.machines[2]) == 0
+    assert leader.peer_capacity(group.machines[2]) == 0
 
     def full_too(*_: object) -> int:
         raise OSError(errno.ENOSPC, "no space")
@@ -258,18 +262,18 @@ async def test_full_replica_accepts_overwrites_while_a_peer_is_down(
 async def test_chunk_without_data_keeps_its_volume_owner(tmp_path: Path, parts: SimpleNamespace) -> None:
     """The owner survives a restart, allocation of a new file and a snapshot transfer."""
     group = Group(tmp_path, parts, files=2)
-    group.mine.around.others = group.repairer
+    group.mine.context.peers = group.repairer
     await group.run_out_of_space()
-    assert group.mine.chunks.hollow == {3} and group.mine.owner(3) == 5
+    assert group.mine.chunks.missing_chunks == {3} and group.mine.owner(3) == 5
     new = parts.Disk(tmp_path / "4", files=6).create()
     source, sink = await group.mine.snapshot(), await new.restore()
     async for piece in source.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     await sink.commit(source.index)
     assert new.owner(3) == 5
     await group.mine.checkpoint()
     group.mine.load()
-    assert group.mine.chunks.hollow == {3} and group.mine.owner(3) == 5
+    assert group.mine.chunks.missing_chunks == {3} and group.mine.owner(3) == 5
     group.disks[1].file_system_full = False
     group.seq += 1
     group.apply(parts.delete(1, group.seq))
@@ -290,12 +294,12 @@ async def test_full_replica_installs_snapshot_after_long_outage(tmp_path: Path, 
         group.write(chunk, 1, 70 + chunk, nodes=(2, 3))
     mine, other = group.mine, group.machines[2]
     source, sink = await other.snapshot(), await mine.restore()
-    source.leave_out(sink.held)
+    source.exclude_existing(sink.held)
     async for piece in source.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     await sink.commit(source.index)
     group.disks[1].settle()
-    assert mine.applied == other.applied and mine.chunks.hollow == {3} and mine.owner(3) == 5
+    assert mine.applied == other.applied and mine.chunks.missing_chunks == {3} and mine.owner(3) == 5
     assert group.disks[1].pool.status().total == 2
     for chunk in (1, 2, 3):
         assert bytes(await group.read(chunk, 0, 2)) == block(chunk) + block(70 + chunk)
@@ -313,7 +317,7 @@ async def test_fetched_blocks_are_durable_before_a_peer_relies_on_them(tmp_path:
     group.apply(parts.delete(1, group.seq))
     group.disks[1].settle()
     await group.repairer.repair(group.mine, 3, range(2))
-    assert not group.mine.chunks.hollow
+    assert not group.mine.chunks.missing_chunks
     group.disks[2].open()
     group.use_up(2)
     second = group.machines[2] = group.replicas.machines[2] = group.disks[2].load()
@@ -322,8 +326,8 @@ async def test_fetched_blocks_are_durable_before_a_peer_relies_on_them(tmp_path:
     for chunk in (1, 2, 3):
         group.write(chunk, 0, chunk, chunk + 10, nodes=(2,))
     group.apply(parts.delete(1, 4), nodes=(2,))
-    await group.relief(2).copyset(second)
-    assert second.chunks.hollow == {2, 3}
+    await group.relief(2).drain_copyset(second)
+    assert second.chunks.missing_chunks == {2, 3}
     restart(group)
     group.replicas.down = {3}
     assert bytes(await group.read(3, 0, 2)) == block(3) + block(13)
@@ -337,12 +341,12 @@ async def test_incomplete_snapshot_from_full_disk_does_not_roll_back_chunks(
     await group.run_out_of_space()
     later = group.write(3, 0, 33, nodes=(1, 3))
     assert group.mine.deferred.chunks() == [3]
-    group.mine.around.others, group.replicas.down = group.repairer, {3}
+    group.mine.context.peers, group.replicas.down = group.repairer, {3}
     taken, sink = await group.mine.snapshot(), await group.machines[2].restore()
     async for piece in taken.pieces():  # chunk 3 is the receiver's own
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     group.apply(later, nodes=(2,))
-    assert await sink._make_room()  # as for the next chunk
+    assert await sink._replace_early()  # as for the next chunk
     sink.abort()
     opened = group.machines[2].chunks.get(3)
     assert opened is not None
@@ -355,15 +359,15 @@ async def test_snapshot_between_two_full_disks_completes(tmp_path: Path, parts: 
     group.disks[1].file_system_full = group.disks[2].file_system_full = True
     for chunk in range(1, 6):
         group.write(chunk, 0, chunk, chunk + 10)
-    await group.relief().copyset(group.mine)
+    await group.relief().drain_copyset(group.mine)
     for chunk in (3, 4, 5):
         group.write(chunk, 0, chunk + 30, nodes=(1, 3))
     assert group.mine.deferred.chunks() == [3, 4, 5] and group.disks[2].pool.free == 1
-    group.mine.around.others, group.replicas.down = group.repairer, {2}
+    group.mine.context.peers, group.replicas.down = group.repairer, {2}
     group.disks[2].pool.start()
     taken, sink = await group.mine.snapshot(), await group.machines[2].restore()
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     await sink.commit(taken.index)
     group.disks[2].pool.stop()
     for chunk in (3, 4, 5):
@@ -376,13 +380,13 @@ async def test_deferred_writes_from_snapshot_are_readable_immediately(tmp_path: 
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
     group.write(3, 0, 33, nodes=(1, 3))
-    group.mine.around.others, second = group.repairer, group.machines[2]
+    group.mine.context.peers, second = group.repairer, group.machines[2]
     taken, sink = await group.mine.snapshot(), await second.restore()
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     await sink.commit(taken.index)
     assert bytes(await verified_read.read(second, 3, 0, BLOCK_SIZE, group.repairer)) == block(33)
-    assert verified_read.read_now(second, 3, 0, BLOCK_SIZE) in (None, block(33))
+    assert verified_read.read_cached(second, 3, 0, BLOCK_SIZE) in (None, block(33))
     target = memoryview(bytearray(BLOCK_SIZE))
     assert not verified_read.read_into(second, 3, 0, target) or target == block(33)
 
@@ -393,7 +397,7 @@ async def test_snapshot_from_full_disk_queries_unreachable_peer_only_once(
     """Querying it for each MiB would make the receiver time out, because unwritten ranges send nothing."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
-    group.mine.around.others, group.replicas.down = group.repairer, {2}
+    group.mine.context.peers, group.replicas.down = group.repairer, {2}
     group.replicas.asked.clear()
     assert [piece async for piece in (await group.mine.snapshot()).pieces()]
     assert [node for node, _, _ in group.replicas.asked].count(2) == 1
@@ -407,7 +411,7 @@ async def test_deferred_writes_from_snapshot_are_not_dropped_by_earlier_peer_che
     """Both replicas deferred the same write, and the received file holds the older block with a valid checksum."""
     group = Group(tmp_path, parts, files=2)
     await group.run_out_of_space()
-    group.mine.around.others, second = group.repairer, group.machines[2]
+    group.mine.context.peers, second = group.repairer, group.machines[2]
     later = group.write(3, 0, 33, nodes=(1,))
     real = os.pwrite
 
@@ -421,13 +425,13 @@ async def test_deferred_writes_from_snapshot_are_not_dropped_by_earlier_peer_che
         last = group.write(1, 0, 31, nodes=(1,))
         taken, sink = await group.mine.snapshot(), await second.restore()
         async for piece in taken.pieces():
-            await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+            await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
         group.apply(later, nodes=(2,))
         for command in (later, last):
             group.apply(command, nodes=(3,))
         group.apply(parts.delete(2, group.seq + 1), nodes=(1, 3))
         group.disks[1].settle()
-        assert group.mine.retry()
+        assert group.mine.retry_deferred()
         fetch = group.replicas.fetch
 
         async def slowly(node: int, request: FetchRequest) -> object:
@@ -436,6 +440,6 @@ async def test_deferred_writes_from_snapshot_are_not_dropped_by_earlier_peer_che
             return await fetch(node, request)
 
         full.setattr(group.replicas, "fetch", slowly)
-        await group.relief(2).copyset(second)
+        await group.relief(2).drain_copyset(second)
     assert second.applied == taken.index
     assert bytes(await verified_read.read(second, 3, 0, BLOCK_SIZE, Repairer(2, group.replicas))) == block(33)

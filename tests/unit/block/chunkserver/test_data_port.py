@@ -163,17 +163,17 @@ async def test_deferred_writes_are_served_to_peers_but_do_not_count_as_stored(no
             seq += 1
             header, data = node.parts.write(chunk, number * BLOCK_SIZE, block(chunk + number), seq)
             machine.apply(machine.applied + 1, 1, header, memoryview(data))
-        machine.settle()
+        machine.flush_applied()
     assert machine.deferred.chunks() == [9]
     own = node.parts.Disk(node.disk.root / "other", files=2).create()
     own.on_membership(Membership(voters=(1, 2)))
-    own.chunks.hollow.add(9)
+    own.chunks.missing_chunks.add(9)
     node.addresses[1] = node.address
     repairer = Repairer(2, node.repairer._replicas)
     assert bytes(await read_any(own, 9, 0, 3 * BLOCK_SIZE, repairer)) == block(9) + bytes(BLOCK_SIZE) + block(11)
     entries, _ = await repairer.fetch(own, 9, 0, 3)
     assert [entry > 0 for entry in entries] == [True, False, True]
-    assert not await repairer.others_have(own, 9, {0}, 1)
+    assert not await repairer.peers_hold(own, 9, {0}, 1)
 
 
 async def test_malformed_requests(node: Node) -> None:
@@ -276,7 +276,7 @@ async def test_a_full_pool_refuses_new_chunks_only_and_recovers(tmp_path: Path, 
         with pytest.raises(StoreReadOnly):
             await write(node, channel, 1, 0, block(1))
         assert await read(node, channel, 1, 0, BLOCK_SIZE) == block(11)
-        node.disk.monitor.look_again()
+        node.disk.monitor.probe_free_space()
         await write(node, channel, 1, 0, block(1))
     finally:
         await node.stop()
@@ -315,7 +315,7 @@ async def test_new_chunks_are_admitted_only_while_each_has_a_file(tmp_path: Path
             commit()
         results = await asyncio.gather(*writes, return_exceptions=True)
         assert [type(result) for result in results] == [type(None)] * 5 + [NoSpace] * 4
-        assert not node.machine.crowded and node.machine.chunks.ids() == [1, 2, 3, 4, 5]
+        assert not node.machine.has_deferred_writes and node.machine.chunks.ids() == [1, 2, 3, 4, 5]
     finally:
         await node.stop()
 

@@ -16,19 +16,19 @@ from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.block.chunkserver.daemon import ChunkServer
 from curve_storage.clock import SystemClock
 from curve_storage.consensus.wal import writer
-from curve_storage.consensus.wal.appender import Batch
+from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.errors import CurveError, DiskFailed, FailedPrecondition, NotLeader
 from curve_storage.feature_level import LEVEL
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.replica_server import entrypoint
-from curve_storage.replica_server.daemon import Daemon
+from curve_storage.replica_server.daemon import ReplicaDaemon
 from curve_storage.replica_server.disk import failure_record, identity
 from curve_storage.replica_server.disk.errors import data_lost, disk_failed
-from curve_storage.replica_server.disk.failure_record import FILE, LastWord
-from curve_storage.replica_server.disk.identity import Identity
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.replica_server.disk.failure_record import FILE, DiskFailureReporter
+from curve_storage.replica_server.disk.identity import DiskIdentity
+from curve_storage.rpc.server import create_server, listen
 
-NODE = Identity("uuid", 3, "secret", "cluster")
+NODE = DiskIdentity("uuid", 3, "secret", "cluster")
 ERROR = DiskFailed("the disk failed: Input/output error", where="/data/log/1")
 
 
@@ -47,7 +47,7 @@ class Mds(mds_pb2_grpc.HeartbeatServicer):
 
     def _serve(self, ready: threading.Event) -> None:
         async def serve() -> None:
-            server = make_server()
+            server = create_server()
             mds_pb2_grpc.add_HeartbeatServicer_to_server(self, server)
             self.address = f"127.0.0.1:{listen(server, '127.0.0.1:0')}"
             await server.start()
@@ -77,12 +77,12 @@ def mds() -> Iterator[list[Mds]]:
         each.stop()
 
 
-def daemon(tmp_path: Path, addresses: list[str]) -> Daemon:
+def daemon(tmp_path: Path, addresses: list[str]) -> ReplicaDaemon:
     made = ChunkServer(
         ChunkServerConfig(name="cs", data=tmp_path, listen="127.0.0.1:0", http="127.0.0.1:0", mds=addresses, zone="z")
     ).daemon
     made.identity, made.address = NODE, "here:8200"
-    made._last_word = LastWord(tmp_path / FILE, SystemClock(), None)
+    made._failure_reporter = DiskFailureReporter(tmp_path / FILE, SystemClock(), None)
     return made
 
 
@@ -90,13 +90,15 @@ def test_disk_failure_is_reported_to_mds_and_persisted(
     tmp_path: Path, mds: list[Mds], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Allow for a busy machine. The wait ends as soon as the MDS replies.
-    monkeypatch.setattr(failure_record, "PATIENCE", 30.0)
-    daemon(tmp_path, [each.address for each in mds]).say_last_word(ERROR)
+    monkeypatch.setattr(failure_record, "REPORT_TIMEOUT_SECONDS", 30.0)
+    daemon(tmp_path, [each.address for each in mds]).report_disk_failure(ERROR)
     (request,) = mds[1].heard
     assert (request.chunkserver_id, request.secret, request.address) == (3, "secret", "here:8200")
     assert request.disk == mds_pb2.DISK_STATE_ERROR and "Input/output error" in request.disk_message
     assert request.level == LEVEL, "else a cluster at a higher level refuses it"
-    assert request.failure.at_ms and request.failure == LastWord(tmp_path / FILE, SystemClock(), None).failure
+    assert (
+        request.failure.at_ms and request.failure == DiskFailureReporter(tmp_path / FILE, SystemClock(), None).failure
+    )
 
 
 class Broken:
@@ -106,8 +108,8 @@ class Broken:
         raise MemoryError
 
 
-def broken() -> Batch:
-    batch = Batch()
+def broken() -> WalBatch:
+    batch = WalBatch()
     batch.parts.append((Broken(), 0, []))  # type: ignore[arg-type]
     return batch
 
@@ -122,7 +124,7 @@ def broken() -> Batch:
     ],
 )
 def test_non_disk_errors_are_not_recorded_as_disk_failures(tmp_path: Path, error: CurveError) -> None:
-    daemon(tmp_path, ["127.0.0.1:1"]).say_last_word(error)
+    daemon(tmp_path, ["127.0.0.1:1"]).report_disk_failure(error)
     assert not (tmp_path / FILE).exists()
 
 
@@ -132,14 +134,14 @@ def test_failure_report_is_not_blocked_by_hung_disk_or_unreachable_mds(
     release = threading.Event()
     monkeypatch.setattr(failure_record, "write_atomic", lambda *_: release.wait(60))
     started = time.monotonic()
-    daemon(tmp_path, ["127.0.0.1:1"]).say_last_word(ERROR)
+    daemon(tmp_path, ["127.0.0.1:1"]).report_disk_failure(ERROR)
     assert time.monotonic() - started < 10
     release.set()
 
 
 def test_unreadable_failure_record_is_ignored(tmp_path: Path) -> None:
     (tmp_path / FILE).write_bytes(b"{}")
-    assert not LastWord(tmp_path / FILE, SystemClock(), None).failure.at_ms
+    assert not DiskFailureReporter(tmp_path / FILE, SystemClock(), None).failure.at_ms
 
 
 async def test_an_empty_disk_that_failed_once_can_be_used_afterwards(
@@ -169,7 +171,7 @@ async def test_read_only_disk_at_startup_is_reported_to_mds(
         raise OSError(errno.EROFS, "Read-only file system", str(tmp_path / "lock"))
 
     monkeypatch.setattr(identity, "lock", refuse)
-    monkeypatch.setattr(failure_record, "PATIENCE", 30.0)
+    monkeypatch.setattr(failure_record, "REPORT_TIMEOUT_SECONDS", 30.0)
     config = ChunkServerConfig(name="cs", data=tmp_path, http="127.0.0.1:0", mds=[mds[1].address], zone="z")
     server = ChunkServer(config)
     starting = asyncio.ensure_future(server.start())

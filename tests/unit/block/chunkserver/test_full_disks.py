@@ -13,17 +13,17 @@ from typing import Any
 import pytest
 
 from curve_storage.block.chunkserver.config import PoolConfig
-from curve_storage.block.chunkserver.copyset.deferred_writes import Change, Deferred
+from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange, DeferredWrites
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk import chunk_file
 from curve_storage.block.chunkserver.disk.chunk_file import FILE_SIZE
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool, PoolStatus
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
-from curve_storage.block.chunkserver.integrity.verified_read import read, read_into, read_now
-from curve_storage.block.chunkserver.space.admission import NewChunks
-from curve_storage.block.chunkserver.space.deferred_drain import Relief
-from curve_storage.block.chunkserver.space.peer_chunks import PlacedChunks
-from curve_storage.block.chunkserver.space.peer_space import PLENTY, AbsentMembers, SpaceNotices
+from curve_storage.block.chunkserver.integrity.verified_read import read, read_cached, read_into
+from curve_storage.block.chunkserver.space.admission import ChunkAdmission
+from curve_storage.block.chunkserver.space.deferred_drain import DeferredWriteDrainer
+from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
+from curve_storage.block.chunkserver.space.peer_space import PLENTY, OfflineMembers, SpaceNotices
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Buffer, Membership
 from curve_storage.errors import ChunkNotExist, StoreReadOnly, Unavailable
@@ -39,7 +39,7 @@ def block(number: int) -> bytes:
 
 def apply(machine: Copyset, command: tuple[bytes, bytes]) -> None:
     assert machine.apply(machine.applied + 1, 1, command[0], memoryview(command[1])) is None
-    machine.settle()
+    machine.flush_applied()
 
 
 class Nobody:
@@ -68,7 +68,7 @@ async def content(machine: Copyset, chunk: int) -> bytes:
 
 def test_admitted_chunks_are_reserved_until_released(tmp_path: Path, parts: SimpleNamespace) -> None:
     disk = parts.Disk(tmp_path, files=6, reserve=2)
-    new = NewChunks(disk.pool)
+    new = ChunkAdmission(disk.pool)
     assert not new.admit(1, range(5), PLENTY) and len(new) == 0, "all or none"
     assert not new.admit(1, {1, 2, 3}, 2), "another member has less"
     assert new.admit(1, {1, 2, 3}, 3)
@@ -88,27 +88,27 @@ def test_offline_member_capacity_is_estimated_from_its_last_report(tmp_path: Pat
     machine = disk.create()
     machine.on_membership(Membership(voters=(1, 2, 3)))
     notices, last = {2: 1 + 5}, {3: 1 + 2}
-    placed = PlacedChunks(Repairer(1, Nobody(), sleep=instantly).has_file)
-    space = SpaceNotices(disk.pool, notices, set(), placed, AbsentMembers(last, {parts.GROUP: machine}))
-    rooms = [space.room(machine)]
+    placed = PeerChunkCache(Repairer(1, Nobody(), sleep=instantly).has_file)
+    space = SpaceNotices(disk.pool, notices, set(), placed, OfflineMembers(last, {parts.GROUP: machine}))
+    rooms = [space.peer_capacity(machine)]
     for chunk in (1, 2, 3):
         apply(machine, parts.write(chunk, 0, block(chunk), chunk))
-        rooms.append(space.room(machine))
+        rooms.append(space.peer_capacity(machine))
     apply(machine, parts.delete(1, 4))
     apply(machine, parts.delete(2, 5))
-    assert [*rooms, space.room(machine)] == [2, 1, 0, 0, 1]
+    assert [*rooms, space.peer_capacity(machine)] == [2, 1, 0, 0, 1]
     last[3] = 1 + 4  # it was back, and is away again
-    assert space.room(machine) == 4
+    assert space.peer_capacity(machine) == 4
     last.clear()
-    assert space.room(machine) == 5
+    assert space.peer_capacity(machine) == 5
     apply(machine, parts.delete(3, 6))
     # The member goes offline a third time, with the same report as before.
     last[3] = 1 + 4
-    assert space.room(machine) == 4
+    assert space.peer_capacity(machine) == 4
     apply(machine, parts.write(9, 0, block(9), 7))
-    assert space.room(machine) == 3
+    assert space.peer_capacity(machine) == 3
     last[3] = 1 << 15
-    assert space.room(machine) == 0, "it took no writes at all"
+    assert space.peer_capacity(machine) == 0, "it took no writes at all"
 
 
 def test_pool_still_formatting_is_not_mistaken_for_small_pool(tmp_path: Path, parts: SimpleNamespace) -> None:
@@ -117,11 +117,11 @@ def test_pool_still_formatting_is_not_mistaken_for_small_pool(tmp_path: Path, pa
         tmp_path / "young", PoolConfig(size=20 * FILE_SIZE, first_batch=3, reserve=0), disk.failures.append
     )
     young.step()
-    placed = PlacedChunks(Repairer(1, Nobody(), sleep=instantly).has_file)
-    said = SpaceNotices(young, {}, set(), placed, AbsentMembers({}, {})).own()
+    placed = PeerChunkCache(Repairer(1, Nobody(), sleep=instantly).has_file)
+    said = SpaceNotices(young, {}, set(), placed, OfflineMembers({}, {})).local_notice()
     copyset: Any = SimpleNamespace(membership=Membership(voters=(1, 2)))
-    assert SpaceNotices(disk.pool, {2: said}, set(), placed, AbsentMembers({}, {})).room(copyset) == 3
-    assert SpaceNotices(disk.pool, {}, set(), placed, AbsentMembers({2: said}, {})).room(copyset) == PLENTY
+    assert SpaceNotices(disk.pool, {2: said}, set(), placed, OfflineMembers({}, {})).peer_capacity(copyset) == 3
+    assert SpaceNotices(disk.pool, {}, set(), placed, OfflineMembers({2: said}, {})).peer_capacity(copyset) == PLENTY
 
 
 # --- beyond the pool -------------------------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ def test_committed_chunk_temporarily_grows_exhausted_pool(tmp_path: Path, parts:
     machine = disk.create()
     for chunk in (1, 2, 3):
         apply(machine, parts.write(chunk, 0, block(chunk), chunk))
-    assert not machine.crowded and disk.pool.status().total == 3
+    assert not machine.has_deferred_writes and disk.pool.status().total == 3
     chunk = machine.chunks.get(3)
     assert chunk is not None and os.fstat(chunk.fd).st_blocks * 512 >= FILE_SIZE
     apply(machine, parts.delete(1, 4))
@@ -158,7 +158,7 @@ def test_allocated_file_is_removed_if_rename_fails(
 
     monkeypatch.setattr(os, "rename", refuse)
     apply(machine, parts.write(3, 0, block(3), 3))
-    assert machine.crowded and os.listdir(disk.root / "pool" / "new") == []
+    assert machine.has_deferred_writes and os.listdir(disk.root / "pool" / "new") == []
 
 
 async def test_deferred_discard_frees_chunk(
@@ -170,7 +170,7 @@ async def test_deferred_discard_frees_chunk(
         patch.setattr(chunk_file.ChunkFile, "write", lambda *_: False)
         apply(machine, parts.write(1, 0, block(1), 1))
         apply(machine, parts.discard(1, 0, BLOCK_SIZE, 2))
-    assert machine.retry()
+    assert machine.retry_deferred()
     await machine.checkpoint()
     assert machine.chunks.ids() == []
 
@@ -188,8 +188,8 @@ async def test_acknowledged_writes_are_deferred_until_space_is_available(
     commands = [parts.write(chunk, 0, block(chunk), chunk) for chunk in (1, 2, 3)]
     for command in commands:
         apply(machine, command)
-    assert machine.crowded and machine.chunks.hollow == set()
-    assert read_now(machine, 3, 0, BLOCK_SIZE) is None
+    assert machine.has_deferred_writes and machine.chunks.missing_chunks == set()
+    assert read_cached(machine, 3, 0, BLOCK_SIZE) is None
     assert (await content(machine, 3))[:BLOCK_SIZE] == block(3)
     if checkpointed:
         assert await machine.checkpoint() == 3
@@ -197,11 +197,11 @@ async def test_acknowledged_writes_are_deferred_until_space_is_available(
     machine = disk.load()
     for command in commands[machine.applied :]:
         apply(machine, command)
-    assert machine.crowded
+    assert machine.has_deferred_writes
     assert (await content(machine, 3))[:BLOCK_SIZE] == block(3)
     apply(machine, parts.delete(1, 4))
     disk.settle()
-    assert machine.retry() and not machine.crowded
+    assert machine.retry_deferred() and not machine.has_deferred_writes
     assert await machine.checkpoint() == 4
     assert (await content(machine, 3))[:BLOCK_SIZE] == block(3)
 
@@ -212,21 +212,21 @@ async def test_leader_rejects_writes_when_a_member_is_out_of_space(tmp_path: Pat
     disk.file_system_full = True
     machine = disk.create()
     notices: dict[int, int] = {}
-    placed = PlacedChunks(Repairer(2, Nobody(), sleep=instantly).has_file)
-    here = SpaceNotices(disk.pool, {}, disk.around.crowded, placed, AbsentMembers({}, {}))
+    placed = PeerChunkCache(Repairer(2, Nobody(), sleep=instantly).has_file)
+    here = SpaceNotices(disk.pool, {}, disk.around.with_deferred_writes, placed, OfflineMembers({}, {}))
     other = parts.Disk(tmp_path / "other", files=2)
-    there = SpaceNotices(other.pool, notices, set(), placed, AbsentMembers({}, {}))
+    there = SpaceNotices(other.pool, notices, set(), placed, OfflineMembers({}, {}))
     leader = SimpleNamespace(membership=Membership(voters=(1, 2)), path=tmp_path, group=parts.GROUP, applied=0)
 
     def told() -> SpaceNotices:
-        notices[1] = here.own()
+        notices[1] = here.local_notice()
         return there
 
-    assert there.room(leader) == PLENTY  # type: ignore[arg-type]
+    assert there.peer_capacity(leader) == PLENTY  # type: ignore[arg-type]
     big, rooms = bytes(MiB), []
     for chunk in range(1, 12):
         told().check(leader, [chunk])  # type: ignore[arg-type]
-        rooms.append(there.room(leader))  # type: ignore[arg-type]
+        rooms.append(there.peer_capacity(leader))  # type: ignore[arg-type]
         apply(machine, parts.write(chunk, 0, big, chunk))
     assert rooms == [2, 1] + [0] * 9 and machine.deferred.size == 5 * MiB
     for refusing, copyset in ((told(), leader), (here, machine)):
@@ -235,7 +235,7 @@ async def test_leader_rejects_writes_when_a_member_is_out_of_space(tmp_path: Pat
     for chunk in range(1, 7):
         apply(machine, parts.delete(chunk, 11 + chunk))
     disk.settle()
-    assert machine.retry()
+    assert machine.retry_deferred()
     told().check(leader, [11])  # type: ignore[arg-type]
     await placed.stop()
 
@@ -276,7 +276,7 @@ async def test_reads_are_correct_under_random_out_of_space_errors(
             expected[chunk] = [0] * SPAN
             apply(machine, parts.delete(chunk, seq))
         disk.settle()
-        crowded += machine.crowded
+        crowded += machine.has_deferred_writes
         if seq % 10 == 0:
             await machine.checkpoint()
             if rng.random() < 0.5:
@@ -286,7 +286,7 @@ async def test_reads_are_correct_under_random_out_of_space_errors(
             assert await content(machine, number) == b"".join(map(block, wanted)), (seq, number)
     assert crowded > 10
     refusing = disk.file_system_full = False
-    assert machine.retry() and not machine.crowded and machine.deferred.size == 0
+    assert machine.retry_deferred() and not machine.has_deferred_writes and machine.deferred.size == 0
     await machine.checkpoint()
     disk.open()
     machine = disk.load()
@@ -296,20 +296,20 @@ async def test_reads_are_correct_under_random_out_of_space_errors(
 
 
 def test_deferred_discards_count_towards_memory_usage() -> None:
-    deferred = Deferred()
+    deferred = DeferredWrites()
     for _ in range(1000):
-        deferred.add(7, Change(5, 0, 0, BLOCK_SIZE, None))
+        deferred.add(7, ChunkChange(5, 0, 0, BLOCK_SIZE, None))
     assert deferred.size > 100_000
     deferred.drop(7)
     assert deferred.size == 0
 
 
 def test_changes_are_dropped_from_the_front() -> None:
-    deferred = Deferred()
+    deferred = DeferredWrites()
     for number in (1, 2, 3):
-        deferred.add(7, Change(5, 0, 0, BLOCK_SIZE, block(number)))
+        deferred.add(7, ChunkChange(5, 0, 0, BLOCK_SIZE, block(number)))
     deferred.drop(7, 2)
-    assert [change.data for change in deferred.of(7)] == [block(3)] and deferred.size == BLOCK_SIZE
+    assert [change.data for change in deferred.changes_of(7)] == [block(3)] and deferred.size == BLOCK_SIZE
     deferred.drop(7)
     assert 7 not in deferred and deferred.size == 0
 
@@ -332,7 +332,9 @@ async def test_deferred_writes_set_disk_state_to_full(
             raise asyncio.CancelledError
 
         copysets: Any = SimpleNamespace(by_group={parts.GROUP: machine})
-        relief = Relief(copysets, Repairer(1, Nobody(), sleep=instantly), disk.monitor, ManualClock(), sleep=once)
+        relief = DeferredWriteDrainer(
+            copysets, Repairer(1, Nobody(), sleep=instantly), disk.monitor, ManualClock(), sleep=once
+        )
         with pytest.raises(asyncio.CancelledError):
             await relief.run()
         assert disk.monitor.state() == (
@@ -341,7 +343,7 @@ async def test_deferred_writes_set_disk_state_to_full(
         )
     with pytest.raises(asyncio.CancelledError):
         await relief.run()
-    assert disk.monitor.state()[0] == mds_pb2.DISK_STATE_NORMAL and not machine.crowded
+    assert disk.monitor.state()[0] == mds_pb2.DISK_STATE_NORMAL and not machine.has_deferred_writes
 
 
 async def test_full_replica_drops_data_only_after_two_peers_confirm_it(tmp_path: Path, parts: SimpleNamespace) -> None:
@@ -362,25 +364,25 @@ async def test_full_replica_drops_data_only_after_two_peers_confirm_it(tmp_path:
 
     repairer = Repairer(1, Others(), sleep=instantly)
     machine.membership = Membership(voters=(1,))  # type: ignore[assignment]
-    assert not await repairer.others_have(machine, 3, [0], machine.applied), "there are no others"
+    assert not await repairer.peers_hold(machine, 3, [0], machine.applied), "there are no others"
     machine.membership = Membership(voters=(1, 2))  # type: ignore[assignment]
-    assert not await repairer.others_have(machine, 3, [0], machine.applied), "one copy would be left"
+    assert not await repairer.peers_hold(machine, 3, [0], machine.applied), "one copy would be left"
     machine.membership = Membership(voters=(1, 2, 3))  # type: ignore[assignment]
-    assert not await repairer.others_have(machine, 3, [0], machine.applied)
+    assert not await repairer.peers_hold(machine, 3, [0], machine.applied)
     answers[3] = good
-    assert await repairer.others_have(machine, 3, [0], machine.applied)
-    old = machine.deferred.of(3)
-    machine.forgo(3, old, machine.applied)
-    assert machine.chunks.hollow == {3} and not machine.crowded
+    assert await repairer.peers_hold(machine, 3, [0], machine.applied)
+    old = machine.deferred.changes_of(3)
+    machine.drop_deferred(3, old, machine.applied)
+    assert machine.chunks.missing_chunks == {3} and not machine.has_deferred_writes
     await asyncio.wait_for(machine.checkpoint(), 10)
-    machine.forgo(3, old, machine.applied)
-    assert machine.chunks.hollow == {3}
+    machine.drop_deferred(3, old, machine.applied)
+    assert machine.chunks.missing_chunks == {3}
 
 
 async def test_unresponsive_peer_does_not_keep_copyset_paused(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("curve_storage.block.chunkserver.space.deferred_drain._LONGEST", 0.01)
+    monkeypatch.setattr("curve_storage.block.chunkserver.space.deferred_drain._MAX_PAUSE_SECONDS", 0.01)
     disk = parts.Disk(tmp_path / "data", files=2)
     disk.file_system_full = True
     machine = disk.create()
@@ -398,9 +400,9 @@ async def test_unresponsive_peer_does_not_keep_copyset_paused(
             went_on.set()
 
     copysets: Any = SimpleNamespace(by_group={parts.GROUP: machine})
-    relief = Relief(copysets, Repairer(1, Silent()), disk.monitor, ManualClock(), pause=pause)
-    monkeypatch.setattr(relief, "_most", 0)
-    disk.around.deferring = relief.deferring
+    relief = DeferredWriteDrainer(copysets, Repairer(1, Silent()), disk.monitor, ManualClock(), pause=pause)
+    monkeypatch.setattr(relief, "_pause_threshold", 0)
+    disk.around.on_deferred = relief.on_deferred
     for chunk in (1, 2, 3):
         apply(machine, parts.write(chunk, 0, block(chunk), chunk))
     running = asyncio.create_task(relief.run())

@@ -11,30 +11,30 @@ import pytest
 
 from curve_storage.clock import ManualClock
 from curve_storage.consensus.api import Membership
-from curve_storage.replica_server.leader_handover import LASTS, Handover, Reached
+from curve_storage.replica_server.leader_handover import REPORT_TTL_SECONDS, LeaderHandover, ReachabilityReports
 
 VOTERS = (1, 2, 3)
 
 
-def said(**clients: tuple[int, ...]) -> Reached:
-    reached = Reached()
+def said(**clients: tuple[int, ...]) -> ReachabilityReports:
+    reached = ReachabilityReports()
     for client, members in clients.items():
-        reached.hear(client, members, 0.0)
+        reached.record(client, members, 0.0)
     return reached
 
 
 def test_leadership_goes_to_a_member_that_the_client_reaches_and_that_lags_least() -> None:
-    assert said(a=(2, 3)).heir(1, VOTERS, {2: 10, 3: 11}) == 3
-    assert said(a=(2,)).heir(1, VOTERS, {2: 10, 3: 11}) == 2
+    assert said(a=(2, 3)).choose_successor(1, VOTERS, {2: 10, 3: 11}) == 3
+    assert said(a=(2,)).choose_successor(1, VOTERS, {2: 10, 3: 11}) == 2
 
 
 def test_leadership_stays_when_no_member_is_more_reachable() -> None:
-    assert said(a=(1, 2), b=(1, 2, 3)).heir(1, VOTERS, {}) == 0
-    assert said(a=(), b=()).heir(1, VOTERS, {}) == 0
+    assert said(a=(1, 2), b=(1, 2, 3)).choose_successor(1, VOTERS, {}) == 0
+    assert said(a=(), b=()).choose_successor(1, VOTERS, {}) == 0
 
 
 def test_two_clients_that_reach_different_members_get_one_that_both_reach() -> None:
-    assert said(a=(1, 3), b=(2, 3)).heir(1, VOTERS, {2: 99, 3: 5}) == 3
+    assert said(a=(1, 3), b=(2, 3)).choose_successor(1, VOTERS, {2: 99, 3: 5}) == 3
 
 
 @pytest.mark.parametrize("count", [2, 3])
@@ -45,7 +45,7 @@ def test_leadership_transfers_never_oscillate(count: int) -> None:
         words = said(**{f"client{n}": members for n, members in enumerate(reached)})
         for start in VOTERS:
             leader, moves = start, 0
-            while heir := words.heir(leader, VOTERS, {}):
+            while heir := words.choose_successor(leader, VOTERS, {}):
                 leader, moves = heir, moves + 1
                 assert moves < len(VOTERS), (reached, start)
 
@@ -53,9 +53,9 @@ def test_leadership_transfers_never_oscillate(count: int) -> None:
 def test_reachability_report_expires_and_is_replaced_by_newer_one() -> None:
     words = said(a=(2, 3))
     assert words.unreached(VOTERS) == {1}
-    words.hear("a", VOTERS, 1.0)
-    assert not words.unreached(VOTERS) and not words.heir(1, VOTERS, {})
-    assert words.forget_old(LASTS) and not words.forget_old(LASTS + 2)
+    words.record("a", VOTERS, 1.0)
+    assert not words.unreached(VOTERS) and not words.choose_successor(1, VOTERS, {})
+    assert words.expire(REPORT_TTL_SECONDS) and not words.expire(REPORT_TTL_SECONDS + 2)
 
 
 class _Request:
@@ -85,7 +85,7 @@ async def test_follower_relays_report_and_leader_transfers_leadership(parts: Sim
     host.machines[parts.GROUP], host.memberships[parts.GROUP] = None, Membership(VOTERS)
     host.logs[parts.GROUP] = []
     book = SimpleNamespace(address=lambda node: f"cs{node}:8200")
-    handover = Handover(host, others, book, clock)  # type: ignore[arg-type]
+    handover = LeaderHandover(host, others, book, clock)  # type: ignore[arg-type]
     meta = {"group": parts.GROUP, "client": "node-7:1", "reached": [2, 3]}
 
     host.leading, host.leader_elsewhere = False, 2
@@ -99,6 +99,6 @@ async def test_follower_relays_report_and_leader_transfers_leadership(parts: Sim
     handover.reach(_Request(msgspec.msgpack.encode({**meta, "relayed": True})))  # type: ignore[arg-type]
     assert [group for group, _ in host.transfers] == [parts.GROUP], "one attempt at a time"
     assert handover.unreached(host.status(parts.GROUP)) == {1}, "for the MDS: not to lead"
-    clock.advance(LASTS + 1)
+    clock.advance(REPORT_TTL_SECONDS + 1)
     assert not handover.unreached(host.status(parts.GROUP))
     await handover.stop()

@@ -13,7 +13,7 @@ from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset import checkpoint
 from curve_storage.block.chunkserver.disk.chunk_file import HEADER_SIZE, ChunkFile
-from curve_storage.consensus.api import Membership, Piece
+from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import NewerVersion
 from curve_storage.system.atomic_file import seal, unseal
 from curve_storage.units import BLOCK_SIZE
@@ -40,7 +40,7 @@ def test_chunk_file_of_an_unknown_name_stays(disk: Any) -> None:
 def test_chunk_of_an_unknown_format_is_not_taken_for_damaged(disk: Any, parts: SimpleNamespace) -> None:
     machine = disk.create()
     machine.apply(1, 1, *parts.write(1, 0, b"x" * BLOCK_SIZE, 1))
-    machine.settle()
+    machine.flush_applied()
     chunk = machine.chunks.get(1)
     chunk.flush()
     raw = bytearray(chunk.path.read_bytes()[:HEADER_SIZE])
@@ -72,14 +72,14 @@ async def test_snapshot_with_unknown_content_is_refused_at_its_first_chunk(disk:
     machine = disk.create()
     meta = (disk.path() / checkpoint.FILE).read_bytes()
     sink = await machine.restore()
-    await sink.piece(Piece("meta", 0, newer_meta(meta)))
+    await sink.piece(SnapshotPiece("meta", 0, newer_meta(meta)))
     with pytest.raises(NewerVersion, match="format 77"):
-        await sink.piece(Piece("chunk_0000000000000001", 0, bytes(BLOCK_SIZE)))
+        await sink.piece(SnapshotPiece("chunk_0000000000000001", 0, bytes(BLOCK_SIZE)))
     sink.abort()
     sink = await machine.restore()
-    await sink.piece(Piece("meta", 0, meta))
+    await sink.piece(SnapshotPiece("meta", 0, meta))
     with pytest.raises(NewerVersion, match=FROZEN):
-        await sink.piece(Piece(FROZEN, 0, bytes(BLOCK_SIZE)))
+        await sink.piece(SnapshotPiece(FROZEN, 0, bytes(BLOCK_SIZE)))
     sink.abort()
 
 

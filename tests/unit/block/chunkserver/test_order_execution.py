@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.statistics import Statistics
+from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.block.chunkserver.store import ChunkStore
 from curve_storage.clock import ClusterClock, ManualClock
 from curve_storage.consensus.api import Membership
@@ -20,11 +20,11 @@ from curve_storage.feature_level import LEVEL, Feature, FeatureLevel
 from curve_storage.proto import mds_pb2, mds_pb2_grpc
 from curve_storage.replica_server import copysets
 from curve_storage.replica_server.disk.address_book import AddressBook
-from curve_storage.replica_server.disk.identity import Identity
-from curve_storage.replica_server.disk.metadata_version import MetadataMark
-from curve_storage.replica_server.heartbeat.sender import Heartbeat
+from curve_storage.replica_server.disk.identity import DiskIdentity
+from curve_storage.replica_server.disk.metadata_version import MetadataVersionFile
+from curve_storage.replica_server.heartbeat.sender import HeartbeatSender
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.rpc.server import listen, make_server
+from curve_storage.rpc.server import create_server, listen
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.messages import group_id
 
@@ -44,7 +44,7 @@ class Mds(mds_pb2_grpc.HeartbeatServicer):
         return self.reply
 
 
-class Beating:
+class HeartbeatHarness:
     def __init__(self, tmp_path: Path, parts: SimpleNamespace) -> None:
         self.mds = Mds()
         self.clock = ManualClock()
@@ -52,19 +52,19 @@ class Beating:
         self.host = parts.FakeHost(3)
         self.copysets = self.disk.copysets
         self.book = AddressBook()
-        self.server = make_server()
+        self.server = create_server()
         mds_pb2_grpc.add_HeartbeatServicer_to_server(self.mds, self.server)
         self.client = MdsClient([f"127.0.0.1:{listen(self.server, '127.0.0.1:0')}"])
         self.level = FeatureLevel()
-        self.heartbeat = Heartbeat(
+        self.heartbeat = HeartbeatSender(
             self.client,
-            Identity("uuid", 3, "secret", "cluster"),
+            DiskIdentity("uuid", 3, "secret", "cluster"),
             "here:8200",
             self.host,
             self.copysets,
-            ChunkStore(self.copysets, self.disk.pool, self.disk.monitor, Statistics(), self.clock),
+            ChunkStore(self.copysets, self.disk.pool, self.disk.monitor, IoStatistics(), self.clock),
             self.book,
-            MetadataMark(tmp_path / "metadata.json", parts.InlineExecutor()),
+            MetadataVersionFile(tmp_path / "metadata.json", parts.InlineExecutor()),
             ClusterClock(self.clock),
             interval=0.02,
             full_every=4,
@@ -85,8 +85,8 @@ class Beating:
 
 
 @pytest.fixture
-async def node(tmp_path: Path, parts: SimpleNamespace) -> AsyncIterator[Beating]:
-    made = Beating(tmp_path, parts)
+async def node(tmp_path: Path, parts: SimpleNamespace) -> AsyncIterator[HeartbeatHarness]:
+    made = HeartbeatHarness(tmp_path, parts)
     await made.server.start()
     yield made
     await made.client.close()
@@ -102,7 +102,7 @@ GROUP = group_id(1, 7)
 
 
 async def test_metadata_version_is_persisted_and_reported(
-    node: Beating, tmp_path: Path, parts: SimpleNamespace
+    node: HeartbeatHarness, tmp_path: Path, parts: SimpleNamespace
 ) -> None:
     mark = mds_pb2.MetadataMark(cluster_id="cluster", term=1 << 62, stamp=9)
     assert not (await node.beat()).mark.term, "an MDS that tells none"
@@ -112,15 +112,15 @@ async def test_metadata_version_is_persisted_and_reported(
     await node.settled(file.exists)
     assert (await node.beat()).mark == mark
     whole = file.read_bytes()
-    assert MetadataMark(file, parts.InlineExecutor()).shown == mark
+    assert MetadataVersionFile(file, parts.InlineExecutor()).stored == mark
     for bit in range(8 * len(whole)):
-        rotten = bytearray(whole)
-        rotten[bit // 8] ^= 1 << bit % 8
-        file.write_bytes(rotten)
-        assert not MetadataMark(file, parts.InlineExecutor()).shown.term, "a wrong mark would stop the cluster"
+        corrupted = bytearray(whole)
+        corrupted[bit // 8] ^= 1 << bit % 8
+        file.write_bytes(corrupted)
+        assert not MetadataVersionFile(file, parts.InlineExecutor()).stored.term, "a wrong mark would stop the cluster"
 
 
-async def test_requested_report_is_sent_immediately(node: Beating) -> None:
+async def test_requested_report_is_sent_immediately(node: HeartbeatHarness) -> None:
     node.mds.reply.quiet_ms = 1 << 30
     node.heartbeat._interval = 3600.0
     node.heartbeat._full_every = 1000
@@ -132,7 +132,7 @@ async def test_requested_report_is_sent_immediately(node: Beating) -> None:
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_idle_heartbeats_are_skipped_within_mds_quiet_period(node: Beating) -> None:
+async def test_idle_heartbeats_are_skipped_within_mds_quiet_period(node: HeartbeatHarness) -> None:
     clock = node.clock
     # A full report would count as a change.
     node.heartbeat._full_every = 1000
@@ -144,17 +144,17 @@ async def test_idle_heartbeats_are_skipped_within_mds_quiet_period(node: Beating
         before = len(node.mds.requests)
         for _ in range(6):
             clock.advance(0.02)
-            assert await node.heartbeat.beat(sparing=True)
+            assert await node.heartbeat.beat(may_skip=True)
             sent.append(len(node.mds.requests) - before)
     assert sent == [1, 2, 3, 4, 5, 6, 0, 0, 1, 1, 1, 2]
     before = len(node.mds.requests)
     node.disk.monitor.failed(DiskFailed("broken"))
-    assert await node.heartbeat.beat(sparing=True)
+    assert await node.heartbeat.beat(may_skip=True)
     assert len(node.mds.requests) == before + 1, "news leave at once"
     node.disk.failures.clear()
 
 
-async def test_create_is_done_once_and_reported(node: Beating) -> None:
+async def test_create_is_done_once_and_reported(node: HeartbeatHarness) -> None:
     create = order(Order.CREATE, members=[1, 2, 3], epoch=1)
     first = await node.beat(create)
     assert first.full
@@ -173,12 +173,12 @@ async def test_create_is_done_once_and_reported(node: Beating) -> None:
     assert len(fifth.copysets) == 1
 
 
-async def test_a_joining_replica_is_not_its_own_voter(node: Beating) -> None:
+async def test_a_joining_replica_is_not_its_own_voter(node: HeartbeatHarness) -> None:
     await node.beat(order(Order.CREATE, members=[1, 2, 4], epoch=9))
     assert node.host.memberships[GROUP] == Membership(voters=(1, 2, 4), epoch=9)
 
 
-async def test_changes_are_reported_at_once_and_in_full_after_a_failure(node: Beating) -> None:
+async def test_changes_are_reported_at_once_and_in_full_after_a_failure(node: HeartbeatHarness) -> None:
     await node.beat(order(Order.CREATE, members=[3], epoch=1))
     await node.beat()
     node.host.leading = False
@@ -197,7 +197,7 @@ async def test_changes_are_reported_at_once_and_in_full_after_a_failure(node: Be
 
 @pytest.mark.parametrize("today", [None, 5.0])
 async def test_removed_replica_goes_to_trash_and_is_purged_later(
-    node: Beating, monkeypatch: pytest.MonkeyPatch, today: float | None
+    node: HeartbeatHarness, monkeypatch: pytest.MonkeyPatch, today: float | None
 ) -> None:
     if today is not None:  # a clock without a battery begins in 1970
         monkeypatch.setattr(copysets, "time", SimpleNamespace(time=lambda: today))
@@ -228,7 +228,7 @@ async def test_removed_replica_goes_to_trash_and_is_purged_later(
     assert GROUP in node.host.machines
 
 
-async def test_only_leader_with_current_epoch_executes_membership_orders(node: Beating) -> None:
+async def test_only_leader_with_current_epoch_executes_membership_orders(node: HeartbeatHarness) -> None:
     await node.beat(order(Order.CREATE, members=[1, 2, 3], epoch=4))
     await node.beat(
         order(Order.TRANSFER_LEADER, epoch=3, target=1),
@@ -249,7 +249,7 @@ async def test_only_leader_with_current_epoch_executes_membership_orders(node: B
     assert len(node.host.changes) == 3
 
 
-async def test_addresses_and_disk_state(node: Beating) -> None:
+async def test_addresses_and_disk_state(node: HeartbeatHarness) -> None:
     node.mds.reply.addresses[5] = "five:8200"
     await node.beat()
     assert node.book.address(5) == "five:8200"
@@ -257,20 +257,20 @@ async def test_addresses_and_disk_state(node: Beating) -> None:
     full = await node.beat()
     assert full.disk == mds_pb2.DISK_STATE_FULL
     assert "no checkpoint" in full.disk_message
-    node.disk.monitor.look_again()
+    node.disk.monitor.probe_free_space()
     assert (await node.beat()).disk == mds_pb2.DISK_STATE_NORMAL
     assert full.capacity == 8 * 16 * 1024 * 1024
     assert full.used == 0
 
 
 async def test_a_damaged_replica_is_reported_kept_out_and_replaced_only_after_removal(
-    node: Beating, parts: SimpleNamespace
+    node: HeartbeatHarness, parts: SimpleNamespace
 ) -> None:
     await node.beat(order(Order.CREATE, members=[1, 2, 3], epoch=1))
     machine = node.copysets.by_group[GROUP]
     machine.apply(1, 1, *[part if i == 0 else memoryview(part) for i, part in enumerate(
         parts.write(1, 0, bytes(BLOCK_SIZE), 1))])  # fmt: skip
-    machine.settle()
+    machine.flush_applied()
     await machine.checkpoint()
     meta = node.disk.path(GROUP) / "meta"
     meta.write_bytes(meta.read_bytes()[:-1])
@@ -296,7 +296,7 @@ async def test_a_damaged_replica_is_reported_kept_out_and_replaced_only_after_re
     assert node.copysets.by_group[GROUP].durable_index() == 0
 
 
-async def test_interrupted_replica_creation_is_not_reported_as_damage(node: Beating) -> None:
+async def test_interrupted_replica_creation_is_not_reported_as_damage(node: HeartbeatHarness) -> None:
     """The process was killed before the first checkpoint, so the replica can safely be created again."""
     for names in ((), ("meta.tmp",)):
         node.disk.path(GROUP).mkdir()
@@ -311,7 +311,7 @@ async def test_interrupted_replica_creation_is_not_reported_as_damage(node: Beat
     assert GROUP in node.copysets.by_group
 
 
-async def test_the_loop_beats_until_cancelled(node: Beating) -> None:
+async def test_the_loop_beats_until_cancelled(node: HeartbeatHarness) -> None:
     task = asyncio.create_task(node.heartbeat.run())
     await node.settled(lambda: len(node.mds.requests) > 5)
     task.cancel()
@@ -320,7 +320,7 @@ async def test_the_loop_beats_until_cancelled(node: Beating) -> None:
 
 
 async def test_unknown_orders_are_skipped_and_halted_replicas_are_reported(
-    node: Beating, monkeypatch: pytest.MonkeyPatch
+    node: HeartbeatHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.mds.reply.cluster_level = 2
     request = await node.beat(order(77), order(Order.CREATE, members=[1, 2, 3], epoch=4))

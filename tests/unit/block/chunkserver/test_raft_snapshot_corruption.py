@@ -10,7 +10,7 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset import raft_snapshot
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.consensus.api import Membership, Piece
+from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import Unavailable
 from curve_storage.units import BLOCK_SIZE
 from tests.unit.block.chunkserver.replica_group import Group, block
@@ -18,9 +18,9 @@ from tests.unit.block.chunkserver.replica_group import Group, block
 
 async def copied(source: Copyset, target: Copyset) -> None:
     taken, sink = await source.snapshot(), await target.restore()
-    taken.leave_out(sink.held)
+    taken.exclude_existing(sink.held)
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     taken.close()
     await sink.commit(taken.index)
 
@@ -28,7 +28,7 @@ async def copied(source: Copyset, target: Copyset) -> None:
 @pytest.fixture
 def group(tmp_path: Path, parts: SimpleNamespace) -> Group:
     found = Group(tmp_path, parts)
-    found.mine.around.others = found.repairer
+    found.mine.context.peers = found.repairer
     return found
 
 
@@ -67,7 +67,7 @@ async def test_snapshot_does_not_wait_for_unresponsive_repair_source(
         group.write(chunk, 0, *range(1, 9))
         group.write(chunk, 6, 77, nodes=(1, 3))
         group.rot(chunk, 3)
-    monkeypatch.setattr(raft_snapshot, "_ASKING", 0.05)
+    monkeypatch.setattr(raft_snapshot, "_REPAIR_TIMEOUT", 0.05)
     asked = 0
 
     async def silence(*_: object, **__: object) -> None:
@@ -86,7 +86,7 @@ async def test_corrupt_block_on_peer_does_not_abort_snapshot_of_dropped_chunk(
 ) -> None:
     """A block with no good copy is marked bad, and the new replica is still created."""
     group = Group(tmp_path, parts, files=2)
-    group.mine.around.others = group.repairer
+    group.mine.context.peers = group.repairer
     await group.run_out_of_space()
     group.rot(3, 0, node=2)
     group.rot(3, 0 if lost else 1, node=3)
@@ -97,7 +97,7 @@ async def test_corrupt_block_on_peer_does_not_abort_snapshot_of_dropped_chunk(
     received = new.chunks.get(3)
     assert received is not None
     data = received.read_blocking(0, 3 * BLOCK_SIZE)
-    assert received.check(0, data) == ([0] if lost else [])
+    assert received.verify(0, data) == ([0] if lost else [])
     assert bytes(data[BLOCK_SIZE:]) == block(13) + bytes(BLOCK_SIZE)
 
 
@@ -107,7 +107,7 @@ async def test_corrupt_block_does_not_prevent_replacing_dead_member(
 ) -> None:
     """The dead node stays a member until its replacement has caught up, and the replacement is also queried."""
     group = Group(tmp_path, parts, files=2)
-    group.mine.around.others = group.repairer
+    group.mine.context.peers = group.repairer
     await group.run_out_of_space()
     if has_file:
         group.seq += 1
@@ -125,5 +125,5 @@ async def test_corrupt_block_does_not_prevent_replacing_dead_member(
     received = new.chunks.get(3)
     assert received is not None
     data = received.read_blocking(0, 3 * BLOCK_SIZE)
-    assert received.check(0, data) == [0]
+    assert received.verify(0, data) == [0]
     assert bytes(data[BLOCK_SIZE:]) == block(13) + bytes(BLOCK_SIZE)

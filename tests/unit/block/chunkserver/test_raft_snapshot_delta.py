@@ -15,7 +15,7 @@ import pytest
 from curve_storage.block.chunkserver.copyset import change_index, raft_snapshot
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, ChunkFile
-from curve_storage.consensus.api import Membership, Piece
+from curve_storage.consensus.api import Membership, SnapshotPiece
 from curve_storage.errors import Aborted
 from curve_storage.replica_server import snapshot_install
 from curve_storage.system.atomic_file import fsync_directory
@@ -24,7 +24,7 @@ from tests.unit.block.chunkserver.replica_pair import both, copied, written
 from tests.unit.block.chunkserver.single_replica import Replica, block
 
 
-def sent_chunks(pieces: list[Piece]) -> set[int]:
+def sent_chunks(pieces: list[SnapshotPiece]) -> set[int]:
     return {int(piece.name[6:], 16) for piece in pieces if piece.name.startswith("chunk_")}
 
 
@@ -50,7 +50,7 @@ async def test_a_member_that_is_behind_receives_only_the_chunks_that_changed(
     for machine in (target.machine, target.disk.load()):
         target.machine = machine
         assert machine.durable_index() == source.machine.applied
-        assert machine.chunks.ids() == [1, 2, 3, 4, 5, 7] and not machine.chunks.hollow
+        assert machine.chunks.ids() == [1, 2, 3, 4, 5, 7] and not machine.chunks.missing_chunks
         for chunk in machine.chunks.ids():
             assert target.content(chunk, 16) == source.content(chunk, 16)
     # The receiver inherits the change history, even across a restart, and can send incremental snapshots itself.
@@ -72,19 +72,19 @@ async def test_unchanged_chunks_are_sent_if_missing_or_corrupt_at_receiver(
     assert opened is not None
     opened.mark_bad([0])
     target.machine.chunks.delete([2])
-    target.machine.chunks.hollow.add(2)
+    target.machine.chunks.missing_chunks.add(2)
     source.write(4, 0, 4)
     assert sent_chunks(await copied(source, target)) == {1, 2, 4}
     assert [target.content(chunk, 1) for chunk in (1, 2, 3, 4)] == [block(value) for value in (1, 2, 3, 4)]
     # Corruption found after the receiver has listed its chunks aborts the transfer.
     source.write(4, 0, 44)
     taken, sink = await source.machine.snapshot(), await target.machine.restore()
-    taken.leave_out(sink.held)
+    taken.exclude_existing(sink.held)
     opened = target.machine.chunks.get(3)
     assert opened is not None
     opened.mark_bad([0])
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     with pytest.raises(Aborted, match="gone bad"):
         await sink.commit(taken.index)
     sink.abort()
@@ -130,12 +130,12 @@ async def test_corrupt_retained_block_aborts_snapshot_and_is_sent_by_next_one(
         file.write(b"rot")
     source.write(2, 0, 2)
     taken, sink = await source.machine.snapshot(), await target.machine.restore()
-    taken.leave_out(sink.held)
+    taken.exclude_existing(sink.held)
     refused = 0
     async for piece in taken.pieces():
         for _ in range(3):  # a sender repeats what failed
             with suppress(Aborted):
-                await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+                await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
                 break
             refused += 1
     assert refused >= 3
@@ -159,10 +159,10 @@ async def test_concurrent_snapshots_or_discards_lose_no_blocks(
     for chunk in (1, 2):
         source.write(chunk, 0, 77)
     taken, sink = await source.machine.snapshot(), await target.machine.restore()
-    taken.leave_out(sink.held)
+    taken.exclude_existing(sink.held)
     later = []
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
         if piece.name == chunk_file_name(1) and piece.offset == 0:
             for number in range(9 if disturbance == "other copies" else 0):
                 later.append(source.write(3, 0, number))
@@ -206,9 +206,9 @@ async def test_any_flipped_bit_of_the_history_is_noticed(tmp_path: Path, parts: 
     good = (path / change_index.FILE).read_bytes()
     assert change_index.load(path, parts.GROUP, applied, 1).last == {1: 1, 2: 2}
     for bit in range(8 * len(good)):
-        rotten = bytearray(good)
-        rotten[bit // 8] ^= 1 << bit % 8
-        (path / change_index.FILE).write_bytes(rotten)
+        corrupted = bytearray(good)
+        corrupted[bit // 8] ^= 1 << bit % 8
+        (path / change_index.FILE).write_bytes(corrupted)
         assert change_index.load(path, parts.GROUP, applied, 1) == change_index.ChangeIndex(since=applied)
 
 
@@ -223,9 +223,9 @@ async def test_crash_during_incremental_install_leaves_old_or_new_state(
     source.write(1, 0, 11)
     source.delete(4)
     taken, sink = await source.machine.snapshot(), await target.machine.restore()
-    taken.leave_out(sink.held)
+    taken.exclude_existing(sink.held)
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
 
     class Crash(Exception):
         pass
@@ -257,7 +257,7 @@ async def test_crash_during_incremental_install_leaves_old_or_new_state(
     await target.disk.copysets.load(host)
     assert target.disk.copysets.damaged == {}
     target.machine = target.disk.copysets.by_group[parts.GROUP]
-    assert not target.machine.chunks.hollow
+    assert not target.machine.chunks.missing_chunks
     if renames == 0:
         assert target.machine.durable_index() == 4
         assert [target.content(chunk, 1) for chunk in (1, 2, 3, 4)] == [block(value) for value in (1, 2, 3, 4)]
@@ -297,9 +297,9 @@ def test_crash_during_chunk_replacement_leaves_old_or_new_chunk(
         elif step:
             patch.setattr(os, step, crash)
         with pytest.raises(Crash) if step else nullcontext():
-            replaced = target.machine.chunks.exchange(1, received, 2)
+            replaced = target.machine.chunks.replace_file(1, received, 2)
             fsync_directory(target.machine.path)
-            target.disk.pool.give_back(replaced)
+            target.disk.pool.recycle(replaced)
     target.disk.open()
     host = parts.FakeHost()
     host.memberships[parts.GROUP] = Membership(voters=(1,))
@@ -308,7 +308,7 @@ def test_crash_during_chunk_replacement_leaves_old_or_new_chunk(
     target.machine = target.disk.copysets.by_group[parts.GROUP]
     target.disk.copysets.empty_trash(time.time(), urgent=True)
     target.disk.settle()
-    assert not target.machine.chunks.hollow
+    assert not target.machine.chunks.missing_chunks
     assert target.content(1, 1) == block(1 if step in ("link", "rename") else 2)
     assert target.disk.pool.status().total == 4 and target.disk.pool.free == 3
 
@@ -332,7 +332,7 @@ async def test_full_snapshot_installs_without_space_for_second_copy(tmp_path: Pa
     async def begun(pieces: int) -> tuple[Any, int]:
         taken, sink = await source.machine.snapshot(), await target.machine.restore()
         async for piece in taken.pieces():
-            await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+            await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
             pieces -= 1
             if not pieces:
                 break
@@ -345,7 +345,7 @@ async def test_full_snapshot_installs_without_space_for_second_copy(tmp_path: Pa
     target.disk.copysets.empty_trash(time.time(), urgent=True)
     target.disk.settle()
     target.machine = target.disk.load()
-    assert target.machine.durable_index() == 6 and not target.machine.chunks.hollow
+    assert target.machine.durable_index() == 6 and not target.machine.chunks.missing_chunks
     assert target.content(1, 2) == block(1) + block(10) and target.content(6, 2) == block(6) + block(0)
     for command in later[:3]:
         target.apply(command)
@@ -353,7 +353,7 @@ async def test_full_snapshot_installs_without_space_for_second_copy(tmp_path: Pa
     await sink.commit(index)
     for machine in (target.machine, target.disk.load()):
         target.machine = machine
-        assert machine.durable_index() == 12 and not machine.chunks.hollow
+        assert machine.durable_index() == 12 and not machine.chunks.missing_chunks
         assert [target.content(chunk, 2) for chunk in range(1, 7)] == [
             block(chunk) + block(10 * chunk) for chunk in range(1, 7)
         ]

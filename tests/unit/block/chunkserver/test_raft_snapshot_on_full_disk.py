@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
-from curve_storage.consensus.api import Piece, SnapshotSink
+from curve_storage.consensus.api import SnapshotPiece, SnapshotSink
 from curve_storage.errors import Aborted, DiskFailed, StoreReadOnly
 from tests.unit.block.chunkserver.replica_group import Group, block
 
@@ -23,9 +23,9 @@ async def received(group: Group) -> SnapshotSink:
     group.write(2, 0, 2)
     group.write(2, 0, 22, nodes=(2, 3))
     source, sink = await group.machines[2].snapshot(), await group.mine.restore()
-    source.leave_out(sink.held)
+    source.exclude_existing(sink.held)
     async for piece in source.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     return sink
 
 

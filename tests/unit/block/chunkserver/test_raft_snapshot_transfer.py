@@ -14,12 +14,18 @@ import pytest
 from curve_storage.block.chunkserver.copyset import checkpoint, raft_snapshot
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.clock import ManualClock
-from curve_storage.consensus.api import Membership, Piece, Role
+from curve_storage.consensus.api import Membership, Role, SnapshotPiece
 from curve_storage.consensus.config import ConsensusConfig
 from curve_storage.consensus.entry import pack_membership
 from curve_storage.consensus.host.metrics import HostMetrics
 from curve_storage.consensus.host.snapshot_receiver import SnapshotReceiver
-from curve_storage.consensus.host.snapshot_sender import Begin, Commit, Committed, PieceHead, SnapshotSender
+from curve_storage.consensus.host.snapshot_sender import (
+    CommitReply,
+    PieceHeader,
+    SnapshotBegin,
+    SnapshotCommit,
+    SnapshotSender,
+)
 from curve_storage.errors import Aborted, Corruption, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.replica_server import snapshot_install
 from curve_storage.units import BLOCK_SIZE, MiB
@@ -43,7 +49,7 @@ async def test_snapshot_transfer_tolerates_concurrent_writes(tmp_path: Path, par
     count = 0
     async for piece in taken.pieces():
         assert len(piece.data) <= MiB
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
         count += 1
         if count == 3:
             later.append(source.write(1, 5, 1005))
@@ -82,7 +88,7 @@ async def test_chunk_freed_before_it_is_sent_does_not_break_snapshot(tmp_path: P
     later.append(source.write(3, 8, 38))
     sink = await target.machine.restore()
     async for piece in taken.pieces():
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data)))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data)))
     await sink.commit(taken.index)
     for command in later:
         target.apply(command)
@@ -91,9 +97,9 @@ async def test_chunk_freed_before_it_is_sent_does_not_break_snapshot(tmp_path: P
     assert target.content(3, 64) == source.content(3, 64)
 
 
-async def pieces_of(replica: Replica) -> tuple[int, list[Piece]]:
+async def pieces_of(replica: Replica) -> tuple[int, list[SnapshotPiece]]:
     taken = await replica.machine.snapshot()
-    return taken.index, [Piece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]
+    return taken.index, [SnapshotPiece(p.name, p.offset, bytes(p.data)) async for p in taken.pieces()]
 
 
 async def test_pending_file_releases_do_not_affect_installed_snapshot(tmp_path: Path, parts: SimpleNamespace) -> None:
@@ -196,7 +202,11 @@ async def test_invalid_snapshot_pieces_are_rejected(tmp_path: Path, parts: Simpl
         source.write(chunk, 0, 1)
     index, pieces = await pieces_of(source)
     sink = await target.machine.restore()
-    for wrong in (Piece("../meta", 0, b"x"), Piece("chunk_1", 1 << 40, b"x"), Piece("meta", 7, b"x")):
+    for wrong in (
+        SnapshotPiece("../meta", 0, b"x"),
+        SnapshotPiece("chunk_1", 1 << 40, b"x"),
+        SnapshotPiece("meta", 7, b"x"),
+    ):
         with pytest.raises(InvalidArgument):
             await sink.piece(wrong)
     with pytest.raises(NoSpace):
@@ -204,7 +214,7 @@ async def test_invalid_snapshot_pieces_are_rejected(tmp_path: Path, parts: Simpl
             await sink.piece(piece)
     sink.abort()
     sink = await target.machine.restore()
-    await sink.piece(Piece("meta", 0, pieces[0].data[:-3]))
+    await sink.piece(SnapshotPiece("meta", 0, pieces[0].data[:-3]))
     with pytest.raises(Corruption):
         await sink.commit(index)
     sink.abort()
@@ -229,7 +239,7 @@ async def test_corrupt_source_block_is_detected_at_receiver(tmp_path: Path, part
     await sink.commit(index)
     received = target.machine.chunks.get(1)
     assert received is not None
-    assert received.check(0, received.read_blocking(0, 2 * BLOCK_SIZE)) == [1]
+    assert received.verify(0, received.read_blocking(0, 2 * BLOCK_SIZE)) == [1]
 
 
 async def test_snapshot_pieces_are_written_back_as_they_arrive(
@@ -242,7 +252,7 @@ async def test_snapshot_pieces_are_written_back_as_they_arrive(
     target = Replica(parts, tmp_path)
     sink = await target.machine.restore()
     for offset in (0, MiB):
-        await sink.piece(Piece("chunk_0000000000000001", offset, bytes(MiB)))
+        await sink.piece(SnapshotPiece("chunk_0000000000000001", offset, bytes(MiB)))
     assert started == [(0, MiB), (MiB, MiB)]
     sink.abort()
 
@@ -275,10 +285,10 @@ async def test_failed_concurrent_snapshot_frees_space_for_the_other(tmp_path: Pa
     host: Any = SimpleNamespace(node_id=1, engine=engine, clock=ManualClock(), metrics=HostMetrics())
     receiver = SnapshotReceiver(host)
     for group in (1, 2):
-        await receiver._begin(Begin(group, 2, 1, group, 9, 1, pack_membership(Membership(voters=(1, 2)))))
+        await receiver._begin(SnapshotBegin(group, 2, 1, group, 9, 1, pack_membership(Membership(voters=(1, 2)))))
 
     async def chunk(group: int, number: int) -> None:
-        head = PieceHead(group, group, number, f"chunk_{number:016x}", 0)
+        head = PieceHeader(group, group, number, f"chunk_{number:016x}", 0)
         await receiver._piece(head, memoryview(ZEROS))
 
     for number in (1, 2):
@@ -307,13 +317,13 @@ async def test_rejected_snapshot_returns_its_files_to_pool(tmp_path: Path, parts
         node_id=1, engine=engine, clock=ManualClock(), metrics=HostMetrics(), schedule=lambda: None
     )
     receiver = SnapshotReceiver(host)
-    await receiver._begin(Begin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2)))))
+    await receiver._begin(SnapshotBegin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2)))))
     other = checkpoint.encode(checkpoint.CopysetMeta(parts.GROUP, 8, 1))  # not of index 9
     for number, (name, data) in enumerate([("meta", other), (f"chunk_{1:016x}", ZEROS)], 1):
-        await receiver._piece(PieceHead(parts.GROUP, 5, number, name, 0), memoryview(data))
+        await receiver._piece(PieceHeader(parts.GROUP, 5, number, name, 0), memoryview(data))
     assert disk.pool.free == 3
     with pytest.raises(InvalidArgument):
-        await receiver._commit(Commit(parts.GROUP, 5, 2))
+        await receiver._commit(SnapshotCommit(parts.GROUP, 5, 2))
     disk.settle()
     assert disk.pool.free == 4 and not disk.failures
 
@@ -340,7 +350,7 @@ def receiving_with(machine: Copyset) -> SnapshotReceiver:
 
 async def test_retried_snapshot_begin_returns_same_chunk_list(tmp_path: Path, parts: SimpleNamespace) -> None:
     receiver = receiving(tmp_path, parts)
-    begin = Begin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2))))
+    begin = SnapshotBegin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2))))
     lost = await receiver._begin(begin)
     assert lost.held
     assert await receiver._begin(begin) == lost
@@ -352,9 +362,9 @@ async def test_retried_commit_after_replica_removal_raises_not_found(tmp_path: P
     engine: Any = receiver._host.engine
     engine.group(parts.GROUP).raft = SimpleNamespace(durable_commit=9)
     engine.begin_install = lambda *_: False  # it has everything by now
-    await receiver._begin(Begin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2)))))
-    commit = Commit(parts.GROUP, 5, 0)
-    assert await receiver._commit(commit) == await receiver._commit(commit) == Committed(9)
+    await receiver._begin(SnapshotBegin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2)))))
+    commit = SnapshotCommit(parts.GROUP, 5, 0)
+    assert await receiver._commit(commit) == await receiver._commit(commit) == CommitReply(9)
     receiver.drop(parts.GROUP)  # as when a replica is removed
     with pytest.raises(NotFound):
         await receiver._commit(commit)
@@ -366,14 +376,14 @@ async def test_commit_is_not_cached_if_replica_is_removed_meanwhile(tmp_path: Pa
     engine.group(parts.GROUP).raft = SimpleNamespace(durable_commit=9)
     engine.group(parts.GROUP).checkpointing = True
     engine.begin_install = lambda *_: False
-    await receiver._begin(Begin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2)))))
-    commit = asyncio.create_task(receiver._commit(Commit(parts.GROUP, 5, 0)))
+    await receiver._begin(SnapshotBegin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2)))))
+    commit = asyncio.create_task(receiver._commit(SnapshotCommit(parts.GROUP, 5, 0)))
     await asyncio.sleep(0)
     receiver.drop(parts.GROUP)
     engine.group(parts.GROUP).checkpointing = False
     await commit
     with pytest.raises(NotFound):
-        await receiver._commit(Commit(parts.GROUP, 5, 0))
+        await receiver._commit(SnapshotCommit(parts.GROUP, 5, 0))
 
 
 async def test_snapshot_install_waits_until_full_log_has_space(tmp_path: Path, parts: SimpleNamespace) -> None:
@@ -384,25 +394,25 @@ async def test_snapshot_install_waits_until_full_log_has_space(tmp_path: Path, p
     begun = []
     engine.begin_install = lambda *_: begun.append(True)
     engine.log.stalled = True
-    await receiver._begin(Begin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2)))))
-    commit = asyncio.create_task(receiver._commit(Commit(parts.GROUP, 5, 0)))
+    await receiver._begin(SnapshotBegin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2)))))
+    commit = asyncio.create_task(receiver._commit(SnapshotCommit(parts.GROUP, 5, 0)))
     await asyncio.sleep(0.05)
     assert not begun
     engine.log.stalled = False
-    assert await commit == Committed(9) and begun
+    assert await commit == CommitReply(9) and begun
 
 
 async def test_late_commit_does_not_abort_next_transfer(tmp_path: Path, parts: SimpleNamespace) -> None:
     receiver = receiving(tmp_path, parts)
     members = pack_membership(Membership(voters=(1, 2)))
-    await receiver._begin(Begin(parts.GROUP, 2, 1, 5, 9, 1, members))
+    await receiver._begin(SnapshotBegin(parts.GROUP, 2, 1, 5, 9, 1, members))
     async with receiver._incoming[parts.GROUP].lock:  # a piece is being written
-        late = asyncio.create_task(receiver._commit(Commit(parts.GROUP, 5, 0)))
+        late = asyncio.create_task(receiver._commit(SnapshotCommit(parts.GROUP, 5, 0)))
         await asyncio.sleep(0)
-        await receiver._begin(Begin(parts.GROUP, 3, 1, 6, 9, 1, members))
+        await receiver._begin(SnapshotBegin(parts.GROUP, 3, 1, 6, 9, 1, members))
     with pytest.raises(NotFound):
         await late
-    await receiver._piece(PieceHead(parts.GROUP, 6, 1, f"chunk_{1:016x}", 0), memoryview(ZEROS))
+    await receiver._piece(PieceHeader(parts.GROUP, 6, 1, f"chunk_{1:016x}", 0), memoryview(ZEROS))
 
 
 async def test_receiver_restart_aborts_incremental_transfer(tmp_path: Path, parts: SimpleNamespace) -> None:
@@ -418,7 +428,7 @@ async def test_receiver_restart_aborts_incremental_transfer(tmp_path: Path, part
     async def call(kind: MessageType, meta: bytes, payload: Any = b"", timeout: float = 0.0) -> Any:
         nonlocal receiver
         if kind == MessageType.SNAPSHOT_BEGIN:
-            said.append(await receiver._begin(msgspec.msgpack.decode(meta, type=Begin)))
+            said.append(await receiver._begin(msgspec.msgpack.decode(meta, type=SnapshotBegin)))
             return SimpleNamespace(meta=msgspec.msgpack.encode(said[-1]))
         if len(said) == 1:
             target.disk.open()
@@ -426,9 +436,9 @@ async def test_receiver_restart_aborts_incremental_transfer(tmp_path: Path, part
             receiver = receiving_with(target.machine)
             raise Unavailable("the connection was lost")
         if kind == MessageType.SNAPSHOT_PIECE:
-            await receiver._piece(msgspec.msgpack.decode(meta, type=PieceHead), memoryview(bytes(payload)))
+            await receiver._piece(msgspec.msgpack.decode(meta, type=PieceHeader), memoryview(bytes(payload)))
             return None
-        done = await receiver._commit(msgspec.msgpack.decode(meta, type=Commit))
+        done = await receiver._commit(msgspec.msgpack.decode(meta, type=SnapshotCommit))
         return SimpleNamespace(meta=msgspec.msgpack.encode(done))
 
     log = SimpleNamespace(term=lambda _: 1, base_index=0, pinned=None)

@@ -14,7 +14,7 @@ from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk import file_pool, released_files
-from curve_storage.consensus.api import Piece
+from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.system.atomic_file import write_atomic
 
 MANY = 400
@@ -73,7 +73,7 @@ def test_volume_deletion_does_no_file_io_on_event_loop(disk: Any, parts: Any, co
 async def test_replaced_replica_is_cleaned_up_in_small_steps(disk: Any, parts: Any, counted: Counted) -> None:
     machine = with_chunks(disk, parts.GROUP, MANY)
     sink = await machine.restore()
-    await sink.piece(Piece("meta", 0, checkpoint.encode(CopysetMeta(parts.GROUP, 9, 1))))
+    await sink.piece(SnapshotPiece("meta", 0, checkpoint.encode(CopysetMeta(parts.GROUP, 9, 1))))
     counted.calls = 0
     await sink.commit(9)
     assert counted.calls < 10
@@ -98,7 +98,7 @@ def test_chunk_allocation_does_not_wait_for_pool_worker(
     for number in range(total):
         disk.pool.take(tmp_path / f"chunk{number}")
     for number in range(total):
-        disk.pool.give_back(tmp_path / f"chunk{number}")
+        disk.pool.recycle(tmp_path / f"chunk{number}")
 
     def waits(*_: object) -> None:
         pytest.fail("the event loop waits")
@@ -106,7 +106,7 @@ def test_chunk_allocation_does_not_wait_for_pool_worker(
     with monkeypatch.context() as patch:
         patch.setattr(file_pool, "time", SimpleNamespace(sleep=waits))
         patch.setattr(file_pool, "os", SimpleNamespace(**{**vars(os), "fsync": waits, "fdatasync": waits}))
-        disk.pool.take_beyond(tmp_path / "new")
+        disk.pool.take_or_allocate(tmp_path / "new")
     disk.settle()
     assert (disk.pool.status().total, disk.pool.free) == (total, total - 1)
 
@@ -116,7 +116,7 @@ async def test_a_deleted_chunk_can_be_written_at_once(disk: Any, parts: Any) -> 
 
     def apply(command: tuple[bytes, bytes]) -> None:
         assert machine.apply(machine.applied + 1, 1, command[0], memoryview(command[1])) is None
-        machine.settle()
+        machine.flush_applied()
 
     apply(parts.write(3, 0, b"a" * 8192, 1))
     apply(parts.delete(3, 2))
@@ -126,4 +126,4 @@ async def test_a_deleted_chunk_can_be_written_at_once(disk: Any, parts: Any) -> 
     machine = disk.load()
     chunk = machine.chunks.get(3)
     data = chunk.read_blocking(0, 8192)
-    assert not chunk.check(0, data) and data == b"b" * 4096 + bytes(4096)
+    assert not chunk.verify(0, data) and data == b"b" * 4096 + bytes(4096)

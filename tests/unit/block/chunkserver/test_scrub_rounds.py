@@ -68,7 +68,7 @@ async def test_scrubber_drops_state_of_removed_copysets() -> None:
     known: list[int] = []
 
     def after(scrubber: scrub.Scrubber, done: int) -> None:
-        known.append(len(scrubber._passed))
+        known.append(len(scrubber._verified_slot))
         for number in list(copysets)[10:]:
             del copysets[number]
 
@@ -87,7 +87,7 @@ async def test_replica_removal_during_scrub_is_not_a_disk_failure(
     for chunk in (1, 2):
         header, data = parts.write(chunk, 0, bytes([chunk]) * BLOCK_SIZE, chunk)
         copyset.apply(chunk, 1, header, memoryview(data))
-        copyset.settle()
+        copyset.flush_applied()
     await copyset.checkpoint()
     copyset.apply(3, 1, b"", memoryview(b""))  # what the next checkpoint would write
     events: list[str] = []
@@ -102,7 +102,7 @@ async def test_replica_removal_during_scrub_is_not_a_disk_failure(
             await disk.copysets.remove(parts.GROUP, host)
             if made_anew:
                 assert disk.copysets.create(parts.GROUP, voters, host)
-        elif seconds == scrub._IDLE:
+        elif seconds == scrub._POLL_INTERVAL:
             raise asyncio.CancelledError
 
     scrubber = scrub.Scrubber(
@@ -116,8 +116,8 @@ async def test_replica_removal_during_scrub_is_not_a_disk_failure(
     with pytest.raises(asyncio.CancelledError):
         await scrubber.run()
     assert events == ["round", "removed"] and disk.failures == []
-    assert await copyset.checkpoint() == 2 and not await copyset.renew_meta()
-    copyset.chunks.hollow.add(9)
+    assert await copyset.checkpoint() == 2 and not await copyset.repair_meta()
+    copyset.chunks.missing_chunks.add(9)
     with pytest.raises(Unavailable, match="removed"):
         copyset.chunks.materialize(9)
     assert disk.failures == []

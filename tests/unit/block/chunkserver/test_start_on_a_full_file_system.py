@@ -68,7 +68,7 @@ async def test_starts_on_full_disk_with_damaged_replica_and_empty_pool(
         host.add_group(group, disk.create(group))
     (disk.path(1) / "meta").write_bytes(b"rotten")
     while disk.pool.free:
-        disk.pool.give_up_one()
+        disk.pool.delete_free_file()
     fill(monkeypatch)
     await disk.copysets.load(host)
     assert list(disk.copysets.by_group) == [2] and list(disk.copysets.damaged) == [1]

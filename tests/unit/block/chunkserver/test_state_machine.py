@@ -27,7 +27,7 @@ def block(number: int) -> bytes:
 
 def apply(machine: Copyset, command: tuple[bytes, bytes]) -> Any:
     result = machine.apply(machine.applied + 1, 1, command[0], memoryview(command[1]))
-    machine.settle()
+    machine.flush_applied()
     return result
 
 
@@ -35,10 +35,10 @@ def content(machine: Copyset, chunk_id: int, offset: int, length: int) -> bytes 
     """None: the chunk does not exist. Asserts that nothing is bad."""
     chunk = machine.chunks.get(chunk_id)
     if chunk is None:
-        assert chunk_id not in machine.chunks.hollow
+        assert chunk_id not in machine.chunks.missing_chunks
         return None
     data = chunk.read_blocking(offset, length)
-    assert chunk.check(offset, data) == []
+    assert chunk.verify(offset, data) == []
     return bytes(data)
 
 
@@ -66,7 +66,7 @@ def test_buffered_write_is_visible_to_next_command(disk: Any, parts: SimpleNames
     machine = disk.create()
     for header, payload in (parts.write(1, 0, block(1) + block(2), 1), parts.discard(1, 0, BLOCK_SIZE, 2)):
         assert machine.apply(machine.applied + 1, 1, header, memoryview(payload)) is None
-    machine.settle()
+    machine.flush_applied()
     assert content(machine, 1, 0, 2 * BLOCK_SIZE) == ZEROS + block(2)
 
 
@@ -126,21 +126,21 @@ async def test_dropped_chunk_survives_restart_and_is_refilled(tmp_path: Path, pa
     machine = disk.create()
     for chunk in (1, 2, 3):
         assert apply(machine, parts.write(chunk, 0, block(chunk), chunk)) is None
-    machine.forgo(3, machine.deferred.of(3), machine.applied)  # the others have it
-    assert machine.chunks.hollow == {3}
+    machine.drop_deferred(3, machine.deferred.changes_of(3), machine.applied)  # the others have it
+    assert machine.chunks.missing_chunks == {3}
     assert machine.chunks.ids() == [1, 2, 3]
     await machine.checkpoint()
     disk.open()
     machine = disk.load()
-    assert machine.chunks.hollow == {3}, "known after a restart"
+    assert machine.chunks.missing_chunks == {3}, "known after a restart"
     apply(machine, parts.delete(1, 4))
     disk.settle()
     apply(machine, parts.write(3, BLOCK_SIZE, block(33), 5))
-    assert machine.chunks.hollow == set()
+    assert machine.chunks.missing_chunks == set()
     chunk = machine.chunks.get(3)
     assert chunk is not None
     data = chunk.read_blocking(0, 2 * BLOCK_SIZE)
-    assert chunk.check(0, data) == [0], "what was missed is known to be missing"
+    assert chunk.verify(0, data) == [0], "what was missed is known to be missing"
     machine.install(3, 0, [chunk_file.crc32c(block(3))], block(3))
     assert content(machine, 3, 0, 2 * BLOCK_SIZE) == block(3) + block(33)
     assert not disk.failures
@@ -152,7 +152,7 @@ async def test_a_lost_chunk_file_is_not_mistaken_for_zeros(disk: Any, parts: Sim
     await machine.checkpoint()
     (disk.path() / chunk_directory.chunk_file_name(4)).unlink()
     disk.open()
-    assert disk.load().chunks.hollow == {4}
+    assert disk.load().chunks.missing_chunks == {4}
 
 
 async def test_without_space_for_the_meta_file_the_store_is_read_only_until_there_is(
@@ -169,10 +169,10 @@ async def test_without_space_for_the_meta_file_the_store_is_read_only_until_ther
         for _ in range(2):
             with pytest.raises(StoreReadOnly):
                 await machine.checkpoint()
-        disk.monitor.look_again()
+        disk.monitor.probe_free_space()
         assert disk.monitor.read_only
         assert machine.durable_index() == 0
-    disk.monitor.look_again()
+    disk.monitor.probe_free_space()
     assert not disk.monitor.read_only
     assert await machine.checkpoint() == 1
     disk.open()
@@ -219,7 +219,7 @@ class Crash(BaseException):
     """Power is lost here."""
 
 
-class LyingDisk:
+class PowerLossDisk:
     """A proxy for `os` that tracks unsynced changes and loses some of them in a simulated power failure.
 
     It loses or tears individual pages and undoes the most recent renames.
@@ -320,7 +320,7 @@ async def test_any_crash_is_repaired_by_replay(
     seed: int, tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(seed)
-    lying = LyingDisk(rng)
+    lying = PowerLossDisk(rng)
     for module in (atomic_file, chunk_directory, chunk_file, state_machine, released_files, file_pool, raft_snapshot):
         monkeypatch.setattr(module, "os", lying)
     root = tmp_path / "data"
@@ -367,7 +367,7 @@ async def test_any_crash_is_repaired_by_replay(
         assert machine.durable_index() <= len(log)
         for header, payload in log[machine.durable_index() :]:
             machine.apply(machine.applied + 1, 1, header, memoryview(payload))
-            machine.settle()
+            machine.flush_applied()
         for number in set(machine.chunks.ids()) - set(model.chunks):
             assert content(machine, number, 0, CHUNK_SIZE) == bytes(CHUNK_SIZE)
         assert set(machine.chunks.ids()) >= set(model.chunks)

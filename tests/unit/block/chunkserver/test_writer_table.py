@@ -6,9 +6,14 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from curve_storage.block.chunkserver.copyset.writer_table import DELETED, REMEMBERED, Verdict, WriterTable
+from curve_storage.block.chunkserver.copyset.writer_table import DELETED, MAX_TOMBSTONES, WriteAdmission, WriterTable
 
-APPLY, AGAIN, FENCED, STALE = Verdict.APPLY, Verdict.ALREADY_APPLIED, Verdict.FENCED, Verdict.STALE
+APPLY, AGAIN, FENCED, STALE = (
+    WriteAdmission.APPLY,
+    WriteAdmission.ALREADY_APPLIED,
+    WriteAdmission.FENCED,
+    WriteAdmission.STALE,
+)
 
 
 def test_repeated_sequence_number_is_applied_once() -> None:
@@ -36,7 +41,7 @@ def test_a_fence_refuses_older_epochs_before_the_new_writer_comes() -> None:
     assert table.admit(1, 1, 1, 1, 1) is APPLY
     table.fence(1, 2)
     table.fence(1, 1)
-    assert table.fenced(1, 1, 1)
+    assert table.is_fenced(1, 1, 1)
     assert table.admit(1, 1, 1, 2, 1) is FENCED
     assert table.admit(2, 1, 1, 1, 1) is APPLY
     assert table.admit(1, 2, 1, 1, 1) is APPLY
@@ -60,13 +65,13 @@ def test_table_keeps_all_live_volumes_and_only_recently_deleted_ones() -> None:
     for volume in living:
         table.admit(volume, 1, 1, 1, 1)
         other.admit(volume, 1, 1, 1, 1)
-    many = REMEMBERED + 200
+    many = MAX_TOMBSTONES + 200
     for volume in range(1, many):
         table.delete(volume)
     for volume in reversed(range(1, many)):
         other.delete(volume)
     for volume in range(many, many + 100):
-        old = table.too_old()
+        old = table.expired_tombstones()
         for each in (table, other):
             each.delete(volume, old)
             each.delete(volume, old)  # repeated by the MDS
@@ -74,7 +79,7 @@ def test_table_keeps_all_live_volumes_and_only_recently_deleted_ones() -> None:
     fences = table.dump()["fences"]
     assert fences == other.dump()["fences"] and fences.keys() >= set(living)
     assert sorted(volume for volume, epoch in fences.items() if epoch == DELETED) == [
-        *range(many + 100 - REMEMBERED - 1, many + 100)
+        *range(many + 100 - MAX_TOMBSTONES - 1, many + 100)
     ], "and the newest"
 
 

@@ -141,12 +141,12 @@ async def test_write_to_full_disk_waits_and_resumes(fake: FakeCluster) -> None:
         errors.StoreReadOnly("the disk is full", where="chunkserver 1") if full[0] and kind == 16 else None
     )
     job = asyncio.ensure_future(volume.write(0, b"a" * 4096))
-    await until(lambda: volume.stalled() is not None)
-    assert "the disk is full" in (volume.stalled() or "")
+    await until(lambda: volume.stall_reason() is not None)
+    assert "the disk is full" in (volume.stall_reason() or "")
     assert bytes(await volume.read(4096, 4096)) == bytes(4096), "reads go on"
     full[0] = False
     await asyncio.wait_for(job, 20)
-    assert volume.stalled() is None
+    assert volume.stall_reason() is None
     await volume.close()
 
 
@@ -167,7 +167,7 @@ async def test_write_waiting_for_space_does_not_pin_lowest_sequence_number(fake:
 
     fake.script = script
     job = asyncio.ensure_future(volume.write(4096, b"a" * 4096))
-    await until(lambda: "no free chunk" in (volume.stalled() or ""))
+    await until(lambda: "no free chunk" in (volume.stall_reason() or ""))
     waiting = next(meta for _, _, meta in fake.seen[start:] if meta.offset == 4096).seq
     for _ in range(100):
         await volume.write(8192, b"b" * 4096)

@@ -10,7 +10,7 @@ import pytest
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
-from curve_storage.client.copyset_client import ANY_LENGTH, GroupCaller
+from curve_storage.client.copyset_client import ANY_LENGTH, CopysetClient
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import SystemClock
 from curve_storage.errors import Cancelled, InvalidArgument, NotLeader, Overloaded
@@ -55,7 +55,9 @@ async def parts() -> AsyncIterator[SimpleNamespace]:
     addresses = [f"127.0.0.1:{await server.start('127.0.0.1', 0)}" for server in servers]
     cluster = Cluster(ClientConfig(mds=["127.0.0.1:1"]))
     found.stall = stall = StallMonitor(SystemClock(), Grant.where)
-    found.calls = GroupCaller(cluster, found.grant, stall, patience=None, words={KIND: "lookup"}, member="metaserver")
+    found.calls = CopysetClient(
+        cluster, found.grant, stall, timeout=None, operation_names={KIND: "lookup"}, server_kind="metaserver"
+    )
     route = found.calls.route(GROUP)
     route.members, route.leader = dict(enumerate(addresses, 1)), 1
     found.calls.start()
@@ -77,7 +79,7 @@ async def test_request_is_reencoded_for_each_retry(parts: SimpleNamespace) -> No
     assert bytes(reply.meta) == b"answer"
     assert parts.heard == [(1, b"lookup in 1"), (2, b"lookup in 1"), (2, b"lookup in 2")]
     assert parts.calls.retries == 2 and parts.calls.inflight == 0
-    parts.calls.die(Cancelled("unmounted"))
+    parts.calls.fail_all(Cancelled("unmounted"))
     with pytest.raises(Cancelled, match="unmounted"):
         await parts.calls.call(KIND, GROUP, pack, b"", length=ANY_LENGTH)
 

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from curve_storage import errors
-from curve_storage.block.chunkserver.copyset.writer_table import Verdict, WriterTable
-from curve_storage.client.sequence import Attempts, Sequence
+from curve_storage.block.chunkserver.copyset.writer_table import WriteAdmission, WriterTable
+from curve_storage.client.sequence import RetryNumbering, SequenceAllocator
 
 SPACE = (errors.NoSpace("the pool is used up"), errors.StoreReadOnly("the file system is full"))
 UNTAKEN = (*SPACE, errors.NotLeader("another leads"), errors.Overloaded("the log is full"))
@@ -25,7 +25,7 @@ UNKNOWN = (
     errors.Aborted("leadership was lost"),
 )
 SPACE_TYPES, UNTAKEN_TYPES = tuple(map(type, SPACE)), tuple(map(type, UNTAKEN))
-MOST = 2
+MAX_CONCURRENT_MUTATIONS = 2
 """Maximum number of concurrent mutations. It is small so that each one sees many events."""
 PICK = st.integers(0, 3)
 
@@ -34,7 +34,7 @@ PICK = st.integers(0, 3)
 class Mutation:
     first: int
     seq: int
-    attempts: Attempts | None = None
+    attempts: RetryNumbering | None = None
     sent: Message | None = None  # the attempt whose answer is waited for
     refused_only: bool = True
     applied: int = 0
@@ -49,7 +49,7 @@ class Message:
 class Copyset(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.sequence, self.table = Sequence(), WriterTable()
+        self.sequence, self.table = SequenceAllocator(), WriterTable()
         self.open: list[Mutation] = []
         self.ended: list[Mutation] = []
         self.arriving: list[Message] = []
@@ -57,7 +57,7 @@ class Copyset(RuleBasedStateMachine):
 
     # ---- the client
 
-    @precondition(lambda self: len(self.open) < MOST)
+    @precondition(lambda self: len(self.open) < MAX_CONCURRENT_MUTATIONS)
     @rule(count=st.integers(1, 2))
     def start(self, count: int) -> None:
         """Start a single mutation or a vectored request."""
@@ -75,9 +75,9 @@ class Copyset(RuleBasedStateMachine):
         """Retry the mutations of a failed message individually."""
         for each in [each for each, _ in message.extents if each.sent is message]:
             each.refused_only &= isinstance(error, UNTAKEN_TYPES)
-            each.attempts = each.attempts or Attempts(self.sequence, each.seq)
+            each.attempts = each.attempts or RetryNumbering(self.sequence, each.seq)
             newest = max(other.seq for other in self.open)
-            each.seq = each.attempts.failed(error)
+            each.seq = each.attempts.next_after(error)
             if each.refused_only and isinstance(error, SPACE_TYPES):
                 assert each.seq > newest, "the others would wait for it in the end"
             self._send([each])
@@ -125,9 +125,11 @@ class Copyset(RuleBasedStateMachine):
         message = self.proposed.pop(pick % len(self.proposed))
         for mutation, seq in message.extents:
             verdict = self.table.admit(1, 1, 1, seq, message.low)
-            mutation.applied += verdict is Verdict.APPLY
+            mutation.applied += verdict is WriteAdmission.APPLY
             if mutation.sent is message:
-                assert verdict in (Verdict.APPLY, Verdict.ALREADY_APPLIED), "it would be repeated for ever"
+                assert verdict in (WriteAdmission.APPLY, WriteAdmission.ALREADY_APPLIED), (
+                    "it would be repeated for ever"
+                )
                 assert mutation.applied == 1
                 self._end(mutation)
 

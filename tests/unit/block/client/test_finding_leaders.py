@@ -103,14 +103,14 @@ async def test_mds_outage_does_not_affect_cached_segments(fake: FakeCluster) -> 
         await asyncio.wait_for(volume.write(n * 4096, bytes([n]) * 4096), 5)
         await asyncio.sleep(0.01)
     await until(lambda: fake.mds_calls["RefreshSession"] > refreshes)
-    assert volume.stalled() is None
+    assert volume.stall_reason() is None
     # A new segment needs the MDS: it waits, and says for what.
     job = asyncio.ensure_future(volume.write(SEGMENT_SIZE, b"n" * 4096))
-    await until(lambda: volume.stalled() is not None)
-    assert "allocate a segment" in (volume.stalled() or "")
+    await until(lambda: volume.stall_reason() is not None)
+    assert "allocate a segment" in (volume.stall_reason() or "")
     fake.mds_error = None
     await asyncio.wait_for(job, 20)
-    assert volume.stalled() is None
+    assert volume.stall_reason() is None
     await volume.close()
 
 
@@ -170,7 +170,7 @@ async def test_stale_address_affects_only_the_copyset_that_received_it(fake: Fak
     router = fake.cluster.router
     told, other = router._routes.values()
     fake.addresses[1], present = "127.0.0.1:1", fake.addresses[1]
-    told.refreshed = float("-inf")
+    told.refreshed_at = float("-inf")
     await router.search(told, volume._calls._pool)
     await until(lambda: not router._background)
     assert (told.members[1], other.members[1]) == ("127.0.0.1:1", present)

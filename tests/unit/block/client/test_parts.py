@@ -11,14 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from curve_storage import errors
-from curve_storage.block.client.range_lock import RangeOrder
-from curve_storage.block.client.session import Session, open_patiently
-from curve_storage.block.client.split import pieces
-from curve_storage.block.client.throttle import Bucket, VolumeThrottle
+from curve_storage.block.client.range_lock import RangeLock
+from curve_storage.block.client.session import VolumeSession, open_with_retries
+from curve_storage.block.client.split import split_range
+from curve_storage.block.client.throttle import TokenBucket, VolumeThrottle
 from curve_storage.client.config import find_config_file, load_client_config
-from curve_storage.client.peer_health import SHUN_SECONDS, TIMEOUTS_TO_SHUN, PeerHealth
-from curve_storage.client.retry import Backoff, Verdict, judge
-from curve_storage.client.sequence import Sequence
+from curve_storage.client.peer_health import AVOID_AFTER_TIMEOUT_SECONDS, TIMEOUTS_BEFORE_AVOIDING, PeerHealth
+from curve_storage.client.retry import Backoff, RetryDecision, classify_error
+from curve_storage.client.sequence import SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import ManualClock, SystemClock
 from curve_storage.proto import mds_pb2
@@ -27,11 +27,11 @@ from curve_storage.units import CHUNK_SIZE, MiB
 
 @given(st.lists(st.booleans(), max_size=200), st.randoms())
 def test_low_watermark_is_lowest_outstanding_sequence_number(steps: list[bool], rng: random.Random) -> None:
-    sequence, open_numbers, last = Sequence(), dict[int, int](), 0
+    sequence, open_numbers, last = SequenceAllocator(), dict[int, int](), 0
     for begin in steps:
         if open_numbers and rng.random() < 0.2:
             first = rng.choice(sorted(open_numbers))
-            open_numbers[first] = last = sequence.renew(first)
+            open_numbers[first] = last = sequence.renumber(first)
         elif begin or not open_numbers:
             seq = sequence.begin()
             assert seq == last + 1
@@ -48,7 +48,7 @@ def test_low_watermark_is_lowest_outstanding_sequence_number(steps: list[bool], 
 @given(st.integers(0, 4 * CHUNK_SIZE), st.integers(0, 3 * CHUNK_SIZE), st.sampled_from([4096, MiB, CHUNK_SIZE]))
 def test_pieces_cover_the_range_and_cross_no_chunk(offset: int, length: int, limit: int) -> None:
     at = offset
-    for start, size in pieces(offset, length, limit):
+    for start, size in split_range(offset, length, limit):
         assert start == at and 0 < size <= limit
         assert start // CHUNK_SIZE == (start + size - 1) // CHUNK_SIZE
         at += size
@@ -56,35 +56,35 @@ def test_pieces_cover_the_range_and_cross_no_chunk(offset: int, length: int, lim
 
 
 async def test_whole_block_mutations_do_not_wait_for_each_other() -> None:
-    order = RangeOrder()
-    _, first = order.shared(0, 8192)
-    _, second = order.shared(4096, 8192)
+    order = RangeLock()
+    _, first = order.acquire_shared(0, 8192)
+    _, second = order.acquire_shared(4096, 8192)
     assert first == [] and second == []
 
 
 async def test_partial_writes_wait_for_earlier_ones_and_hold_later_ones() -> None:
-    order = RangeOrder()
-    whole, _ = order.shared(0, 4096)
-    partial, waits = order.exclusive(0, 4096)
+    order = RangeLock()
+    whole, _ = order.acquire_shared(0, 4096)
+    partial, waits = order.acquire_exclusive(0, 4096)
     assert len(waits) == 1
-    later, later_waits = order.shared(0, 8192)
+    later, later_waits = order.acquire_shared(0, 8192)
     assert len(later_waits) == 1
-    elsewhere, none = order.shared(8192, 12288)
+    elsewhere, none = order.acquire_shared(8192, 12288)
     assert none == []
-    order.leave(whole)
+    order.release(whole)
     await asyncio.wait_for(asyncio.wait(waits), 5)
     assert not later_waits[0].done()
-    order.leave(partial)
+    order.release(partial)
     await asyncio.wait_for(asyncio.wait(later_waits), 5)
-    order.leave(later)
-    order.leave(elsewhere)
+    order.release(later)
+    order.release(elsewhere)
     assert len(order) == 0
-    _, free = order.exclusive(0, 4096)
+    _, free = order.acquire_exclusive(0, 4096)
     assert free == []
 
 
 def test_throttle_lets_the_rate_through_and_no_more() -> None:
-    bucket, now, served = Bucket(100, 0.0), 0.0, 0
+    bucket, now, served = TokenBucket(100, 0.0), 0.0, 0
     while now < 10:
         delay = bucket.take(1, now)
         served += 1
@@ -108,18 +108,18 @@ def test_unresponsive_peer_is_avoided_temporarily() -> None:
     health = PeerHealth(clock)
     for _ in range(100):
         # Simultaneous timeouts count as one.
-        health.timed_out("a")
-    assert not health.shunned("a")
-    for _ in range(TIMEOUTS_TO_SHUN - 1):
+        health.record_timeout("a")
+    assert not health.is_avoided("a")
+    for _ in range(TIMEOUTS_BEFORE_AVOIDING - 1):
         clock.advance(1)
-        health.timed_out("a")
-    assert health.shunned("a") and not health.shunned("b")
-    clock.advance(SHUN_SECONDS + 0.1)
-    assert not health.shunned("a")
-    health.refused("a")
-    assert health.shunned("a")
-    health.answered("a")
-    assert not health.shunned("a")
+        health.record_timeout("a")
+    assert health.is_avoided("a") and not health.is_avoided("b")
+    clock.advance(AVOID_AFTER_TIMEOUT_SECONDS + 0.1)
+    assert not health.is_avoided("a")
+    health.record_connection_failure("a")
+    assert health.is_avoided("a")
+    health.record_success("a")
+    assert not health.is_avoided("a")
 
 
 def test_backoff_grows_to_its_cap_with_jitter() -> None:
@@ -133,25 +133,25 @@ def test_backoff_grows_to_its_cap_with_jitter() -> None:
 @pytest.mark.parametrize(
     ("error", "verdict"),
     [
-        (errors.NotLeader("x"), Verdict.REDIRECT),
-        (errors.StoreReadOnly("x"), Verdict.WAIT),
-        (errors.NoSpace("x"), Verdict.WAIT),
-        (errors.Overloaded("x"), Verdict.WAIT),
-        (errors.Aborted("x"), Verdict.WAIT),
-        (errors.Internal("x"), Verdict.WAIT),
-        (errors.Unavailable("x"), Verdict.SEARCH),
-        (errors.DeadlineExceeded("x"), Verdict.SEARCH),
-        (errors.NotFound("x"), Verdict.SEARCH),
-        (errors.DiskFailed("x"), Verdict.SEARCH),
-        (errors.ChunkNotExist("x"), Verdict.FAIL),
-        (errors.OutOfRange("x"), Verdict.FAIL),
-        (errors.PermissionDenied("x"), Verdict.FAIL),
-        (errors.Unauthenticated("x"), Verdict.AUTHENTICATE),
-        (errors.Fenced("x"), Verdict.FENCED),
+        (errors.NotLeader("x"), RetryDecision.REDIRECT),
+        (errors.StoreReadOnly("x"), RetryDecision.WAIT),
+        (errors.NoSpace("x"), RetryDecision.WAIT),
+        (errors.Overloaded("x"), RetryDecision.WAIT),
+        (errors.Aborted("x"), RetryDecision.WAIT),
+        (errors.Internal("x"), RetryDecision.WAIT),
+        (errors.Unavailable("x"), RetryDecision.SEARCH),
+        (errors.DeadlineExceeded("x"), RetryDecision.SEARCH),
+        (errors.NotFound("x"), RetryDecision.SEARCH),
+        (errors.DiskFailed("x"), RetryDecision.SEARCH),
+        (errors.ChunkNotExist("x"), RetryDecision.FAIL),
+        (errors.OutOfRange("x"), RetryDecision.FAIL),
+        (errors.PermissionDenied("x"), RetryDecision.FAIL),
+        (errors.Unauthenticated("x"), RetryDecision.AUTHENTICATE),
+        (errors.Fenced("x"), RetryDecision.FENCED),
     ],
 )
-def test_errors_map_to_retry_decisions(error: errors.CurveError, verdict: Verdict) -> None:
-    assert judge(error) is verdict
+def test_errors_map_to_retry_decisions(error: errors.CurveError, verdict: RetryDecision) -> None:
+    assert classify_error(error) is verdict
 
 
 def test_stall_begins_after_a_second_and_ends_with_the_last_waiter() -> None:
@@ -212,8 +212,8 @@ async def test_every_attempt_to_open_is_numbered() -> None:
 
     clock = SystemClock()
     for _ in range(2):
-        session = Session(Mds(), clock, path="/v", volume_id=0, epoch=0, read_only=False)  # type: ignore[arg-type]
-        await open_patiently(session, None, clock, StallMonitor(clock, "/v"))
+        session = VolumeSession(Mds(), clock, path="/v", volume_id=0, epoch=0, read_only=False)  # type: ignore[arg-type]
+        await open_with_retries(session, None, clock, StallMonitor(clock, "/v"))
     (first, *others, last) = seen
     assert [attempt for _, attempt in seen] == [1, 2, 3, 1]
     assert {opener for opener, _ in others} == {first[0]} and first[0], "one opener"

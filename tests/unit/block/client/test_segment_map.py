@@ -7,7 +7,7 @@ import tracemalloc
 
 import pytest
 
-from curve_storage.block.client.segment_map import UNPACKED, SegmentMap, pack, unpack
+from curve_storage.block.client.segment_map import MAX_UNPACKED_SEGMENTS, SegmentMap, pack, unpack
 from curve_storage.clock import ManualClock
 from curve_storage.errors import CurveError
 from curve_storage.proto import mds_pb2 as pb
@@ -39,7 +39,7 @@ def test_an_ordinary_segment_is_small(pool: int, first: int) -> None:
 
 def test_segments_evicted_from_unpacked_cache_are_still_readable() -> None:
     segments, rng = SegmentMap(ManualClock(), exclusive=True), random.Random(1)
-    count = UNPACKED + 500
+    count = MAX_UNPACKED_SEGMENTS + 500
     stored = {}
     for index in range(count):
         stored[index] = segments.store(index, reply(index, rng))
@@ -55,10 +55,10 @@ def test_memory_of_a_large_volume() -> None:
     segments, rng = SegmentMap(ManualClock(), exclusive=True), random.Random(1)
     tracemalloc.start()
     try:
-        for index in range(UNPACKED):
+        for index in range(MAX_UNPACKED_SEGMENTS):
             segments.store(index, reply(index, rng))
         before = tracemalloc.get_traced_memory()[0]
-        for index in range(UNPACKED, UNPACKED + 1000):
+        for index in range(MAX_UNPACKED_SEGMENTS, MAX_UNPACKED_SEGMENTS + 1000):
             segments.store(index, reply(index, rng))
         used = tracemalloc.get_traced_memory()[0] - before
     finally:
@@ -70,7 +70,7 @@ def test_incomplete_or_late_segment_replies_are_ignored() -> None:
     segments, rng = SegmentMap(ManualClock(), exclusive=True), random.Random(1)
     with pytest.raises(CurveError, match="63 chunks"):
         segments.store(1, reply(1, rng, 63))
-    assert segments.get(1) is None and not segments.known_absent(1)
-    assert segments.store(1, pb.GetSegmentReply()) is None and segments.known_absent(1)
-    assert segments.store(1, reply(1, rng)) is not None and not segments.known_absent(1)
+    assert segments.get(1) is None and not segments.is_known_unallocated(1)
+    assert segments.store(1, pb.GetSegmentReply()) is None and segments.is_known_unallocated(1)
+    assert segments.store(1, reply(1, rng)) is not None and not segments.is_known_unallocated(1)
     assert segments.store(1, pb.GetSegmentReply()) == segments.get(1), "a late reply takes nothing back"

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from curve_storage import errors
-from curve_storage.block.client.batching import MOST, SMALL
+from curve_storage.block.client.batching import MAX_BATCH_REQUESTS, MAX_BATCHED_LENGTH
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.units import CHUNK_SIZE, GiB, KiB
 from curve_storage.wire.messages import ChunkMeta, MessageType
@@ -38,14 +38,14 @@ class Small:
     def write(self, offset: int, data: bytes) -> asyncio.Future[bytes]:
         future, done = self._future()
         assert self.volume.start_write(offset, data, done)  # type: ignore[arg-type]
-        asyncio.get_running_loop().call_soon(self.volume.push)
+        asyncio.get_running_loop().call_soon(self.volume.submit)
         assert not future.done(), "told before it returned"
         return future
 
     def read(self, offset: int, length: int) -> asyncio.Future[bytes]:
         future, done = self._future()
         assert self.volume.start_read(offset, length, done)  # type: ignore[arg-type]
-        asyncio.get_running_loop().call_soon(self.volume.push)
+        asyncio.get_running_loop().call_soon(self.volume.submit)
         return future
 
 
@@ -93,7 +93,7 @@ async def test_queued_requests_are_sent_on_push(fake: FakeCluster, monkeypatch: 
     await volume.read(8 * BLOCK, BLOCK)
     assert len(fake.seen) == 1
     fake.seen.clear()
-    volume.push()
+    volume.submit()
     assert not answers, "told before it returned"
     async with asyncio.timeout(30):
         while len(answers) < 3:
@@ -136,10 +136,14 @@ async def test_writes_are_batched_while_previous_batch_is_in_flight(
 async def test_oversized_batch_is_split(fake: FakeCluster) -> None:
     volume = await opened(fake)
     small = Small(volume)
-    await asyncio.gather(*[small.write(number * BLOCK, bytes([number % 251]) * BLOCK) for number in range(MOST + 9)])
-    assert fake.content(0, (MOST + 9) * BLOCK) == b"".join(bytes([n % 251]) * BLOCK for n in range(MOST + 9))
-    await asyncio.gather(*[small.write(number * SMALL, b"y" * SMALL) for number in range(40)])
-    assert fake.content(0, 40 * SMALL) == b"y" * 40 * SMALL
+    await asyncio.gather(
+        *[small.write(number * BLOCK, bytes([number % 251]) * BLOCK) for number in range(MAX_BATCH_REQUESTS + 9)]
+    )
+    assert fake.content(0, (MAX_BATCH_REQUESTS + 9) * BLOCK) == b"".join(
+        bytes([n % 251]) * BLOCK for n in range(MAX_BATCH_REQUESTS + 9)
+    )
+    await asyncio.gather(*[small.write(number * MAX_BATCHED_LENGTH, b"y" * MAX_BATCHED_LENGTH) for number in range(40)])
+    assert fake.content(0, 40 * MAX_BATCHED_LENGTH) == b"y" * 40 * MAX_BATCHED_LENGTH
     await volume.close()
 
 
@@ -151,7 +155,7 @@ async def test_fast_path_declines_unaligned_large_or_unallocated_requests(fake: 
 
     assert not volume.start_write(100, bytes(BLOCK), never)
     assert not volume.start_read(0, 100, never)
-    assert not volume.start_read(0, SMALL + BLOCK, never)
+    assert not volume.start_read(0, MAX_BATCHED_LENGTH + BLOCK, never)
     assert not volume.start_write(CHUNK_SIZE - BLOCK, bytes(2 * BLOCK), never)
     assert not volume.start_read(4 * GiB - BLOCK, 2 * BLOCK, never)
     assert not volume.start_write(GiB, bytes(BLOCK), never), "its segment is not allocated yet"
@@ -213,7 +217,7 @@ async def test_fencing_fails_all_pending_requests(fake: FakeCluster) -> None:
     fake.mute.update((1, 2, 3))
     waiting = [small.write(0, bytes(BLOCK)), small.read(BLOCK, BLOCK)]
     await held(fake)
-    volume._data.calls.die(errors.Fenced("taken over"))
+    volume._data.calls.fail_all(errors.Fenced("taken over"))
     for result in await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), 10):
         assert isinstance(result, errors.Fenced)
     assert not volume.start_read(0, BLOCK, lambda _data, _error: None)

@@ -25,7 +25,7 @@ from e2e.chaos.nbd_client import NbdClient, NbdError
 from e2e.chaos.plan import KINDS, Fault
 from e2e.chaos.run import Options, Result, passed, summary
 from e2e.chaos.shadow import Shadow, Span, content
-from e2e.chaos.stalls import Waits
+from e2e.chaos.stalls import StallTracker
 
 SALT = 3
 
@@ -120,7 +120,7 @@ def test_a_load_reports_an_io_error(tmp_path: Path) -> None:
 
 
 def test_stalls_are_clipped_to_time_window() -> None:
-    waits = Waits()
+    waits = StallTracker()
     waits.note(1.0, 1.01)  # too short to be noted
     waits.note(2.0, 5.0)
     waits.begin(1, 20.0)

@@ -14,13 +14,13 @@ HOUR = 3600.0
 
 
 def test_same_seed_same_schedule() -> None:
-    assert plan.make(7, HOUR, 13, TARGETS) == plan.make(7, HOUR, 13, TARGETS)
-    assert plan.make(7, HOUR, 13, TARGETS) != plan.make(8, HOUR, 13, TARGETS)
+    assert plan.create_schedule(7, HOUR, 13, TARGETS) == plan.create_schedule(7, HOUR, 13, TARGETS)
+    assert plan.create_schedule(7, HOUR, 13, TARGETS) != plan.create_schedule(8, HOUR, 13, TARGETS)
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_an_hour_has_two_hundred_faults_of_all_kinds(seed: int) -> None:
-    faults = plan.make(seed, HOUR, 13, TARGETS)
+    faults = plan.create_schedule(seed, HOUR, 13, TARGETS)
     assert len(faults) >= 220
     assert {fault.kind for fault in faults} == set(KINDS)
     assert [fault.number for fault in faults] == list(range(1, len(faults) + 1))
@@ -34,20 +34,20 @@ def test_one_fault_of_a_domain_at_a_time(seed: int) -> None:
     """A copyset must keep its majority, so no chunkserver is hit before the previous one has recovered."""
     for domain in Domain:
         end = 0.0
-        for fault in plan.make(seed, HOUR, 13, TARGETS):
+        for fault in plan.create_schedule(seed, HOUR, 13, TARGETS):
             if domain in fault.kind.domains:
                 assert fault.at >= end - 0.05, f"{fault} begins before {domain} is whole"
                 end = fault.at + fault.seconds + fault.kind.settle
 
 
 def test_faults_of_different_domains_overlap() -> None:
-    faults = plan.make(1, HOUR, 13, TARGETS)
+    faults = plan.create_schedule(1, HOUR, 13, TARGETS)
     pairs = itertools.pairwise(faults)
     assert sum(later.at < earlier.at + earlier.seconds for earlier, later in pairs) > 10
 
 
 def test_extensions_are_counted() -> None:
-    faults = plan.make(1, HOUR, 5, TARGETS, extends=2)
+    faults = plan.create_schedule(1, HOUR, 5, TARGETS, extends=2)
     assert sum(fault.kind.action == Action.EXTEND for fault in faults) == 2
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from e2e.lifecycle.cpu_priority import serves
+from e2e.lifecycle.cpu_priority import is_on_io_path
 
 
 @pytest.mark.parametrize(
@@ -21,4 +21,4 @@ from e2e.lifecycle.cpu_priority import serves
     ],
 )
 def test_only_io_path_processes_get_cpu_priority(command: str, expected: bool) -> None:
-    assert serves(command.split()) is expected
+    assert is_on_io_path(command.split()) is expected

@@ -51,11 +51,11 @@ def test_blocked_call_counts_towards_stall(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_workload_detects_missing_cold_data(tmp_path: Path) -> None:
-    writer.keep_cold(writer.Files(tmp_path, "a"), new=True)
-    writer.keep_cold(writer.Files(tmp_path, "a"), new=False)
+    writer.verify_cold_ring(writer.Files(tmp_path, "a"), new=True)
+    writer.verify_cold_ring(writer.Files(tmp_path, "a"), new=False)
     (tmp_path / "a/0").unlink()
     with pytest.raises(AssertionError, match="slot 0 has record 0"):
-        writer.keep_cold(writer.Files(tmp_path, "a"), new=False)
+        writer.verify_cold_ring(writer.Files(tmp_path, "a"), new=False)
 
 
 def test_workload_detects_stale_and_corrupt_records(tmp_path: Path) -> None:

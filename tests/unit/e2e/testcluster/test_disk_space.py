@@ -10,35 +10,39 @@ import pytest
 
 from curve_storage.errors import NoSpace
 from curve_storage.units import GiB
-from e2e.smoke.install import ROOM
+from e2e.smoke.install import REQUIRED_DISK_SPACE
 from e2e.testcluster import preflight
 from e2e.testcluster.host import cgroups
 from e2e.testcluster.kubernetes.node import kubelet_configuration
-from e2e.testcluster.paths import Places
+from e2e.testcluster.paths import ClusterPaths
 
 
 @pytest.fixture
-def places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Places:
+def places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterPaths:
     """Provide the test cluster's paths on a machine that passes all other preflight checks."""
     monkeypatch.setattr(preflight.os, "geteuid", lambda: 0)
     monkeypatch.setattr(cgroups, "check", lambda: None)
     monkeypatch.setattr(Path, "exists", lambda _: True)
-    return Places(tmp_path)
+    return ClusterPaths(tmp_path)
 
 
-def test_insufficient_space_error_includes_sizes_and_remedy(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_insufficient_space_error_includes_sizes_and_remedy(
+    places: ClusterPaths, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=20 * GiB))
     preflight.check(places)
     with pytest.raises(NoSpace) as refused:
-        preflight.check(places, ROOM)
+        preflight.check(places, REQUIRED_DISK_SPACE)
     text = str(refused.value)
     assert "20.0 GiB free, 29 GiB are needed, 24 of them for the workloads" in text
     assert "e2e.testcluster down" in text and "CURVE_CACHE" in text
 
 
-def test_preflight_passes_with_enough_space(places: Places, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=preflight.FREE_SPACE + ROOM))
-    preflight.check(places, ROOM)
+def test_preflight_passes_with_enough_space(places: ClusterPaths, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda _: SimpleNamespace(free=preflight.FREE_SPACE + REQUIRED_DISK_SPACE)
+    )
+    preflight.check(places, REQUIRED_DISK_SPACE)
 
 
 def test_kubelet_eviction_thresholds_are_below_preflight_minimum() -> None:

@@ -21,7 +21,7 @@ from e2e.testcluster.images.gobuild import (
     module_versions,
     version_of,
 )
-from e2e.testcluster.paths import PROGRAM_SOURCES, Places
+from e2e.testcluster.paths import PROGRAM_SOURCES, ClusterPaths
 from e2e.testcluster.progress import Progress
 
 GO = """#!/bin/sh
@@ -47,11 +47,11 @@ def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (module / "go.mod").write_text("module m\n\nrequire example.org/a v1.2.3\n")
     (module / "go.sum").write_text("sum\n")
     (module / "tool/main.go").write_text("package main\n")
-    folder = tmp_path / "path"
-    folder.mkdir()
-    (folder / "go").write_text(GO)
-    (folder / "go").chmod(0o755)
-    monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
+    directory = tmp_path / "path"
+    directory.mkdir()
+    (directory / "go").write_text(GO)
+    (directory / "go").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
     monkeypatch.setenv("CALLS", str(tmp_path / "calls"))
     monkeypatch.setenv("GO_VERSION", "go1.26.8")
     monkeypatch.delenv("COMPLAINT", raising=False)
@@ -60,7 +60,7 @@ def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def builder(sources: Path, tmp_path: Path) -> GoBuilder:
-    return GoBuilder(Places(tmp_path / "cache"), Progress(), sources)
+    return GoBuilder(ClusterPaths(tmp_path / "cache"), Progress(), sources)
 
 
 def builds(tmp_path: Path) -> int:

@@ -15,7 +15,7 @@ import pytest
 from e2e.testcluster.images import catalog, dockerfile, oci
 from e2e.testcluster.images.dockerfile import TARGETS, Target, content_key, pip_configuration
 from e2e.testcluster.images.wheel import source_files
-from e2e.testcluster.paths import REPOSITORY, Places
+from e2e.testcluster.paths import REPOSITORY, ClusterPaths
 
 
 @pytest.fixture
@@ -62,18 +62,18 @@ def test_layers_hold_parents_first_and_programs_can_be_run(tmp_path: Path) -> No
 
 
 def test_blob_directory_is_archived_without_existing_layers(tmp_path: Path) -> None:
-    folder = tmp_path / "folder"
-    folder.mkdir()
+    directory = tmp_path / "folder"
+    directory.mkdir()
 
     def put(data: bytes) -> dict[str, object]:
         digest = hashlib.sha256(data).hexdigest()
-        (folder / digest).write_bytes(data)
+        (directory / digest).write_bytes(data)
         return {"digest": f"sha256:{digest}", "size": len(data)}
 
     config, base, top = put(b"config"), put(b"base layer"), put(b"top layer")
-    (folder / "manifest.json").write_text(json.dumps({"schemaVersion": 2, "config": config, "layers": [base, top]}))
+    (directory / "manifest.json").write_text(json.dumps({"schemaVersion": 2, "config": config, "layers": [base, top]}))
     target, sent = tmp_path / "image.tar", tmp_path / "sent.tar"
-    oci.archive_from_folder(folder, target, "localhost/x:1")
+    oci.archive_from_directory(directory, target, "localhost/x:1")
     with sent.open("wb") as stream:
         oci.copy_without(target, stream, {str(base["digest"])})
 
@@ -85,7 +85,9 @@ def test_blob_directory_is_archived_without_existing_layers(tmp_path: Path) -> N
     assert whole.items() >= reduced.items()
     assert [whole[name] for name in whole.keys() - reduced.keys()] == [b"base layer"]
     (entry,) = json.loads(whole["index.json"])["manifests"]
-    assert whole[f"blobs/sha256/{entry['digest'].removeprefix('sha256:')}"] == (folder / "manifest.json").read_bytes()
+    assert (
+        whole[f"blobs/sha256/{entry['digest'].removeprefix('sha256:')}"] == (directory / "manifest.json").read_bytes()
+    )
 
 
 def test_every_image_has_a_name_that_is_never_pulled() -> None:
@@ -97,13 +99,13 @@ def test_every_image_has_a_name_that_is_never_pulled() -> None:
 
 
 def test_only_the_newest_archive_is_kept(tmp_path: Path) -> None:
-    places = Places(tmp_path)
+    places = ClusterPaths(tmp_path)
     places.images.mkdir()
     old, new = (places.images / f"curve-{digit * 16}.tar" for digit in "ab")
     other = places.images / f"curve-workload-{'a' * 16}.tar"
     for file in (old, new, other):
         file.touch()
-    catalog.forget_older(places, "curve", new)
+    catalog.remove_older_archives(places, "curve", new)
     assert sorted(places.images.iterdir()) == [new, other]
 
 

@@ -12,9 +12,9 @@ from curve_storage.errors import ConfigError, DeadlineExceeded
 from curve_storage.system import mountinfo
 from e2e.testcluster import paths
 from e2e.testcluster.host import cgroups, loop_devices, network, state, teardown
-from e2e.testcluster.host.loop_devices import Loop, mounted_devices, ours
-from e2e.testcluster.host.state import State, StateFile, boot_id, sole_operation, start_time
-from e2e.testcluster.paths import Places
+from e2e.testcluster.host.loop_devices import Loop, mounted_devices, select_orphaned
+from e2e.testcluster.host.state import State, StateFile, boot_id, cluster_lock, start_time
+from e2e.testcluster.paths import ClusterPaths
 
 MOUNTS = mountinfo.parse("""\
 21 1 254:0 / / rw,relatime - ext4 /dev/vda rw
@@ -45,24 +45,24 @@ def test_devices_of_mounts_are_numbered_as_the_kernel_does() -> None:
 
 def test_loop_device_backed_by_cluster_file_is_owned() -> None:
     mine, others = Loop(0, DISK, 5, 0, "/x"), Loop(1, DISK, 6, 0, VOLUME)
-    assert ours([mine, others], {(DISK, 5)}, {DISK}, set()) == [mine]
+    assert select_orphaned([mine, others], {(DISK, 5)}, {DISK}, set()) == [mine]
 
 
 def test_loop_device_on_dead_nodes_file_system_is_owned() -> None:
     loop = Loop(3, FUSE, 2, 0, "/somewhere/volume")
-    assert ours([loop], set(), {DISK}, {DISK, FUSE}) == [loop]
-    assert ours([loop], set(), {DISK, FUSE}, {DISK, FUSE}) == []
+    assert select_orphaned([loop], set(), {DISK}, {DISK, FUSE}) == [loop]
+    assert select_orphaned([loop], set(), {DISK, FUSE}, {DISK, FUSE}) == []
 
 
 def test_orphan_loop_device_is_identified_by_name_and_missing_mount() -> None:
     orphan, stranger = Loop(1, FUSE, 2, 0, VOLUME), Loop(2, OTHER, 2, 0, "/tmp/playground/volume")
-    assert ours([orphan, stranger], set(), {DISK}, set()) == [orphan]
-    assert ours([orphan, stranger], set(), {DISK, FUSE}, set()) == [], "a living node has it mounted"
+    assert select_orphaned([orphan, stranger], set(), {DISK}, set()) == [orphan]
+    assert select_orphaned([orphan, stranger], set(), {DISK, FUSE}, set()) == [], "a living node has it mounted"
 
 
 def test_stacked_loop_device_is_detached_first() -> None:
     lower, upper = Loop(4, FUSE, 2, 0, VOLUME), Loop(9, OTHER, 7, os.makedev(7, 4), "/var/lib/kubelet/dev/x")
-    assert ours([lower, upper], set(), {DISK, OTHER}, set()) == [upper, lower]
+    assert select_orphaned([lower, upper], set(), {DISK, OTHER}, set()) == [upper, lower]
 
 
 def test_files_are_found_by_inode(tmp_path: Path) -> None:
@@ -83,10 +83,10 @@ def test_namespaces_of_another_test_cluster_are_not_owned() -> None:
 
 
 def test_test_cluster_name_is_validated() -> None:
-    assert paths.box_name("curve-box-dev") == "curve-box-dev"
+    assert paths.validate_cluster_name("curve-box-dev") == "curve-box-dev"
     for wrong in ("box", "curve-box-1", "curve-box-../x", ""):
         with pytest.raises(ConfigError, match="CURVE_BOX_NAME"):
-            paths.box_name(wrong)
+            paths.validate_cluster_name(wrong)
 
 
 def test_state_file_round_trips(tmp_path: Path) -> None:
@@ -111,15 +111,15 @@ def test_reused_pid_is_not_mistaken_for_supervisor() -> None:
 
 def test_one_operation_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state, "NAME", f"curve-box-unit-{os.getpid()}")
-    with sole_operation(), pytest.raises(DeadlineExceeded, match="another command"), sole_operation(patience=0.0):
+    with cluster_lock(), pytest.raises(DeadlineExceeded, match="another command"), cluster_lock(timeout=0.0):
         pass
     reached = threading.Event()
 
     def second() -> None:
-        with sole_operation():
+        with cluster_lock():
             reached.set()
 
-    with sole_operation():
+    with cluster_lock():
         thread = threading.Thread(target=second)
         thread.start()
         assert not reached.wait(0.3)
@@ -137,7 +137,7 @@ def test_sysctls_go_back_unless_somebody_else_changed_them(tmp_path: Path, monke
 
 
 def test_logs_stay_when_the_data_goes(tmp_path: Path) -> None:
-    where = Places(tmp_path).box
+    where = ClusterPaths(tmp_path).cluster_dir
     (where / "logs").mkdir(parents=True)
     (where / "curve-box-1/upper").mkdir(parents=True)
     (where / "kubeconfig").touch()

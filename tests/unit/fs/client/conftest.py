@@ -13,23 +13,23 @@ from typing import Any
 
 import pytest
 
-from curve_storage.client.sequence import Sequence
+from curve_storage.client.sequence import SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import SystemClock
 from curve_storage.errors import CurveError
-from curve_storage.fs.client.cache.cached_file import Owner
-from curve_storage.fs.client.cache.disk_cache import Cache, Limits
-from curve_storage.fs.client.data.object_io import RecordObjects
+from curve_storage.fs.client.cache.cached_file import CacheOwner
+from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
+from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.meta import client as partitions
-from curve_storage.fs.client.meta.client import Partitions
-from curve_storage.fs.client.write_behind.client import WriteBehind
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.metadata import commands, queries
-from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
-from curve_storage.fs.metaserver.lease_recall import Recalls
-from curve_storage.fs.mount.fuse_ops import FileRequests
+from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
+from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
+from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import LARGEST, ROOT, Lock
+from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, FileLock
 from curve_storage.fuse.request import Request
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.units import MiB
@@ -57,9 +57,9 @@ class Calls:
         self.dead = error
 
     async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
-        head = r.Head._make(r.HEAD.unpack(pack(self._generation, None)))
+        head = r.RequestHeader._make(r.REQUEST_HEADER.unpack(pack(self._generation, None)))
         if kind == r.META_READ:
-            return SimpleNamespace(payload=r.encode(queries.answer(self._world.engine, head, r.decode_query(payload))))
+            return SimpleNamespace(payload=r.encode(queries.execute(self._world.engine, head, r.decode_query(payload))))
         command = r.decode_command(payload)
         await self.before(command)
         result = self._world.apply(head, command)
@@ -72,23 +72,25 @@ class Mount:
 
     def __init__(self, world: World, session: int, generation: int) -> None:
         self.calls = Calls(world, generation)
-        partitions: Any = Partitions.__new__(Partitions)
+        partitions: Any = RemoteMetadataClient.__new__(RemoteMetadataClient)
         partitions.session, partitions.calls, partitions.settled = session, self.calls, lambda: self.files.settled
         partitions._grant = SimpleNamespace(filesystem=SimpleNamespace(id=1), where="test")
-        partitions._groups, partitions._sequences = {0: 1}, {0: Sequence()}
-        folder, clock = world.folder / f"mount{session}", SystemClock()
+        partitions._groups, partitions._sequences = {0: 1}, {0: SequenceAllocator()}
+        directory, clock = world.folder / f"mount{session}", SystemClock()
         partitions.clock = clock
-        folder.mkdir(exist_ok=True)
-        objects = RecordObjects(DirectoryStore(world.store), partitions, StallMonitor(clock, "test"), generation)
+        directory.mkdir(exist_ok=True)
+        objects = SliceStore(DirectoryStore(world.store), partitions, StallMonitor(clock, "test"), generation)
         cache = (
-            Cache(folder / "cache", Limits(world.cache_size, 0), Owner("one", session)) if world.cache_size else None
+            DiskCache(directory / "cache", CacheLimits(world.cache_size, 0), CacheOwner("one", session))
+            if world.cache_size
+            else None
         )
-        self.files = Filesystem(partitions, objects, folder, clock, cache)
+        self.files = Filesystem(partitions, objects, directory, clock, cache)
         self.files.kernel = SimpleNamespace(
             invalidate_attributes=lambda _: None, invalidate_pages=lambda _: None, extend_size=lambda *_: None
         )
-        self.requests = FileRequests(self.files)
-        self.locking = self.requests._locking
+        self.requests = FilesystemOperations(self.files)
+        self.locking = self.requests._locks
         self._world = world
 
     async def open(self, flags: int = os.O_RDWR) -> int:
@@ -108,7 +110,7 @@ class Mount:
         await asyncio.create_task(self.files.sync(self._world.node, handle))
 
     async def lock(self, handle: int, *, exclusive: bool = True) -> None:
-        await self.locking.take(self._world.node, handle, Lock(0, handle, 0, LARGEST, exclusive, True))
+        await self.locking.acquire(self._world.node, handle, FileLock(0, handle, 0, MAX_INT64, exclusive, True))
 
     async def release(self, handle: int) -> None:
         await self.requests.release(Request(0, False, 0, 0, 0), self._world.node, handle)
@@ -119,17 +121,17 @@ class World:
 
     cache_size = 0
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.store = folder, folder / "store"
+    def __init__(self, directory: Path) -> None:
+        self.folder, self.store = directory, directory / "store"
         self.store.mkdir()
-        self.engine = Engine(folder / "db", shared_cache(MiB), create=True)
+        self.engine = KvStore(directory / "db", shared_cache(MiB), create=True)
         self.numbers = itertools.count(1)
         self._wall = 0
-        self.apply(r.Head(1, 1, 0), r.Format(1, 600))
-        create = r.Make(ROOT, b"file", stat.S_IFREG, 0, 0, 0, 1)
-        self.node = r.decode_reply(create, self.apply(r.Head(1, 1, 0, 99), create)).inode.node
+        self.apply(r.RequestHeader(1, 1, 0), r.FormatPartition(1, 600))
+        create = r.CreateInode(ROOT_INO, b"file", stat.S_IFREG, 0, 0, 0, 1)
+        self.node = r.decode_reply(create, self.apply(r.RequestHeader(1, 1, 0, 99), create)).inode.ino
 
-    def apply(self, head: r.Head, command: r.Command) -> bytes:
+    def apply(self, head: r.RequestHeader, command: r.Command) -> bytes:
         outcome = commands.execute(self.engine, head, self._wall, command)
         self.engine.write(outcome.changes, outcome.ranges)
         if isinstance(outcome.result, CurveError):
@@ -140,7 +142,7 @@ class World:
         """Advance the metaserver's clock while no mount sends heartbeats."""
         for _ in range(seconds):
             self._wall += 1000
-            self.apply(r.Head(1, 1, 0), r.SetQuota(None, None))
+            self.apply(r.RequestHeader(1, 1, 0), r.SetQuota(None, None))
 
     def mount(self, session: int, generation: int = 1) -> Mount:
         return Mount(self, session, generation)
@@ -155,23 +157,23 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 @pytest.fixture
 async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., Any]]:
-    recalls, made, clock = Recalls(), [], SystemClock()
-    monkeypatch.setattr(partitions, "GroupCaller", lambda _c, grant, *_, **__: Link(world, recalls, grant.generation))
+    recalls, made, clock = LeaseRecalls(), [], SystemClock()
+    monkeypatch.setattr(partitions, "CopysetClient", lambda _c, grant, *_, **__: Link(world, recalls, grant.generation))
 
     async def one(
         session: int, generation: int = 1, *, take_leases: bool = True, settled: bool = True, recovered: bool = True
     ) -> Client:
         filesystem = SimpleNamespace(id=1, partitions=[SimpleNamespace(number=0, pool_id=1, copyset_id=1)])
         grant: Any = SimpleNamespace(filesystem=filesystem, where="test", generation=generation)
-        remote = Partitions(
-            SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session, patience=None
+        remote = RemoteMetadataClient(
+            SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session, timeout=None
         )
         remote.settled = lambda: settled
-        made.append(WriteBehind(remote))
-        (folder := world.folder / f"mount{session}").mkdir(exist_ok=True)
-        await made[-1].change(ROOT, r.Renew())
+        made.append(WriteBehindClient(remote))
+        (directory := world.folder / f"mount{session}").mkdir(exist_ok=True)
+        await made[-1].execute(ROOT_INO, r.RenewSession())
         if recovered:
-            await made[-1].recover(folder, take_leases=take_leases)
+            await made[-1].recover(directory, take_leases=take_leases)
         return Client(made[-1], world)
 
     yield one

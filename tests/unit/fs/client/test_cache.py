@@ -16,15 +16,15 @@ import pytest
 from curve_storage.errors import NoSpace, Unavailable
 from curve_storage.fs.client import admission, open_file
 from curve_storage.fs.client.cache import cached_file, disk_cache
-from curve_storage.fs.client.cache.cached_file import CachedFile, Owner, Stamp
-from curve_storage.fs.client.cache.disk_cache import Cache, Limits
-from curve_storage.fs.client.cache.passthrough_refresh import Mirror
+from curve_storage.fs.client.cache.cached_file import CachedFile, CacheOwner, ContentStamp
+from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
+from curve_storage.fs.client.cache.passthrough_refresh import BackingFileUpdater
 from curve_storage.fs.client.data import object_io
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import BLOCK, CHUNK, PIECE, Inode
+from curve_storage.fs.protocol.model import CHUNK_SIZE, OBJECT_SIZE, PIECE_SIZE, Inode
 from curve_storage.units import KiB, MiB
 
-DATA = random.Random(1).randbytes(5 * PIECE + 77)
+DATA = random.Random(1).randbytes(5 * PIECE_SIZE + 77)
 
 
 @pytest.fixture(autouse=True)
@@ -55,8 +55,8 @@ async def change(rng: random.Random, world: Any, mount: Any, model: bytearray) -
     """Make a random change to the file and the model, and flush it."""
     kind = rng.random()
     for _ in range(rng.choice((1, 1, 2, 25)) if kind < 0.7 else 1):
-        offset = max(0, rng.randrange(7) * PIECE + rng.choice((0, 0, rng.randint(-PIECE, PIECE))))
-        data = rng.randbytes(rng.choice((1, 1, 3000, 3000, PIECE, 2 * PIECE + 1)))
+        offset = max(0, rng.randrange(7) * PIECE_SIZE + rng.choice((0, 0, rng.randint(-PIECE_SIZE, PIECE_SIZE))))
+        data = rng.randbytes(rng.choice((1, 1, 3000, 3000, PIECE_SIZE, 2 * PIECE_SIZE + 1)))
         if kind < 0.8:
             await mount.write(data, offset, 0 if kind < 0.7 else os.O_DSYNC)
             model[:] = model.ljust(offset, b"\0")
@@ -65,10 +65,10 @@ async def change(rng: random.Random, world: Any, mount: Any, model: bytearray) -
             await mount.write(data, flags=os.O_APPEND)
             model += data
         elif kind < 0.95:
-            await mount.files.alter(0, r.SetAttributes(world.node, 1, size=offset))
+            await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=offset))
             model[:] = model[:offset].ljust(offset, b"\0")
         else:
-            await mount.files.alter(0, r.Allocate(world.node, offset, len(data), True, True, 1))
+            await mount.files.flush_and_execute(0, r.Allocate(world.node, offset, len(data), True, True, 1))
             model[offset : offset + len(data)] = bytes(len(model[offset : offset + len(data)]))
     await mount.flush()
 
@@ -83,12 +83,12 @@ async def test_reads_and_fully_cached_file_match_latest_content_from_any_mount(w
         if rng.random() < 0.1:
             one.files.stop()
             one = world.mount(1, generation=number)
-        inode = await one.files.ask(world.node, r.GetInode(world.node))
-        if (file := one.files.cache.pin(world.node, Stamp.of(inode))) is not None:
+        inode = await one.files.query_inode(world.node, r.GetInode(world.node))
+        if (file := one.files.cache.pin(world.node, ContentStamp.of(inode))) is not None:
             whole += 1
             assert os.pread(file.descriptor, MiB, 0) == model
             one.files.cache.unpin(world.node)
-        offset, size = rng.choice(((0, MiB), (rng.randrange(6 * PIECE), rng.randint(1, 2 * PIECE))))
+        offset, size = rng.choice(((0, MiB), (rng.randrange(6 * PIECE_SIZE), rng.randint(1, 2 * PIECE_SIZE))))
         assert await one.files.read(world.node, offset, size, os.O_DIRECT) == model[offset : offset + size]
     assert whole
 
@@ -115,7 +115,7 @@ async def test_a_damaged_cache_is_a_miss(world: Any, damage: str) -> None:
     path = world.folder / "mount1" / "cache" / str(world.node)
     {
         "byte": lambda: path.write_bytes(DATA[:-1] + b"?"),
-        "cut": lambda: os.truncate(path, PIECE),
+        "cut": lambda: os.truncate(path, PIECE_SIZE),
         "sums": lambda: os.truncate(f"{path}.sums", 5),
         "removed": path.unlink,
     }[damage]()
@@ -143,32 +143,32 @@ async def test_interrupted_cache_update_never_returns_wrong_data(
             raise end
         return write(file, data, offset)
 
-    await mount.write(b"x" * 2 * PIECE, 1000)
+    await mount.write(b"x" * 2 * PIECE_SIZE, 1000)
     with monkeypatch.context() as patch:
         patch.setattr(cached_file.os, "pwrite", torn)
         (outcome,) = await asyncio.gather(mount.flush(), return_exceptions=True)
     assert outcome is (end if isinstance(end, Killed) else None) and next(left, None) is None
     successor = world.mount(1, generation=2)
     await successor.flush()
-    expected = DATA[:1000] + b"x" * 2 * PIECE + DATA[1000 + 2 * PIECE :]
-    for offset in range(0, len(DATA), PIECE):
-        assert await successor.files.read(world.node, offset, PIECE, 0) == expected[offset : offset + PIECE]
+    expected = DATA[:1000] + b"x" * 2 * PIECE_SIZE + DATA[1000 + 2 * PIECE_SIZE :]
+    for offset in range(0, len(DATA), PIECE_SIZE):
+        assert await successor.files.read(world.node, offset, PIECE_SIZE, 0) == expected[offset : offset + PIECE_SIZE]
 
 
-async def put(into: Cache, node: int, size: int = 100 * KiB) -> Inode:
-    inode = Inode(node, 0, 0, 0, 1, 0, 0, 0, size, version=1, stored=size)
-    await into.written(None, inode, [(0, size)], lambda _, length: b"x" * length)
+async def put(into: DiskCache, node: int, size: int = 100 * KiB) -> Inode:
+    inode = Inode(node, 0, 0, 0, 1, 0, 0, 0, size, version=1, stored_bytes=size)
+    await into.on_written(None, inode, [(0, size)], lambda _, length: b"x" * length)
     return inode
 
 
-def cached(folder: Path) -> list[int]:
-    return sorted(int(name) for name in os.listdir(folder) if name.isdigit())
+def cached(directory: Path) -> list[int]:
+    return sorted(int(name) for name in os.listdir(directory) if name.isdigit())
 
 
 async def test_cache_evicts_least_recently_used_files_except_pinned_ones(tmp_path: Path) -> None:
-    small = Cache(tmp_path / "cache", Limits(450 * KiB, 0), Owner())
+    small = DiskCache(tmp_path / "cache", CacheLimits(450 * KiB, 0), CacheOwner())
     inodes = [await put(small, node) for node in (1, 2, 3, 4)]
-    assert small.pin(1, Stamp.of(inodes[0]))
+    assert small.pin(1, ContentStamp.of(inodes[0]))
     for node in (5, 6, 7, 8):
         assert await small.read(inodes[1], 0, 1) == b"x"
         await put(small, node)
@@ -178,20 +178,22 @@ async def test_cache_evicts_least_recently_used_files_except_pinned_ones(tmp_pat
 
 
 async def test_number_of_cached_files_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_cache, "MOST_FILES", 2)
-    large = Cache(tmp_path / "cache", Limits(64 * MiB, 0), Owner())
+    monkeypatch.setattr(disk_cache, "MAX_FILES", 2)
+    large = DiskCache(tmp_path / "cache", CacheLimits(64 * MiB, 0), CacheOwner())
     for node in (1, 2, 3):
         await put(large, node)
     assert cached(tmp_path / "cache") == [2, 3]
 
 
-@pytest.mark.parametrize(("limits", "left"), [(Limits(250 * KiB, 0), 2), (Limits(MiB, 1.0), 0), (Limits(0, 0), 0)])
-async def test_reopened_cache_is_trimmed_to_its_limits(tmp_path: Path, limits: Limits, left: int) -> None:
-    first = Cache(tmp_path / "cache", Limits(MiB, 0), Owner())
+@pytest.mark.parametrize(
+    ("limits", "left"), [(CacheLimits(250 * KiB, 0), 2), (CacheLimits(MiB, 1.0), 0), (CacheLimits(0, 0), 0)]
+)
+async def test_reopened_cache_is_trimmed_to_its_limits(tmp_path: Path, limits: CacheLimits, left: int) -> None:
+    first = DiskCache(tmp_path / "cache", CacheLimits(MiB, 0), CacheOwner())
     for node in range(1, 6):
         await put(first, node)
-    second = Cache(tmp_path / "cache", limits, Owner())
-    keeping = asyncio.create_task(second.keep())
+    second = DiskCache(tmp_path / "cache", limits, CacheOwner())
+    keeping = asyncio.create_task(second.run())
     await until(lambda: len(cached(tmp_path / "cache")) <= left)
     keeping.cancel()
     await put(second, 7)
@@ -205,31 +207,31 @@ async def test_passthrough_file_is_updated_in_place_on_every_change(world: Any, 
     await one.open()
     await one.write(DATA, flags=os.O_DSYNC)
     content = one.files.files[world.node].content
-    file: CachedFile = one.files.cache.pin(world.node, Stamp.of(content.inode))
-    mirror = Mirror(one.files.cache, file)
+    file: CachedFile = one.files.cache.pin(world.node, ContentStamp.of(content.inode))
+    mirror = BackingFileUpdater(one.files.cache, file)
     with open(world.folder / "mount1" / "cache" / str(world.node), "rb", buffering=0) as kernel:
         for _ in range(30):
             for _ in range(rng.choice((1, 1, 3))):
                 await change(rng, world, rng.choice((one, other)), model)
             await content.refresh()
-            await mirror.follow(content)
+            await mirror.update(content)
             assert os.pread(kernel.fileno(), MiB, 0) == model
             assert await one.read() == model
 
 
 async def test_sequential_reads_trigger_readahead_and_random_reads_do_not(world: Any) -> None:
     world.cache_size = 0
-    writer, reader, start = world.mount(1), world.mount(2), CHUNK - 2 * BLOCK
+    writer, reader, start = world.mount(1), world.mount(2), CHUNK_SIZE - 2 * OBJECT_SIZE
     for number in range(4):
-        await writer.write(bytes([number]) * BLOCK, start + number * BLOCK, os.O_DSYNC)
+        await writer.write(bytes([number]) * OBJECT_SIZE, start + number * OBJECT_SIZE, os.O_DSYNC)
     await reader.open()
     fetched = gets_of(reader)
-    for offset in (3 * BLOCK, BLOCK):
-        await reader.files.read(world.node, start + offset, PIECE, 0)
-    assert [length for _, length in fetched] == [PIECE, PIECE]
-    for offset in range(0, 4 * BLOCK, MiB):
-        assert await reader.files.read(world.node, start + offset, MiB, 0) == bytes([offset // BLOCK]) * MiB
-        if offset == BLOCK:
+    for offset in (3 * OBJECT_SIZE, OBJECT_SIZE):
+        await reader.files.read(world.node, start + offset, PIECE_SIZE, 0)
+    assert [length for _, length in fetched] == [PIECE_SIZE, PIECE_SIZE]
+    for offset in range(0, 4 * OBJECT_SIZE, MiB):
+        assert await reader.files.read(world.node, start + offset, MiB, 0) == bytes([offset // OBJECT_SIZE]) * MiB
+        if offset == OBJECT_SIZE:
             # All four blocks are fetched, including those of other slices and of the next chunk.
             await until(lambda: len(fetched) == 7)
     assert len(fetched) == 7
@@ -238,7 +240,7 @@ async def test_sequential_reads_trigger_readahead_and_random_reads_do_not(world:
 async def test_staging_files_upload_with_bounded_concurrency_and_commit_in_order(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
+    monkeypatch.setattr(open_file, "FLUSH_THRESHOLD", PIECE_SIZE)
     mount, gates = world.mount(1), list[asyncio.Event]()
     store = mount.files.objects.store
     really = store.put
@@ -252,7 +254,7 @@ async def test_staging_files_upload_with_bounded_concurrency_and_commit_in_order
     store.put = held
     await mount.open()
     for number in range(4):
-        await mount.write(bytes([number]) * PIECE, number * 1000)
+        await mount.write(bytes([number]) * PIECE_SIZE, number * 1000)
     fifth = asyncio.create_task(mount.write(b"end"))
     await until(lambda: len(gates) == 4)
     for gate in gates[1:]:
@@ -262,22 +264,22 @@ async def test_staging_files_upload_with_bounded_concurrency_and_commit_in_order
     gates[0].set()
     await fifth
     await mount.flush()
-    assert await world.mount(3).read() == b"end" + bytes(997) + b"\1" * 1000 + b"\2" * 1000 + b"\3" * PIECE
+    assert await world.mount(3).read() == b"end" + bytes(997) + b"\1" * 1000 + b"\2" * 1000 + b"\3" * PIECE_SIZE
 
 
 async def test_uploads_queued_after_rejected_one_leave_no_objects(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
+    monkeypatch.setattr(open_file, "FLUSH_THRESHOLD", PIECE_SIZE)
     mount, written = world.mount(1), asyncio.Event()
     await mount.open()
     mount.calls.before = lambda command: written.wait() if isinstance(command, r.Write) else asyncio.sleep(0)
-    for offset in range(0, 3 * PIECE, PIECE):
-        await mount.write(DATA[offset : offset + PIECE], offset)
-    world.apply(r.Head(1, 1, 0), r.SetQuota(1, None))
+    for offset in range(0, 3 * PIECE_SIZE, PIECE_SIZE):
+        await mount.write(DATA[offset : offset + PIECE_SIZE], offset)
+    world.apply(r.RequestHeader(1, 1, 0), r.SetQuota(1, None))
     written.set()
     with pytest.raises(OSError, match="No space"):
         await mount.sync(0)
     assert list(world.store.glob("*/*")) == []
-    world.apply(r.Head(1, 1, 0), r.SetQuota(0, None))
+    world.apply(r.RequestHeader(1, 1, 0), r.SetQuota(0, None))
     await mount.flush()
     assert await world.mount(2).read() == await mount.read() == b""
 
@@ -294,21 +296,21 @@ async def test_buffer_of_timed_out_upload_is_not_reused(world: Any) -> None:
         await really(name, data)
 
     store.put = times_out_once
-    parts = [random.Random(number).randbytes(BLOCK - 7 * number) for number in range(3)]
+    parts = [random.Random(number).randbytes(OBJECT_SIZE - 7 * number) for number in range(3)]
     for number, part in enumerate(parts):
-        await mount.write(part, number * BLOCK, os.O_DSYNC)
+        await mount.write(part, number * OBJECT_SIZE, os.O_DSYNC)
     await really(*late[0])
     for number, part in enumerate(parts):
-        assert await world.mount(2).files.read(world.node, number * BLOCK, len(part), 0) == part
+        assert await world.mount(2).files.read(world.node, number * OBJECT_SIZE, len(part), 0) == part
 
 
 @pytest.mark.parametrize("seed", (7, 38))
 async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
     world: Any, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr(open_file, "FLUSH_AT", PIECE)
-    monkeypatch.setattr(open_file, "MOST_RECORDS", 2)
-    monkeypatch.setattr(object_io, "_STEP", PIECE)
+    monkeypatch.setattr(open_file, "FLUSH_THRESHOLD", PIECE_SIZE)
+    monkeypatch.setattr(open_file, "MAX_SLICES_PER_COMMAND", 2)
+    monkeypatch.setattr(object_io, "_THREAD_STEP_BYTES", PIECE_SIZE)
     monkeypatch.setattr(admission, "_FULL_COOLDOWN_SECONDS", 0)
     rng, versions, full = random.Random(seed), [b""], False
 
@@ -331,13 +333,13 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
 
     async def read() -> None:
         while True:
-            oldest, offset = len(versions) - 1 - changing, rng.randrange(8) * PIECE
-            data = await mount.files.read(world.node, offset, PIECE, 0)
-            allowed = [each[offset : offset + PIECE] for each in versions[oldest:]]
+            oldest, offset = len(versions) - 1 - changing, rng.randrange(8) * PIECE_SIZE
+            data = await mount.files.read(world.node, offset, PIECE_SIZE, 0)
+            allowed = [each[offset : offset + PIECE_SIZE] for each in versions[oldest:]]
             # A read that races with a write may contain parts of both versions.
             if data not in allowed:
                 assert len(data) >= min(map(len, allowed))
-                allowed = [each.ljust(PIECE, b"\0") for each in allowed]
+                allowed = [each.ljust(PIECE_SIZE, b"\0") for each in allowed]
                 assert all(byte in others for byte, *others in zip(data, *allowed, strict=False))
             await asyncio.sleep(0.001)
 
@@ -346,8 +348,8 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
         await mount.open()
         reader = asyncio.create_task(read())
         for _ in range(25):
-            kind, offset, old = rng.random(), rng.randrange(6 * PIECE), versions[-1]
-            data, full = rng.randbytes(rng.choice((1, 3000, PIECE, 2 * PIECE))), False
+            kind, offset, old = rng.random(), rng.randrange(6 * PIECE_SIZE), versions[-1]
+            data, full = rng.randbytes(rng.choice((1, 3000, PIECE_SIZE, 2 * PIECE_SIZE))), False
             # Only let synchronous writes fail, because staged ones would be dropped.
             if 0.6 <= kind < 0.9:
                 await mount.flush()
@@ -359,7 +361,7 @@ async def test_reads_stay_correct_during_uploads_enospc_eviction_and_restarts(
                 if kind < 0.9:
                     await mount.write(data, offset, 0 if kind < 0.6 else os.O_DSYNC)
                 else:
-                    await mount.files.alter(0, r.SetAttributes(world.node, 1, size=offset))
+                    await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=offset))
             except NoSpace:
                 versions[-1] = old
             changing = False

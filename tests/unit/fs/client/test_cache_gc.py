@@ -13,37 +13,37 @@ from typing import Any
 import pytest
 
 from curve_storage.fs.client.cache import cached_file, retained
-from curve_storage.fs.client.cache.cached_file import Owner, Stamp
-from curve_storage.fs.client.cache.disk_cache import Cache, Limits
-from curve_storage.fs.client.cache.passthrough_refresh import Mirror
+from curve_storage.fs.client.cache.cached_file import CacheOwner, ContentStamp
+from curve_storage.fs.client.cache.disk_cache import CacheLimits, DiskCache
+from curve_storage.fs.client.cache.passthrough_refresh import BackingFileUpdater
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import PIECE, Inode
+from curve_storage.fs.protocol.model import PIECE_SIZE, Inode
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import KiB, MiB
 from curve_storage.volumehost.config import FileCacheConfig
-from curve_storage.volumehost.fs.cache_gc import LeftCaches
+from curve_storage.volumehost.fs.cache_gc import RetainedCacheCollector
 
-DATA = random.Random(1).randbytes(5 * PIECE + 77)
-LIMITS = Limits(64 * MiB, 0)
+DATA = random.Random(1).randbytes(5 * PIECE_SIZE + 77)
+LIMITS = CacheLimits(64 * MiB, 0)
 DAY = 86400
 
 
 def inherit(world: Any, ended: int, session: int) -> Any:
-    (folder := world.folder / f"mount{session}").mkdir()
-    (world.folder / f"mount{ended}" / "cache").rename(folder / "cache")
+    (directory := world.folder / f"mount{session}").mkdir()
+    (world.folder / f"mount{ended}" / "cache").rename(directory / "cache")
     return world.mount(session)
 
 
 def version(number: int, size: int) -> Inode:
-    return Inode(7, 0, 0, 0, 1, 0, 0, 0, size, version=number, records=number, stored=size)
+    return Inode(7, 0, 0, 0, 1, 0, 0, 0, size, version=number, last_slice_seq=number, stored_bytes=size)
 
 
-async def passed_through(cache: Cache, inode: Inode) -> bytes | None:
+async def passed_through(cache: DiskCache, inode: Inode) -> bytes | None:
     """Return what passthrough would read once the cache has verified the file, or None on a miss."""
-    cache.pin(inode.node, Stamp.of(inode))
+    cache.pin(inode.ino, ContentStamp.of(inode))
     await asyncio.gather(*cache._checks.values())
-    file = cache.pin(inode.node, Stamp.of(inode))
-    cache.unpin(inode.node)
+    file = cache.pin(inode.ino, ContentStamp.of(inode))
+    cache.unpin(inode.ino)
     return None if file is None else os.pread(file.descriptor, 10 * MiB, 0)
 
 
@@ -57,7 +57,7 @@ async def test_next_mount_reads_and_updates_retained_cache(world: Any) -> None:
     for each in world.store.glob("*/*"):
         each.unlink()
     assert await third.read() == DATA[:5] + b"new" + DATA[8:]
-    inode = await third.files.ask(world.node, r.GetInode(world.node))
+    inode = await third.files.query_inode(world.node, r.GetInode(world.node))
     assert await passed_through(third.files.cache, inode) == DATA[:5] + b"new" + DATA[8:]
 
 
@@ -70,33 +70,38 @@ async def test_cache_with_torn_pages_after_power_loss_never_returns_wrong_data(
     Any version may be the current one, because a journal may have been lost.
     """
     monkeypatch.setattr(cached_file, "_PAGE", 8)
-    rng, folder = random.Random(seed), tmp_path / "cache"
-    first, contents, moments = Cache(folder, LIMITS, Owner("one", 1)), [b""], [(b"", b"")]
+    rng, directory = random.Random(seed), tmp_path / "cache"
+    first, contents, moments = DiskCache(directory, LIMITS, CacheOwner("one", 1)), [b""], [(b"", b"")]
 
-    async def write(cache: Cache, number: int, start: int, data: bytes) -> bytes:
+    async def write(cache: DiskCache, number: int, start: int, data: bytes) -> bytes:
         new = contents[number][:start].ljust(start, b"\0") + data + contents[number][start + len(data) :]
         before, after = version(number, len(contents[number])), version(number + 1, len(new))
-        await cache.written(before, after, [(start, start + len(data))], lambda at, size: new[at : at + size])
+        await cache.on_written(before, after, [(start, start + len(data))], lambda at, size: new[at : at + size])
         return new
 
-    for number, (start, size) in enumerate([(0, 2 * PIECE), (0, PIECE), (PIECE, 9), (2 * PIECE, PIECE + 5)]):
+    for number, (start, size) in enumerate(
+        [(0, 2 * PIECE_SIZE), (0, PIECE_SIZE), (PIECE_SIZE, 9), (2 * PIECE_SIZE, PIECE_SIZE + 5)]
+    ):
         contents.append(await write(first, number, start, rng.randbytes(size)))
-        moments.append(((folder / "7").read_bytes(), (folder / "7.sums").read_bytes()))
+        moments.append(((directory / "7").read_bytes(), (directory / "7.sums").read_bytes()))
     first.stop()
     hits = 0
     for mount in range(2, 100):
         number = rng.randrange(1, len(moments))
-        for kind, name, cuts in ((0, "7", range(0, 5 * PIECE, PIECE)), (1, "7.sums", (0, 64, 68, 72, 76, 80))):
+        for kind, name, cuts in (
+            (0, "7", range(0, 5 * PIECE_SIZE, PIECE_SIZE)),
+            (1, "7.sums", (0, 64, 68, 72, 76, 80)),
+        ):
             found = [moments[number if rng.random() < 0.8 else rng.randrange(len(moments))][kind] for _ in cuts]
             parts = [each[a:b].ljust(b - a, b"\0") for each, (a, b) in zip(found, itertools.pairwise(cuts))]  # noqa: B905
-            (folder / name).write_bytes(b"".join(parts)[: len(found[-1])])
-        cache, content = Cache(folder, LIMITS, Owner("one", mount)), contents[number]
+            (directory / name).write_bytes(b"".join(parts)[: len(found[-1])])
+        cache, content = DiskCache(directory, LIMITS, CacheOwner("one", mount)), contents[number]
         if rng.random() < 0.3:
             content, number = await write(cache, number, len(content) + 3, b"behind a hole"), number + 1
         inode = version(number, len(content))
-        for start in range(0, len(content), PIECE) if rng.random() < 0.5 else ():
-            piece = await cache.read(inode, start, min(start + PIECE, len(content)))
-            assert piece is None or piece == content[start : start + PIECE]
+        for start in range(0, len(content), PIECE_SIZE) if rng.random() < 0.5 else ():
+            piece = await cache.read(inode, start, min(start + PIECE_SIZE, len(content)))
+            assert piece is None or piece == content[start : start + PIECE_SIZE]
         whole = await passed_through(cache, inode)
         assert whole is None or whole == content
         hits += whole is not None
@@ -105,12 +110,14 @@ async def test_cache_with_torn_pages_after_power_loss_never_returns_wrong_data(
 
 
 async def test_stale_cache_data_past_end_of_file_does_not_appear_in_hole(tmp_path: Path) -> None:
-    old, new = version(1, PIECE), version(2, PIECE + 9)
-    await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, old, [(0, PIECE)], lambda _, size: DATA[:size])
+    old, new = version(1, PIECE_SIZE), version(2, PIECE_SIZE + 9)
+    await DiskCache(tmp_path, LIMITS, CacheOwner("one", 1)).on_written(
+        None, old, [(0, PIECE_SIZE)], lambda _, size: DATA[:size]
+    )
     (tmp_path / "7").write_bytes(DATA)
-    cache = Cache(tmp_path, LIMITS, Owner("one", 2))
-    await cache.written(old, new, [(PIECE + 8, PIECE + 9)], lambda *_: b"x")
-    assert await cache.read(new, 0, new.size) == DATA[:PIECE] + bytes(8) + b"x"
+    cache = DiskCache(tmp_path, LIMITS, CacheOwner("one", 2))
+    await cache.on_written(old, new, [(PIECE_SIZE + 8, PIECE_SIZE + 9)], lambda *_: b"x")
+    assert await cache.read(new, 0, new.size) == DATA[:PIECE_SIZE] + bytes(8) + b"x"
 
 
 @pytest.mark.parametrize("writes_first", [False, True])
@@ -126,17 +133,19 @@ async def test_cached_version_from_lost_journal_is_not_confused_with_another_mou
     world.wait(20)
     other = await mount(2, take_leases=False)
     theirs = (await other.write(node, b"them")).inode
-    assert Stamp.of(mine)[:4] == Stamp.of(theirs)[:4]
+    assert ContentStamp.of(mine)[:4] == ContentStamp.of(theirs)[:4]
     # Pretend that the files are large enough to be cached.
     mine.size = theirs.size = len(DATA)
-    folder = world.folder / "cache"
-    await Cache(folder, LIMITS, Owner("one", 1)).written(None, mine, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
-    cache = Cache(folder, LIMITS, Owner("one", 3))
+    directory = world.folder / "cache"
+    await DiskCache(directory, LIMITS, CacheOwner("one", 1)).on_written(
+        None, mine, [(0, len(DATA))], lambda a, n: DATA[a : a + n]
+    )
+    cache = DiskCache(directory, LIMITS, CacheOwner("one", 3))
     if writes_first:
         before, theirs = theirs, (await other.write(node, b"more")).inode
         theirs.size = len(DATA)
-        await cache.written(before, theirs, [(0, 4)], lambda *_: b"more")
-    assert await cache.read(theirs, PIECE, 2 * PIECE) is None
+        await cache.on_written(before, theirs, [(0, 4)], lambda *_: b"more")
+    assert await cache.read(theirs, PIECE_SIZE, 2 * PIECE_SIZE) is None
 
 
 @pytest.mark.parametrize("knows_before", [False, True])
@@ -145,11 +154,13 @@ async def test_mount_does_not_update_cached_version_from_its_own_lost_journal(
 ) -> None:
     """This happens when a restarted data process finds the journal damaged."""
     lost, real, after = version(1, len(DATA)), version(1, len(DATA)), version(2, len(DATA))
-    lost.origin = 5
-    await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, lost, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
-    cache = Cache(tmp_path, LIMITS, Owner("one", 1))
-    await cache.written(real if knows_before else None, after, [(0, 4)], lambda *_: b"more")
-    assert await cache.read(after, PIECE, 2 * PIECE) is None
+    lost.version_lease = 5
+    await DiskCache(tmp_path, LIMITS, CacheOwner("one", 1)).on_written(
+        None, lost, [(0, len(DATA))], lambda a, n: DATA[a : a + n]
+    )
+    cache = DiskCache(tmp_path, LIMITS, CacheOwner("one", 1))
+    await cache.on_written(real if knows_before else None, after, [(0, 4)], lambda *_: b"more")
+    assert await cache.read(after, PIECE_SIZE, 2 * PIECE_SIZE) is None
 
 
 async def test_passthrough_file_with_mixed_versions_is_not_reused_by_next_mount(world: Any) -> None:
@@ -158,45 +169,47 @@ async def test_passthrough_file_with_mixed_versions_is_not_reused_by_next_mount(
     await reader.open()
     await reader.write(DATA, flags=os.O_DSYNC)
     content, cache = reader.files.files[world.node].content, reader.files.cache
-    mirror = Mirror(cache, cache.pin(world.node, Stamp.of(content.inode)))
+    mirror = BackingFileUpdater(cache, cache.pin(world.node, ContentStamp.of(content.inode)))
     await writer.write(b"second", flags=os.O_DSYNC)
     second = await content.refresh()
     await writer.write(b"third!", flags=os.O_DSYNC)
-    await mirror._copy(content, Stamp.of(second))
+    await mirror._copy(content, ContentStamp.of(second))
     assert await inherit(world, 1, 3).files.cache.read(second, 0, 6) is None
 
 
 def leave(tmp_path: Path, filesystem: str, mount: int, wall: int, files: int = 1) -> Path:
-    retained.take(tmp_path / "nothing", filesystem, cache := tmp_path / "cache")
+    retained.claim(tmp_path / "nothing", filesystem, cache := tmp_path / "cache")
     for node in range(files):
         (cache / str(node)).write_bytes(b"%d" % (mount % 10) * 96 * KiB)
         (cache / f"{node}.sums").write_bytes(bytes(4 * KiB))
         for name in (str(node), f"{node}.sums"):
             os.utime(cache / name, (node, node))
-    retained.put(tmp_path / "shelf", cache, mount, wall)
+    retained.retain(tmp_path / "shelf", cache, mount, wall)
     shutil.rmtree(cache, ignore_errors=True)
     return tmp_path / "shelf" / f"{wall}-{mount:016x}"
 
 
 def test_retained_cache_goes_to_one_mount_of_identical_file_system(tmp_path: Path) -> None:
-    this = retained.identity(pb.Filesystem(id=1, name="shared", prefix="shared-01"))
-    namesake = retained.identity(pb.Filesystem(id=1, name="shared", prefix="shared-02"))
+    this = retained.filesystem_identity(pb.Filesystem(id=1, name="shared", prefix="shared-01"))
+    namesake = retained.filesystem_identity(pb.Filesystem(id=1, name="shared", prefix="shared-02"))
     leave(tmp_path, this, 1, 999)
     leave(tmp_path, this, 2, 1000)
     leave(tmp_path, this, 3, 1001, files=0)
     got = []
     for name, filesystem in (("a", namesake), ("b", this), ("b", this), ("c", this), ("d", this)):
-        retained.take(tmp_path / "shelf", filesystem, tmp_path / name)
+        retained.claim(tmp_path / "shelf", filesystem, tmp_path / name)
         got.append((tmp_path / name / "0").exists() and (tmp_path / name / "0").read_bytes()[:1])
     assert got == [False, b"2", b"2", b"1", False]
 
 
 async def test_cache_files_of_another_file_system_are_ignored(tmp_path: Path) -> None:
     inode = version(1, len(DATA))
-    await Cache(tmp_path, LIMITS, Owner("one", 1)).written(None, inode, [(0, len(DATA))], lambda a, n: DATA[a : a + n])
+    await DiskCache(tmp_path, LIMITS, CacheOwner("one", 1)).on_written(
+        None, inode, [(0, len(DATA))], lambda a, n: DATA[a : a + n]
+    )
     shutil.copytree(tmp_path, tmp_path / "copy")
-    assert await Cache(tmp_path, LIMITS, Owner("one", 2)).read(inode, 0, 9) == DATA[:9]
-    assert await Cache(tmp_path / "copy", LIMITS, Owner("other", 2)).read(inode, 0, 9) is None
+    assert await DiskCache(tmp_path, LIMITS, CacheOwner("one", 2)).read(inode, 0, 9) == DATA[:9]
+    assert await DiskCache(tmp_path / "copy", LIMITS, CacheOwner("other", 2)).read(inode, 0, 9) is None
 
 
 @pytest.mark.parametrize(
@@ -211,6 +224,6 @@ async def test_cache_files_of_another_file_system_are_ignored(tmp_path: Path) ->
 )
 def test_retained_caches_are_evicted_by_age_size_and_free_space(tmp_path: Path, limits: Any, left: list[str]) -> None:
     caches = [leave(tmp_path, "one", 1, DAY, 3), leave(tmp_path, "other", 2, 3 * DAY, 3)]
-    LeftCaches(tmp_path / "shelf", FileCacheConfig(**{"free": 0, **limits})).trim(4 * DAY)
+    RetainedCacheCollector(tmp_path / "shelf", FileCacheConfig(**{"free": 0, **limits})).trim(4 * DAY)
     assert [each.name for cache in caches for each in sorted(cache.glob("?"))] == left
-    assert len(retained.caches(tmp_path / "shelf")) == -(-len(left) // 3)
+    assert len(retained.list_caches(tmp_path / "shelf")) == -(-len(left) // 3)

@@ -15,9 +15,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from curve_storage.fs.client import crash_recovery, open_file
-from curve_storage.fs.client.write_behind.journal import Journal, Line
+from curve_storage.fs.client.write_behind.journal import Journal, JournalEntry
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT, Record
+from curve_storage.fs.protocol.model import ROOT_INO, Slice
 
 PART = 20_000
 
@@ -35,7 +35,7 @@ def saver(world: Any, generation: int) -> Any:
     staged(world).rename(aside := world.folder / "aside")
     mount = world.mount(1, generation)
     aside.rename(staged(world))
-    mount.files.partitions.settled = lambda: False
+    mount.files.metadata.settled = lambda: False
     return mount
 
 
@@ -43,7 +43,7 @@ async def save(world: Any, mount: Any = None) -> list[str]:
     """Recover the staged writes and return the reasons for any rejections."""
     files = (mount or saver(world, 9)).files
     with capture_logs() as said:
-        await crash_recovery.staged_writes(staged(world), files.partitions, files.objects)
+        await crash_recovery.recover_staged_writes(staged(world), files.metadata, files.objects)
     assert not os.listdir(staged(world))
     return [each["reason"] for each in said if "rejected the staged writes" in each["event"]]
 
@@ -61,7 +61,7 @@ async def three_stages(world: Any) -> Any:
         await mount.write(part(number), number * PART)
         if number % 2 == 0:
             # Start a new staging file, as if this one were full.
-            mount.files.files[world.node]._growing = None
+            mount.files.files[world.node]._current = None
     return mount
 
 
@@ -71,7 +71,7 @@ WHOLE = b"".join(map(part, range(7)))
 @pytest.mark.parametrize("stored", range(3))
 async def test_staged_writes_are_stored(world: Any, stored: int) -> None:
     file = (await three_stages(world)).files.files[world.node]
-    await file._store_all(file.stages[:stored])
+    await file._commit_all(file.staging_files[:stored])
     assert await save(world) == [] and await content(world) == WHOLE
 
 
@@ -110,7 +110,7 @@ async def test_recovery_does_not_overwrite_later_write_of_another_mount(world: A
 async def test_recovery_detects_foreign_write_even_after_own_earlier_commit(world: Any) -> None:
     file = (await three_stages(world)).files.files[world.node]
     await world.mount(2).write(b"theirs", 3 * PART, flags=os.O_DSYNC)
-    await file._store_all(file.stages[:1])
+    await file._commit_all(file.staging_files[:1])
     assert len(await save(world)) == 2 and await content(world) == WHOLE[: 3 * PART] + b"theirs"
 
 
@@ -118,7 +118,7 @@ async def test_already_committed_staging_file_is_not_recovered_again(world: Any)
     mount = await three_stages(world)
     shutil.copytree(staged(world), world.folder / "disk")
     await mount.flush()
-    await mount.files.alter(0, r.SetAttributes(world.node, 1, size=PART))
+    await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=PART))
     shutil.copytree(world.folder / "disk", staged(world), dirs_exist_ok=True)
     assert len(await save(world)) == 3 and await content(world) == part(0)
 
@@ -185,11 +185,13 @@ async def test_interrupted_recovery_resumes_without_duplicate_commits(world: Any
             await asyncio.Event().wait()
 
     setattr(first.calls, when, hang)
-    task = asyncio.create_task(crash_recovery.staged_writes(staged(world), first.files.partitions, first.files.objects))
+    task = asyncio.create_task(
+        crash_recovery.recover_staged_writes(staged(world), first.files.metadata, first.files.objects)
+    )
     await stopped.wait()
     task.cancel()
     assert await save(world) == [] and await content(world) == WHOLE
-    assert (await world.mount(51).files.ask(world.node, r.GetInode(world.node))).version == 4
+    assert (await world.mount(51).files.query_inode(world.node, r.GetInode(world.node))).version == 4
 
 
 @pytest.mark.parametrize("theirs", [b"", b"theirs"])
@@ -207,7 +209,7 @@ async def test_recovery_does_not_repeat_commit_whose_reply_was_lost(world: Any, 
     await stopped.wait()
     assert bool(await save(world)) == bool(theirs)
     assert await content(world) == (WHOLE[: 3 * PART] + theirs if theirs else WHOLE)
-    assert (await world.mount(51).files.ask(world.node, r.GetInode(world.node))).version == (3 if theirs else 4)
+    assert (await world.mount(51).files.query_inode(world.node, r.GetInode(world.node))).version == (3 if theirs else 4)
     task.cancel()
 
 
@@ -215,16 +217,16 @@ async def test_staged_writes_based_on_lost_journal_entry_are_rejected(world: Any
     """This holds even if another mount has produced content with the same version number."""
     lost = await mount(3)
     world.node = await lost.make(await lost.busy_in(b"busy"), b"file")
-    await lost.behind.sync(ROOT)
+    await lost.behind.sync(ROOT_INO)
     lost.link.up.clear()
     inode = (await lost.write(world.node, b"in the journal")).inode
     lost.behind.stop()
     files = world.mount(1).files
-    files.opened(1, inode, os.O_RDWR)
+    files.add_handle(1, inode, os.O_RDWR)
     await files.write(2, world.node, 0, memoryview(b"staged"), 0)
     world.wait(20)
     other = await mount(2, take_leases=False)
-    theirs = await other.do(world.node, r.Write(world.node, [Record(0, 4, data=b"them")], 1))
+    theirs = await other.do(world.node, r.Write(world.node, [Slice(0, 4, data=b"them")], 1))
     assert theirs.inode.version == inode.version
     assert len(await save(world)) == 1 and await content(world) == b"them"
 
@@ -232,7 +234,7 @@ async def test_staged_writes_based_on_lost_journal_entry_are_rejected(world: Any
 async def test_staging_file_needing_several_commands_is_recovered_completely(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(open_file, "MOST_RECORDS", 2)
+    monkeypatch.setattr(open_file, "MAX_SLICES_PER_COMMAND", 2)
     lost = world.mount(1)
     await lost.open()
     for at in range(0, 10, 2):
@@ -245,7 +247,7 @@ def test_journal_entry_is_valid_only_at_its_original_position(tmp_path: Path) ->
         (folder := tmp_path / mount / "journals").mkdir(parents=True, exist_ok=True)
         journal = Journal(folder / name)
         for node in range(3):
-            journal.append(Line(0, r.Yield(node), r.encode(r.Reply()), []))
+            journal.append(JournalEntry(0, r.ReleaseInode(node), r.encode(r.Reply()), []))
         journal.close()
         return journal
 
@@ -263,7 +265,7 @@ def test_journal_entry_is_valid_only_at_its_original_position(tmp_path: Path) ->
 )
 async def test_recovery_rejects_writes_if_file_permissions_have_changed(world: Any, change: Any) -> None:
     await three_stages(world)
-    await world.mount(2).files.change(
+    await world.mount(2).files.change_inode(
         world.node, (r.SetXattr if "name" in change else r.SetAttributes)(world.node, time=1, **change), 0
     )
     assert len(await save(world)) == 3 and await content(world) == part(0)
@@ -273,12 +275,12 @@ async def test_staged_writes_are_rejected_if_preceding_chmod_was_lost(world: Any
     """The lost chmod may have restricted access to the file or cleared its setuid bit."""
     lost = await mount(3)
     world.node = await lost.make(await lost.busy_in(b"busy"), b"file")
-    await lost.behind.sync(ROOT)
+    await lost.behind.sync(ROOT_INO)
     lost.link.up.clear()
     inode = (await lost.do(world.node, r.SetAttributes(world.node, 1, mode=0o600))).inode
     lost.behind.stop()
     files = world.mount(1).files
-    files.opened(1, inode, os.O_RDWR)
+    files.add_handle(1, inode, os.O_RDWR)
     await files.write(2, world.node, 0, memoryview(b"secret"), 0)
     world.wait(20)
     assert len(await save(world)) == 1 and await content(world) == b""
@@ -328,13 +330,13 @@ async def test_bad_sector_loses_only_rest_of_affected_file(
     world: Any, mount: Any, monkeypatch: pytest.MonkeyPatch, part_of: str, sector: str
 ) -> None:
     lost, nodes = await mount(1), [world.node]
-    nodes.append(await lost.make(ROOT, b"other"))
+    nodes.append(await lost.make(ROOT_INO, b"other"))
     files = world.mount(3).files
     files._staged = staged(world)
     staged(world).mkdir()
     for node in nodes:
-        files.opened(node, (await lost.behind.ask(node, r.GetInode(node))).inode, os.O_RDWR)
-        files.partitions.session = 1
+        files.add_handle(node, (await lost.behind.query(node, r.GetInode(node))).inode, os.O_RDWR)
+        files.metadata.session = 1
         for number in range(2):
             files.files[node].write(number * PART, memoryview(part(number)), files.now())
     work = await lost.busy_in(b"busy")
@@ -347,7 +349,9 @@ async def test_bad_sector_loses_only_rest_of_affected_file(
     later = path.stat().st_size - (1 if part_of == "journals" else PART + 28)
     bad_sector(monkeypatch, path, {"first": 0, "later": later, "inode": None}[sector])
     with capture_logs() as said:
-        await crash_recovery.save(staged(world).parent, (await mount(1, 2, recovered=False)).behind, files.objects)
+        await crash_recovery.recover_mount(
+            staged(world).parent, (await mount(1, 2, recovered=False)).behind, files.objects
+        )
     assert [each["path"] for each in said if "disk error while reading" in each["event"]] == [str(path)]
     kept = {"journals": 2, "staged": 2, part_of: int(sector == "later")}
     assert await (await mount(2)).names(work) == [b"first", b"second"][: kept["journals"]]

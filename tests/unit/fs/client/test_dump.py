@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 
 from curve_storage.errors import Corruption, NewerVersion
-from curve_storage.fs.protocol.dump_format import Pair, Reader, Writer
+from curve_storage.fs.protocol.dump_format import DumpReader, DumpWriter, Pair
 
 PAIRS = [(b"key", b"value"), (b"empty", b"")]
 
 
 def dumped(pairs: list[Pair]) -> bytes:
-    writer = Writer()
+    writer = DumpWriter()
     return writer.begin(len(pairs)) + writer.pairs(pairs) + writer.end()
 
 
 def loaded(data: bytes, step: int = 1000) -> list[Pair]:
-    reader = Reader("test")
+    reader = DumpReader("test")
     pairs = [pair for at in range(0, len(data), step) for pair in reader.feed(data[at : at + step])]
     reader.finish()
     return pairs

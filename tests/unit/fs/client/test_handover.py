@@ -17,10 +17,10 @@ from curve_storage.clock import SystemClock
 from curve_storage.fuse import abi
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.filesystem_process import FilesystemProcess
-from curve_storage.volumehost.fs.crash_recovery import Salvages
+from curve_storage.volumehost.fs.crash_recovery import CrashRecovery
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.fs.mount_state import MountState
-from curve_storage.volumehost.worker.lifecycle import Stage
+from curve_storage.volumehost.worker.lifecycle import WorkerStage
 
 
 @pytest.fixture
@@ -31,13 +31,13 @@ def connection() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield kernel, device
 
 
-def process(folder: Path, *, descriptor: int = -1, standby: bool = False) -> Any:
+def process(directory: Path, *, descriptor: int = -1, standby: bool = False) -> Any:
     """Return a data process without a file system, which answers every request with ESTALE."""
     arguments: Any = SimpleNamespace(
-        filesystem="shared", path="/mnt", facts="", control=folder / "control", folder=folder, descriptor=descriptor,
+        filesystem="shared", path="/mnt", facts="", control=directory / "control", folder=directory, descriptor=descriptor,
         standby=standby, takeover=standby, write_behind=True, cache_size=0, cache_free=0, passthrough="never",
-        caches=folder / "caches", entry_timeout=1.0, attribute_timeout=1.0,
-        kept=folder / "kept", late_limit=3600.0,
+        caches=directory / "caches", entry_timeout=1.0, attribute_timeout=1.0,
+        kept=directory / "kept", late_limit=3600.0,
     )  # fmt: skip
     return FilesystemProcess(arguments)
 
@@ -57,13 +57,13 @@ async def test_old_data_process_keeps_replying_if_successor_never_takes_over(tmp
 
 async def test_restarted_volume_host_keeps_serving_process_and_kills_unready_successor(tmp_path: Path) -> None:
     serving = process(tmp_path)
-    serving._serving()
+    serving._mark_serving()
     new, old = [
         Mock(report=(await each._handle({"op": "ping"}))[0], end=AsyncMock(), ask=AsyncMock(return_value={}))
         for each in (process(tmp_path, standby=True), serving)
     ]
     config, state = VolumeHostConfig(root=tmp_path, node="node"), MountState(1, "shared", "/mnt", served=True)
-    mount: Any = FileMount(config, AsyncMock(), SystemClock(), Mock(), state, Salvages(config), Mock())
+    mount: Any = FileMount(config, AsyncMock(), SystemClock(), Mock(), state, CrashRecovery(config), Mock())
     mount._find_processes, mount._supervise = AsyncMock(return_value=[new, old]), Mock()
     await mount.resume()
     assert mount.process is old and new.kill.called and not old.kill.called
@@ -71,7 +71,7 @@ async def test_restarted_volume_host_keeps_serving_process_and_kills_unready_suc
 
 async def test_successor_exits_if_takeover_fails(tmp_path: Path) -> None:
     new = process(tmp_path, standby=True)
-    new._stage = Stage.STANDBY
+    new._stage = WorkerStage.STANDBY
     new._mount = Mock(take_over=AsyncMock(side_effect=OSError(errno.ENOMEM, "not now")))
     with pytest.raises(OSError, match="not now"):
         await new._handle({"op": "go"})

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from curve_storage.fs.mount.kernel_cache import KernelCache, Timeouts
-from curve_storage.fs.mount.replies import VALID
-from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
+from curve_storage.fs.mount.replies import MAX_CACHE_SECONDS
+from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests import GetInode
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
@@ -14,28 +14,28 @@ from curve_storage.fuse.request import Request
 
 async def test_lock_waits_for_cached_names_on_a_kernel_that_cannot_expire_them(world: Any) -> None:
     files = world.mount(1).files
-    inode, now = await files.ask(world.node, GetInode(world.node)), files.clock.monotonic
-    cache, start = KernelCache(files, Timeouts(entry=0.2), inherited=False), now()
-    assert cache.cache_name(ROOT, b"file", inode, cache.epoch) == 0.2
+    inode, now = await files.query_inode(world.node, GetInode(world.node)), files.clock.monotonic
+    cache, start = KernelCache(files, CacheTimeouts(entry=0.2), inherited=False), now()
+    assert cache.cache_name(ROOT_INO, b"file", inode, cache.epoch) == 0.2
     await cache.expire(can_expire_names=False)
     assert now() - start >= 0.2
-    assert cache.cache_name(ROOT, b"file", inode, cache.epoch) == 0
+    assert cache.cache_name(ROOT_INO, b"file", inode, cache.epoch) == 0
 
 
 async def test_lock_waits_for_cache_entries_of_previous_data_process_to_expire(world: Any) -> None:
     files = world.mount(1).files
     start = files.clock.monotonic()
-    await KernelCache(files, Timeouts(), inherited=True).expire(can_expire_names=True)
-    assert files.clock.monotonic() - start >= VALID
+    await KernelCache(files, CacheTimeouts(), inherited=True).expire(can_expire_names=True)
+    assert files.clock.monotonic() - start >= MAX_CACHE_SECONDS
 
 
 async def test_reply_that_was_requested_before_a_lock_is_not_cached(world: Any) -> None:
     files = world.mount(1).files
-    cache = KernelCache(files, Timeouts(), inherited=False)
-    since, inode = cache.epoch, await files.ask(world.node, GetInode(world.node))
+    cache = KernelCache(files, CacheTimeouts(), inherited=False)
+    since, inode = cache.epoch, await files.query_inode(world.node, GetInode(world.node))
     await cache.expire(can_expire_names=True)
-    assert (cache.cache_name(ROOT, b"file", inode, since), cache.cache_attributes(inode.node, since)) == (0, 0)
-    assert cache.cache_name(ROOT, b"file", inode, cache.epoch) == VALID
+    assert (cache.cache_name(ROOT_INO, b"file", inode, since), cache.cache_attributes(inode.ino, since)) == (0, 0)
+    assert cache.cache_name(ROOT_INO, b"file", inode, cache.epoch) == MAX_CACHE_SECONDS
 
 
 async def test_reply_that_reports_another_mounts_change_of_an_open_file_is_not_cached(world: Any) -> None:

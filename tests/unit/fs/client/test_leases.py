@@ -14,13 +14,13 @@ import pytest
 from curve_storage.clock import SystemClock
 from curve_storage.errors import StoreReadOnly
 from curve_storage.fs.client.filesystem import Filesystem
-from curve_storage.fs.client.kept_writes import Aside
-from curve_storage.fs.client.write_behind.lease_policy import BUSY, FIRST_REST, LeasePolicy
+from curve_storage.fs.client.kept_writes import KeptWriteStore
+from curve_storage.fs.client.write_behind.lease_policy import INITIAL_BACKOFF, MIN_CHANGES_PER_SECOND, LeasePolicy
 from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.mount.fuse_ops import FileRequests
+from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT, Lock, Record
+from curve_storage.fs.protocol.model import ROOT_INO, FileLock, Slice
 from curve_storage.fs.protocol.requests import LEASE_TTL
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
@@ -38,7 +38,7 @@ async def test_leased_changes_do_not_wait_for_metaserver_and_are_visible_to_othe
     assert not (await asyncio.wait([listing], timeout=0.05))[0], "it has seen a state that the holder has left"
     one.link.up.set()
     assert await listing == [b"%03d" % number for number in range(100)]
-    assert (await other.behind.ask(work, r.GetRecords(nodes[7], 0))).records[0][1].data == b"seven"
+    assert (await other.behind.query(work, r.GetSlices(nodes[7], 0))).records[0][1].data == b"seven"
 
 
 async def test_restarted_data_process_replays_journal_once_and_repeats_its_replies(mount: Mount, world: Any) -> None:
@@ -47,15 +47,15 @@ async def test_restarted_data_process_replays_journal_once_and_repeats_its_repli
     await one.make(work, b"sent")
     await one.behind.sync(work)
     one.link.up.clear()
-    command = r.Make(work, b"unanswered", FILE, 0, 0, 0, 1)
+    command = r.CreateInode(work, b"unanswered", FILE, 0, 0, 0, 1)
     first = await one.do(work, command, unique=5000)
     one.behind.stop()
     for generation in (2, 3):
         successor = await mount(1, generation, settled=False)
-        assert (await successor.do(work, command, unique=5000)).inode.node == first.inode.node
+        assert (await successor.do(work, command, unique=5000)).inode.ino == first.inode.ino
         assert await successor.names(work) == [b"sent", b"unanswered"]
         successor.behind.stop()
-    await (await mount(1, 4)).behind.change(ROOT, r.Renew())
+    await (await mount(1, 4)).behind.execute(ROOT_INO, r.RenewSession())
     assert not list((world.folder / "mount1" / "journals").iterdir())
 
 
@@ -65,7 +65,7 @@ async def test_restarted_data_process_never_replies_from_rejected_journal_entrie
 ) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
-    applied, refused = (r.Make(work, name, FILE, 0, 0, 0, 1) for name in (b"applied", b"refused"))
+    applied, refused = (r.CreateInode(work, name, FILE, 0, 0, 0, 1) for name in (b"applied", b"refused"))
     first = await one.do(work, applied, unique=5000)
     await one.behind.sync(work)
     one.link.up.clear()
@@ -76,15 +76,15 @@ async def test_restarted_data_process_never_replies_from_rejected_journal_entrie
         (lease,) = one.behind._leases
         lease._abandoned = True  # The journal stays, as it does while the kernel still waits for a reply.
         one.link.up.set()
-        await lease.ended()
+        await lease.release()
     one.behind.stop()
     for generation in (2, 3):
         successor = await mount(1, generation, settled=False)
-        assert (await successor.do(work, applied, unique=5000)).inode.node == first.inode.node
+        assert (await successor.do(work, applied, unique=5000)).inode.ino == first.inode.ino
         created = await successor.do(work, refused, unique=5002)
-        assert created.inode.node == (await other.behind.ask(work, r.Lookup(work, b"refused"))).inode.node
+        assert created.inode.ino == (await other.behind.query(work, r.Lookup(work, b"refused"))).inode.ino
         successor.behind.stop()
-    await (await mount(1, 4)).behind.change(ROOT, r.Renew())
+    await (await mount(1, 4)).behind.execute(ROOT_INO, r.RenewSession())
     assert not list((world.folder / "mount1" / "refused").iterdir())
 
 
@@ -114,8 +114,8 @@ async def test_journal_of_expired_lease_is_accepted_if_others_only_read(mount: M
 
 async def test_a_journal_beyond_the_time_limit_is_refused_and_kept_aside(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2)
-    one.behind.aside = Aside(kept := world.folder / "kept" / "mount1", "shared", "/mnt")
-    await one.behind.change(ROOT, r.Renew(limit=60_000))
+    one.behind.kept_writes = KeptWriteStore(kept := world.folder / "kept" / "mount1", "shared", "/mnt")
+    await one.behind.execute(ROOT_INO, r.RenewSession(limit=60_000))
     work = await one.busy_in(b"a")
     one.link.up.clear()
     node = await one.make(work, b"late")
@@ -153,7 +153,7 @@ async def test_conflicting_journal_of_expired_lease_is_rejected_and_fsync_fails(
             await one.behind.sync(node)
         assert raised.value.errno == errno.EIO
     assert await other.names(apart) == []
-    found = await one.behind.ask(file, r.GetRecords(file, 0))
+    found = await one.behind.query(file, r.GetSlices(file, 0))
     assert [record.data for _, record in found.records] == [b"winner"]
     assert found.inode.change > believed.change and found.inode.version > believed.version
 
@@ -163,11 +163,11 @@ async def test_duplicate_of_command_blocked_by_lease_never_takes_effect(mount: M
     work = await one.busy_in(b"a")
     one.link.up.clear()
     making = asyncio.create_task(other.make(work, b"once"))
-    while not isinstance(other.link.commands[-1][1], r.Make):
+    while not isinstance(other.link.commands[-1][1], r.CreateInode):
         await asyncio.sleep(0)
     other.link.up.clear()
     one.link.up.set()
-    await one.behind.give_back()
+    await one.behind.release_leases()
     head, command = other.link.commands[-1]
     assert r.decode_reply(command, world.apply(head, command)).leased is not None
     other.link.up.set()
@@ -175,9 +175,9 @@ async def test_duplicate_of_command_blocked_by_lease_never_takes_effect(mount: M
 
 
 async def test_quota_is_enforced_exactly_with_concurrent_leases(mount: Mount, world: Any) -> None:
-    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 0, 300))
+    world.apply(r.RequestHeader(1, 1, 0), r.CreateQuotaDirectory(b"claim", 0o777, 1, 0, 300))
     one, other = await mount(1), await mount(2)
-    tree = (await one.behind.ask(ROOT, r.Lookup(ROOT, b"claim"))).inode.node
+    tree = (await one.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"claim"))).inode.ino
 
     async def fill(client: Client, work: int) -> None:
         with pytest.raises(OSError) as raised:
@@ -187,18 +187,18 @@ async def test_quota_is_enforced_exactly_with_concurrent_leases(mount: Mount, wo
 
     places = await one.busy_in(b"a", tree), await other.busy_in(b"b", tree)
     await asyncio.gather(*map(fill, (one, other), places))
-    assert (await one.behind.ask(tree, r.GetUsage(tree))).usage.files == 300
+    assert (await one.behind.query(tree, r.GetUsage(tree))).usage.files == 300
 
 
 async def test_locked_file_is_not_leased(mount: Mount) -> None:
     one, other = await mount(1), await mount(2)
     work = await one.busy_in(b"a")
     file = await one.make(work, b"file")
-    await one.do(file, r.SetLock(file, Lock(1, 1, 0, 9, True)))
+    await one.do(file, r.SetLock(file, FileLock(1, 1, 0, 9, True)))
     await one.do(work, r.Rename(work, b"file", work, b"renamed", 1))
     one.link.up.clear()
     with pytest.raises(BlockingIOError):
-        await other.do(file, r.SetLock(file, Lock(2, 1, 0, 9, True)))
+        await other.do(file, r.SetLock(file, FileLock(2, 1, 0, 9, True)))
 
 
 def _stored_lease(world: Any, node: int) -> int:
@@ -209,47 +209,47 @@ async def test_command_that_needs_metaserver_is_not_starved_by_leased_changes(mo
     one = await mount(1)
     work = await one.busy_in(b"a")
     apart = await one.make(work, b"apart", DIRECTORY)
-    nameless = asyncio.create_task(one.do(apart, r.Make(apart, None, FILE, 0, 0, 0, 1)))
+    nameless = asyncio.create_task(one.do(apart, r.CreateInode(apart, None, FILE, 0, 0, 0, 1)))
     for number in range(300):
-        await one.behind.change(work, r.Make(work, b"%d" % number, FILE, 0, 0, 0, 1))
+        await one.behind.execute(work, r.CreateInode(work, b"%d" % number, FILE, 0, 0, 0, 1))
         await asyncio.sleep(0)
     assert nameless.done()
 
 
 async def test_directory_rename_within_quota_directory_needs_no_lease_on_root(mount: Mount, world: Any) -> None:
-    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 0, 0))
+    world.apply(r.RequestHeader(1, 1, 0), r.CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
     one, other = await mount(1), await mount(2)
-    tree = (await one.behind.ask(ROOT, r.Lookup(ROOT, b"claim"))).inode.node
+    tree = (await one.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"claim"))).inode.ino
     work = await one.busy_in(b"a", tree)
     into = await one.make(work, b"into", DIRECTORY)
     for name in (b"first", b"second"):
         await one.make(work, name, DIRECTORY)
     await one.do(work, r.Rename(work, b"first", into, b"first", 1))
-    assert ROOT not in [each.node for _, each in one.link.commands if isinstance(each, r.Acquire)]
-    await one.behind.give_back()
+    assert ROOT_INO not in [each.ino for _, each in one.link.commands if isinstance(each, r.AcquireLease)]
+    await one.behind.release_leases()
     await other.busy_in(b"b")
-    await other.make(ROOT, b"in the root")
-    assert _stored_lease(world, ROOT)
+    await other.make(ROOT_INO, b"in the root")
+    assert _stored_lease(world, ROOT_INO)
     other.link.up.clear()
     await asyncio.wait_for(one.do(work, r.Rename(work, b"second", into, b"second", 1)), 5)
 
 
 async def test_recalled_directory_is_not_leased_again_as_rename_target(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
-    shared = await other.make(ROOT, b"shared", DIRECTORY)
+    shared = await other.make(ROOT_INO, b"shared", DIRECTORY)
     work = await one.busy_in(b"a")
     for name in (b"first", b"second"):
         await one.make(work, name)
     await one.do(work, r.Rename(work, b"first", shared, b"first", 1))
     await other.make(shared, b"other")
-    one.behind._policy._none_until = float("-inf")
+    one.behind._policy._paused_until = float("-inf")
     await one.do(work, r.Rename(work, b"second", shared, b"second", 1))
     assert not _stored_lease(world, shared)
 
 
 async def test_slow_lease_release_delays_next_lease_so_that_waiter_is_served(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
-    fresh = await other.make(ROOT, b"fresh", DIRECTORY)
+    fresh = await other.make(ROOT_INO, b"fresh", DIRECTORY)
     work = await one.busy_in(b"a")
     (lease,), now = one.behind._leases, one.behind.clock.monotonic()
     one.behind.clock = SimpleNamespace(monotonic=lambda: now)
@@ -258,8 +258,8 @@ async def test_slow_lease_release_delays_next_lease_so_that_waiter_is_served(mou
         await asyncio.sleep(0)
     # Releasing the lease takes two seconds.
     now += 2
-    await lease.ended()
-    for number in range(BUSY):
+    await lease.release()
+    for number in range(MIN_CHANGES_PER_SECOND):
         await one.make(fresh, b"%d" % number)
     assert not _stored_lease(world, fresh)
     await listing
@@ -273,7 +273,7 @@ async def test_mount_continues_after_journal_of_valid_lease_is_rejected(mount: M
     await one.behind.sync(work)
     one.link.up.clear()
     node = await one.make(work, b"refused")
-    other.behind._homes[0].numbers._blocks.insert(0, range(node, node + 1))
+    other.behind._contexts[0].ino_pool._ranges.insert(0, range(node, node + 1))
     await other.behind.sync(await other.make(elsewhere, b"thief"))
     one.link.up.set()
     with pytest.raises(OSError) as raised:
@@ -284,10 +284,10 @@ async def test_mount_continues_after_journal_of_valid_lease_is_rejected(mount: M
 
 async def test_late_journal_does_not_conflict_with_command_of_same_mount(mount: Mount, world: Any) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
-    outside = await other.make(ROOT, b"outside", DIRECTORY)
+    outside = await other.make(ROOT_INO, b"outside", DIRECTORY)
     await other.make(outside, b"moved")
     work = await one.busy_in(b"a")
-    one.behind._policy.of_no_use(outside, one.behind.clock.monotonic() + 60)
+    one.behind._policy.on_ineffective(outside, one.behind.clock.monotonic() + 60)
     one.link.up.clear()
     moving = asyncio.create_task(one.do(outside, r.Rename(outside, b"moved", work, b"moved", 1)))
     for _ in range(10):
@@ -307,7 +307,7 @@ async def test_late_journal_does_not_conflict_on_file_that_it_only_releases(moun
     await one.behind.sync(work)
     one.link.up.clear()
     node = await one.make(work, b"late")
-    appending = asyncio.create_task(one.do(file, r.Append(file, [Record(0, 1, data=b"!")], 1)))
+    appending = asyncio.create_task(one.do(file, r.Append(file, [Slice(0, 1, data=b"!")], 1)))
     for _ in range(10):
         await asyncio.sleep(0)
     world.wait(int(LEASE_TTL) + 1)
@@ -321,7 +321,7 @@ async def test_late_journal_does_not_conflict_on_file_that_it_only_releases(moun
 async def test_fsync_fails_if_metaserver_does_not_know_the_lease(mount: Mount) -> None:
     one = await mount(1)
     work = await one.busy_in(b"a")
-    await one.behind.remote.change(ROOT, r.GiveBack())
+    await one.behind.remote.change(ROOT_INO, r.ReleaseLeases())
     with pytest.raises(OSError) as raised:
         await one.behind.sync(await one.make(work, b"dropped"))
     assert raised.value.errno == errno.EIO
@@ -373,23 +373,23 @@ async def test_lost_write_is_reported_again_if_process_dies_before_replying(moun
 
 async def test_negative_lookups_count_toward_lease_memory(mount: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "curve_storage.fs.client.write_behind.client._MOST_NAMES", 0
+        "curve_storage.fs.client.write_behind.client._MAX_PREFETCHED_NAMES", 0
     )  # This simulates a directory that is too large to prefetch.
     one = await mount(1)
     await one.busy_in(b"a")
-    await one.make(ROOT, b"in the root")
+    await one.make(ROOT_INO, b"in the root")
     (lease,) = one.behind._leases
-    before = lease.weight
+    before = lease.memory_estimate
     for number in range(100):
-        await one.behind.ask(ROOT, r.Lookup(ROOT, b"%0200d" % number), expected=(errno.ENOENT,))
-    assert lease.weight - before >= 100 * 200
+        await one.behind.query(ROOT_INO, r.Lookup(ROOT_INO, b"%0200d" % number), expected=(errno.ENOENT,))
+    assert lease.memory_estimate - before >= 100 * 200
 
 
-@pytest.mark.parametrize("count", [5, r.PAGE, r.PAGE + 1])
+@pytest.mark.parametrize("count", [5, r.MAX_PAGE_ITEMS, r.MAX_PAGE_ITEMS + 1])
 async def test_leased_directory_entries_are_prefetched_and_count_toward_lease_memory(mount: Mount, count: int) -> None:
     one, other = await mount(1), await mount(2, take_leases=False)
     await one.busy_in(b"a")
-    old = await other.make(ROOT, b"old", DIRECTORY)
+    old = await other.make(ROOT_INO, b"old", DIRECTORY)
     names = [b"%d" % number for number in range(count)]
     for name in names:
         await other.make(old, name)
@@ -401,39 +401,44 @@ async def test_leased_directory_entries_are_prefetched_and_count_toward_lease_me
         await one.make(old, b"without a question")
         await one.make(old, b"%d" % (count - 1))
         for name in names:
-            assert one.behind._holder(old).held.get(keys.prefix(1, 0) + keys.key(keys.ENTRY, old) + name)
-    assert sum(lease.weight for lease in one.behind._leases) >= count * 200
+            assert one.behind._lease_of(old).inodes.get(keys.prefix(1, 0) + keys.key(keys.ENTRY, old) + name)
+    assert sum(lease.memory_estimate for lease in one.behind._leases) >= count * 200
 
 
 def test_lease_cooldown_doubles_for_contended_directory() -> None:
     policy = LeasePolicy()
 
     def asks(directory: int, now: float) -> bool:
-        for _ in range(BUSY):
-            policy.changed(now)
-        return policy.asks(directory, now)
+        for _ in range(MIN_CHANGES_PER_SECOND):
+            policy.on_change(now)
+        return policy.should_acquire(directory, now)
 
-    assert not policy.asks(5, 0.0)
-    policy.wanted(5, 0.0)
-    assert [asks(6, 0.0), asks(6, 1.0), asks(5, FIRST_REST - 1), asks(5, FIRST_REST)] == [False, True, False, True]
-    policy.wanted(5, FIRST_REST)
-    assert [asks(5, 3 * FIRST_REST - 1), asks(5, 3 * FIRST_REST)] == [False, True]
+    assert not policy.should_acquire(5, 0.0)
+    policy.on_contention(5, 0.0)
+    assert [asks(6, 0.0), asks(6, 1.0), asks(5, INITIAL_BACKOFF - 1), asks(5, INITIAL_BACKOFF)] == [
+        False,
+        True,
+        False,
+        True,
+    ]
+    policy.on_contention(5, INITIAL_BACKOFF)
+    assert [asks(5, 3 * INITIAL_BACKOFF - 1), asks(5, 3 * INITIAL_BACKOFF)] == [False, True]
 
 
 @pytest.mark.parametrize("killed", [False, True])
 async def test_lost_write_is_reported_to_every_handle_that_was_open(mount: Mount, world: Any, killed: bool) -> None:
     """A spawned child closes its copy of the descriptor and ignores the result, which must not consume the error."""
 
-    def served(client: Client) -> FileRequests:
+    def served(client: Client) -> FilesystemOperations:
         files = Filesystem(client.behind, Mock(), world.folder / "mount1", SystemClock())
         files.kernel = Mock()
-        return FileRequests(files)
+        return FilesystemOperations(files)
 
     one, _, file = await _overtaken(mount, world)
     requests, request = served(one), Request(0, False, 0, 0, 0)
     handles = [(await requests._files.open(unique, file, os.O_RDWR))[0] for unique in (1, 2)]
     one.link.up.set()
-    await one.behind.give_back()
+    await one.behind.release_leases()
     with pytest.raises(OSError, match="Input/output"):
         await asyncio.create_task(requests._flush(request, file, memoryview(abi.FLUSH_IN.pack(handles[0], 0, 0, 0))))
     if killed:
@@ -451,16 +456,16 @@ async def test_command_waiting_for_disk_space_does_not_pin_cached_replies(mount:
 
     async def disk_full(kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
         pack(1, None)
-        while kind == r.META_OP and isinstance(r.decode_command(payload), r.Make) and not space.is_set():
+        while kind == r.META_OP and isinstance(r.decode_command(payload), r.CreateInode) and not space.is_set():
             await asyncio.sleep(0)
             pack(1, StoreReadOnly("the metaserver's disk is full"))
         return await call(kind, group, pack, payload, length=length)
 
     one.link.call = disk_full
-    making = asyncio.create_task(one.make(ROOT, b"waits"))
+    making = asyncio.create_task(one.make(ROOT_INO, b"waits"))
     for _ in range(50):
-        await one.do(ROOT, r.SetAttributes(ROOT, 1))
-    kept = len(sessions.load(Partition(world.engine, 1, 0), 1).answers)
+        await one.do(ROOT_INO, r.SetAttributes(ROOT_INO, 1))
+    kept = len(sessions.load(Partition(world.engine, 1, 0), 1).replies)
     space.set()
     await making
-    assert kept <= 3 and await one.names(ROOT) == [b"file", b"waits"]
+    assert kept <= 3 and await one.names(ROOT_INO) == [b"file", b"waits"]

@@ -14,7 +14,7 @@ import pytest
 from curve_storage.fs.metadata import consistency, queries
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT, Record
+from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.fs.protocol.requests import LEASE_TTL
 from tests.support.lease_client import DIRECTORY, FILE, Client, Mount
 
@@ -25,20 +25,20 @@ async def _random_change(client: Client, rng: random.Random, top: int) -> Any:
     async def place() -> tuple[int, bytes]:
         node = top
         for _ in range(rng.randrange(3)):
-            found = await client.behind.ask(node, r.Lookup(node, rng.choice([b"a", b"b"])), expected=(errno.ENOENT,))
-            node = found.inode.node if found.inode is not None and found.inode.is_directory else node
+            found = await client.behind.query(node, r.Lookup(node, rng.choice([b"a", b"b"])), expected=(errno.ENOENT,))
+            node = found.inode.ino if found.inode is not None and found.inode.is_directory else node
         return node, rng.choice([b"a", b"b", b"c", b"d"])
 
     (parent, name), (target, new), time, size = await place(), await place(), rng.randrange(99), rng.randrange(1, 40)
-    found = (await client.behind.ask(parent, r.Lookup(parent, name), expected=(errno.ENOENT,))).inode
-    node = parent if found is None else found.node
+    found = (await client.behind.query(parent, r.Lookup(parent, name), expected=(errno.ENOENT,))).inode
+    node = parent if found is None else found.ino
     where, command = rng.choice([
-        *[(parent, r.Make(parent, name, mode, 0, 0, 0, time)) for mode in (FILE, FILE, DIRECTORY)],
+        *[(parent, r.CreateInode(parent, name, mode, 0, 0, 0, time)) for mode in (FILE, FILE, DIRECTORY)],
         (parent, r.Remove(parent, name, rng.random() < 0.3, time)),
         (parent, r.Rename(parent, name, target, new, time, exchange=rng.random() < 0.2)),
         (target, r.Link(node, target, new, time)),
-        (node, r.Write(node, [Record(rng.randrange(3) * 10, size, data=rng.randbytes(size))], time)),
-        (node, r.Append(node, [Record(0, size, data=rng.randbytes(size))], time)),
+        (node, r.Write(node, [Slice(rng.randrange(3) * 10, size, data=rng.randbytes(size))], time)),
+        (node, r.Append(node, [Slice(0, size, data=rng.randbytes(size))], time)),
         (node, r.SetAttributes(node, time, size=size)),
         (node, r.SetXattr(node, b"user.x", rng.choice([None, name]), time)),
     ])  # fmt: skip
@@ -47,14 +47,14 @@ async def _random_change(client: Client, rng: random.Random, top: int) -> Any:
         inode = reply.inode if isinstance(reply, r.InodeReply) else None
     except OSError as error:
         return error.errno
-    return inode and (inode.mode, inode.links, inode.size, inode.stored, inode.mtime, inode.ctime)
+    return inode and (inode.mode, inode.links, inode.size, inode.stored_bytes, inode.mtime, inode.ctime)
 
 
 async def _described(client: Client, node: int) -> Any:
-    listed = await client.behind.ask(node, r.List(node, 0, r.PAGE))
-    records = (await client.behind.ask(node, r.GetRecords(node, 0))).records
-    xattrs = (await client.behind.ask(node, r.GetXattr(node, None))).data
-    below = [(each.name, await _described(client, each.inode.node)) for each in listed.entries]
+    listed = await client.behind.query(node, r.ListDirectory(node, 0, r.MAX_PAGE_ITEMS))
+    records = (await client.behind.query(node, r.GetSlices(node, 0))).slices
+    xattrs = (await client.behind.query(node, r.GetXattr(node, None))).data
+    below = [(each.name, await _described(client, each.inode.ino)) for each in listed.entries]
     return listed.inode.links, listed.inode.size, listed.inode.mtime, records, xattrs, below
 
 
@@ -63,14 +63,14 @@ async def test_write_behind_gives_same_results_as_synchronous_mode(mount: Mount,
     """With even seeds another mount makes every tenth change. The cooldown after a lease recall is disabled."""
     holder, rival, plain = await mount(1), await mount(2), await mount(3, take_leases=False)
     for client in (holder, rival):
-        client.behind._policy.asks = lambda *_: True
-    tops = [await plain.make(ROOT, name, DIRECTORY) for name in (b"behind", b"in step")]
+        client.behind._policy.should_acquire = lambda *_: True
+    tops = [await plain.make(ROOT_INO, name, DIRECTORY) for name in (b"behind", b"in step")]
     rngs = random.Random(seed), random.Random(seed)
     for number in range(400):
         ours = await _random_change(holder if number % 10 or seed % 2 else rival, rngs[0], tops[0])
         assert ours == await _random_change(plain, rngs[1], tops[1]), f"change {number}"
     assert await _described(plain, tops[0]) == await _described(plain, tops[1])
-    assert sum(len(each.changes) for _, each in holder.link.commands if isinstance(each, r.Replay)) > 50
+    assert sum(len(each.changes) for _, each in holder.link.commands if isinstance(each, r.ReplayJournal)) > 50
 
 
 @pytest.mark.parametrize("expiring", [False, True])
@@ -79,7 +79,7 @@ async def test_concurrent_mounts_with_crashes_leave_consistent_metadata(
     mount: Mount, world: Any, seed: int, expiring: bool
 ) -> None:
     """As long as no lease expires, no journal is rejected and the quota holds."""
-    world.apply(r.Head(1, 1, 0), r.MakeTree(b"claim", 0o777, 1, 2000, 40))
+    world.apply(r.RequestHeader(1, 1, 0), r.CreateQuotaDirectory(b"claim", 0o777, 1, 2000, 40))
     rng, clients = random.Random(seed), {}
 
     async def work(client: Client, top: int) -> None:
@@ -91,8 +91,8 @@ async def test_concurrent_mounts_with_crashes_leave_consistent_metadata(
     for generation in range(1, 10, 2):
         for session in (1, 2):
             clients[session] = await mount(session, generation)
-            clients[session].behind._policy.asks = lambda *_: rng.random() < 0.8
-        top = queries.answer(world.engine, r.Head(1, 1, 0), r.GetTree(b"claim")).tree.node
+            clients[session].behind._policy.should_acquire = lambda *_: rng.random() < 0.8
+        top = queries.execute(world.engine, r.RequestHeader(1, 1, 0), r.GetQuotaDirectory(b"claim")).tree.node
         tasks = {n: [asyncio.create_task(work(each, top)) for _ in range(3)] for n, each in clients.items()}
         for _ in range(rng.randrange(300)):
             await asyncio.sleep(0)
@@ -112,10 +112,10 @@ async def test_concurrent_mounts_with_crashes_leave_consistent_metadata(
             clients[victim].link.up.set()
         await asyncio.wait_for(asyncio.gather(*itertools.chain(*tasks.values())), 30)
         for each in clients.values():
-            await each.behind.give_back()
+            await each.behind.release_leases()
             each.behind.stop()
         clients.clear()
     partition = Partition(world.engine, 1, 0)
-    assert list(consistency.problems(partition)) == []
-    usage = partition.tree(top).usage
+    assert list(consistency.find_problems(partition)) == []
+    usage = partition.get_quota_dir(top).usage
     assert expiring or (usage.bytes <= 2000 and usage.files <= 40 and not list(world.folder.glob("mount*/lost/*")))

@@ -31,4 +31,4 @@ async def test_wait_ready_raises_the_error_of_the_process(tmp_path: Path) -> Non
         with pytest.raises(Unavailable, match="the key is wrong"):
             await process.wait_ready(60)
     finally:
-        await process.end(0)
+        await process.wait_or_kill(0)

@@ -9,15 +9,15 @@ import pytest
 
 from curve_storage.fs.client import handles
 from curve_storage.fs.client.data import staging
-from curve_storage.fs.client.data.extents import Extents
-from curve_storage.fs.client.handles import Handles
+from curve_storage.fs.client.data.extents import ExtentMap
+from curve_storage.fs.client.handles import HandleTable
 from curve_storage.volumehost.fs import mount_state
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_latest_overlapping_extent_wins(seed: int) -> None:
     rng, model = random.Random(seed), [0] * 60
-    extents: Extents[int] = Extents()
+    extents: ExtentMap[int] = ExtentMap()
     for number in range(1, 40):
         start = rng.randrange(55)
         end = start + rng.randint(1, 5)
@@ -34,7 +34,7 @@ def test_latest_overlapping_extent_wins(seed: int) -> None:
 
 
 def test_a_staged_write_is_whole_or_absent(tmp_path: Path) -> None:
-    stage = staging.Stage(tmp_path, 7, 1)
+    stage = staging.StagingFile(tmp_path, 7, 1)
     stage.write(10, memoryview(b"first"), 1)
     first = stage.size
     stage.write(12, memoryview(b"second"), 2)
@@ -42,26 +42,26 @@ def test_a_staged_write_is_whole_or_absent(tmp_path: Path) -> None:
     stage.close()
     for cut in range(first, len(whole) + 1):
         (tmp_path / "7.1").write_bytes(whole[:cut])
-        (found,) = staging.left_in(tmp_path)[7]
+        (found,) = staging.load_all(tmp_path)[7]
         found.write(9, memoryview(b">"), 3)
         found.close()
-        (again,) = staging.left_in(tmp_path)[7]
+        (again,) = staging.load_all(tmp_path)[7]
         assert again.read(9, 100) == (b">fisecond" if cut == len(whole) else b">first")
         again.close()
 
 
 def test_staging_file_check_detects_bit_flip_in_every_byte(tmp_path: Path) -> None:
-    stage = staging.Stage(tmp_path, 7, 1)
+    stage = staging.StagingFile(tmp_path, 7, 1)
     for offset in (0, 10):
         stage.write(offset, memoryview(b"data"), 1)
-    assert sum(stage.check()) == stage.size
+    assert sum(stage.verify()) == stage.size
     whole = (tmp_path / "7.1").read_bytes()
     for at in range(len(whole)):
         (tmp_path / "7.1").write_bytes(whole[:at] + bytes((whole[at] ^ 4,)) + whole[at + 1 :])
-        successor = staging.Stage(tmp_path, 7, 1)
+        successor = staging.StagingFile(tmp_path, 7, 1)
         for each in (stage, successor):
             with pytest.raises(OSError, match="corrupt"):
-                sum(each.check())
+                sum(each.verify())
         successor.close()
     stage.close()
 
@@ -76,18 +76,18 @@ def test_a_mounts_state_is_repaired_from_its_copy(tmp_path: Path) -> None:
 
 
 def test_open_handles_and_their_locks_are_restored_from_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handles, "_SLACK", 10)
-    known = Handles(tmp_path / "handles")
-    known.opened(7, 1)
-    known.locked(7, 1, 100)
-    known.opened(8, 2)
-    known.locked(8, 2, 200)
-    known.unlocked(8, 200)
+    monkeypatch.setattr(handles, "_COMPACTION_THRESHOLD", 10)
+    known = HandleTable(tmp_path / "handles")
+    known.on_open(7, 1)
+    known.on_lock(7, 1, 100)
+    known.on_open(8, 2)
+    known.on_lock(8, 2, 200)
+    known.on_unlock(8, 200)
     for handle in range(10, 100):
-        known.opened(9, handle)
-        known.released(9, handle)
+        known.on_open(9, handle)
+        known.on_release(9, handle)
     known.close()
     assert (tmp_path / "handles").stat().st_size < 1000
-    again = Handles(tmp_path / "handles")
-    assert (again.of, again.ever_locked) == ({7: {1: {100}}, 8: {2: set()}}, {7, 8})
+    again = HandleTable(tmp_path / "handles")
+    assert (again.by_inode, again.ever_locked) == ({7: {1: {100}}, 8: {2: set()}}, {7, 8})
     again.close()

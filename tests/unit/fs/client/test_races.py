@@ -14,7 +14,7 @@ import pytest
 
 from curve_storage.errors import NoSpace
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import BLOCK, INLINE, LARGEST, Lock
+from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, FileLock
 from curve_storage.fs.protocol.requests import SESSION_TTL
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
@@ -78,14 +78,14 @@ async def test_locks_waiting_for_read_do_not_exhaust_object_store_threads(world:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
     writer, reader = world.mount(1), world.mount(2)
     handles = [await reader.open() for _ in range(2)]
-    await writer.write(b"x" * 2 * INLINE, flags=os.O_DSYNC)
+    await writer.write(b"x" * 2 * INLINE_LIMIT, flags=os.O_DSYNC)
     answered = threading.Event()
     # The kernel blocks like this while a page is being read.
     reader.files.kernel.invalidate_pages = lambda _: answered.wait()
     locks = asyncio.gather(*(reader.lock(handle, exclusive=False) for handle in handles))
     await asyncio.sleep(0.01)
     try:
-        assert await asyncio.wait_for(reader.read(), 5) == b"x" * 2 * INLINE
+        assert await asyncio.wait_for(reader.read(), 5) == b"x" * 2 * INLINE_LIMIT
     finally:
         answered.set()
         await locks
@@ -100,7 +100,7 @@ async def test_read_on_append_handle_sees_appends_of_other_mounts(world: Any) ->
     assert await one.read(os.O_APPEND) == b"onetwo"
 
 
-@pytest.mark.parametrize("size", [3, 2 * INLINE])
+@pytest.mark.parametrize("size", [3, 2 * INLINE_LIMIT])
 async def test_restarted_data_process_does_not_repeat_committed_write(world: Any, size: int) -> None:
     first, other = world.mount(1), world.mount(2)
     await first.open()
@@ -130,15 +130,15 @@ async def test_flush_failing_on_full_store_leaves_no_objects(world: Any) -> None
 
     store.put = room_for_two
     await mount.open()
-    await mount.write(b"x", INLINE)
-    await mount.write(bytes(BLOCK + 7), BLOCK)
+    await mount.write(b"x", INLINE_LIMIT)
+    await mount.write(bytes(OBJECT_SIZE + 7), OBJECT_SIZE)
     with pytest.raises(NoSpace):
         await mount.flush()
     assert list(world.store.glob("*/*")) == []
 
 
 @pytest.mark.parametrize("answer_seen", [False, True])
-@pytest.mark.parametrize("size", [3, 2 * INLINE])
+@pytest.mark.parametrize("size", [3, 2 * INLINE_LIMIT])
 async def test_synchronous_write_resent_by_kernel_is_applied_once(world: Any, size: int, answer_seen: bool) -> None:
     def write(mount: Any) -> asyncio.Task[None]:
         return asyncio.create_task(mount.files.write(1000, world.node, 0, memoryview(b"a" * size), os.O_DSYNC))
@@ -159,16 +159,16 @@ async def test_synchronous_write_resent_by_kernel_is_applied_once(world: Any, si
 @pytest.mark.parametrize("slow", [r.SetLock, r.CloseLocks])
 async def test_lock_taken_during_concurrent_close_can_be_released(world: Any, slow: type) -> None:
     one, other = world.mount(1), world.mount(2)
-    handle, lock = await one.open(), Lock(0, 7, 0, 9, True, False)
-    await one.locking.take(world.node, handle, lock)
+    handle, lock = await one.open(), FileLock(0, 7, 0, 9, True, False)
+    await one.locking.acquire(world.node, handle, lock)
 
     async def held_up(command: r.Command) -> None:
         await asyncio.sleep(0.02 if isinstance(command, slow) else 0)
 
     setattr(one.calls, "before" if slow is r.SetLock else "after", held_up)
-    await asyncio.gather(one.locking.closed(world.node, lock.owner), one.locking.take(world.node, handle, lock))
-    await one.locking.give_up(world.node, lock)
-    await other.locking.take(world.node, await other.open(), lock)
+    await asyncio.gather(one.locking.on_close(world.node, lock.owner), one.locking.acquire(world.node, handle, lock))
+    await one.locking.unlock(world.node, lock)
+    await other.locking.acquire(world.node, await other.open(), lock)
 
 
 @pytest.mark.parametrize("kind", [fcntl.F_UNLCK, fcntl.F_WRLCK], ids=["unlock", "conversion"])
@@ -178,7 +178,7 @@ async def test_signal_interrupts_lock_wait_but_not_unlock(world: Any, kind: int)
     handle, others = await one.open(), await other.open()
     await one.lock(handle, exclusive=False)
     await other.lock(others, exclusive=False)
-    await one.write(b"x" * 2 * INLINE)
+    await one.write(b"x" * 2 * INLINE_LIMIT)
 
     async def signal(command: r.Command) -> None:
         if isinstance(command, r.Write):
@@ -186,9 +186,9 @@ async def test_signal_interrupts_lock_wait_but_not_unlock(world: Any, kind: int)
         await asyncio.sleep(0)
 
     one.calls.before = signal
-    body = memoryview(abi.LK_IN.pack(handle, handle, 0, LARGEST, kind, 0, abi.LK_FLOCK, 0))
+    body = memoryview(abi.LK_IN.pack(handle, handle, 0, MAX_INT64, kind, 0, abi.LK_FLOCK, 0))
     call = asyncio.create_task(one.requests._setlkw(Request(0, False, 0, 0, 0), world.node, body))
     await asyncio.wait([call])
     assert call.cancelled() == (kind == fcntl.F_WRLCK)
     await other.lock(others)
-    assert await other.read() == b"x" * 2 * INLINE
+    assert await other.read() == b"x" * 2 * INLINE_LIMIT

@@ -16,15 +16,15 @@ from curve_storage.errors import NoSpace
 from curve_storage.fs.client import admission, open_file
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import INLINE, ROOT, Lock
+from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, FileLock
 from curve_storage.units import KiB, MiB
 
-LARGE = b"x" * 2 * INLINE
+LARGE = b"x" * 2 * INLINE_LIMIT
 """Data that is too large to be stored inline with the metadata, so it needs the object store."""
 
 
 def quota(world: Any, size: int) -> None:
-    world.apply(r.Head(1, 1, 0), r.SetQuota(size, None))
+    world.apply(r.RequestHeader(1, 1, 0), r.SetQuota(size, None))
 
 
 def state(world: Any) -> Any:
@@ -46,9 +46,9 @@ def full_store(mount: Any) -> Iterator[None]:
 
 
 async def another_file(world: Any, mount: Any, name: bytes) -> int:
-    inode = await mount.files.change(ROOT, r.Make(ROOT, name, stat.S_IFREG, 0, 0, 0, 1), 0)
-    await mount.files.open(next(world.numbers), inode.node, os.O_RDWR)
-    return inode.node
+    inode = await mount.files.change_inode(ROOT_INO, r.CreateInode(ROOT_INO, name, stat.S_IFREG, 0, 0, 0, 1), 0)
+    await mount.files.open(next(world.numbers), inode.ino, os.O_RDWR)
+    return inode.ino
 
 
 async def write_to(world: Any, mount: Any, node: int, data: bytes, flags: int = 0) -> None:
@@ -113,7 +113,7 @@ async def test_quota_reservation_is_released_on_idle_expiry_or_unmount(world: An
     elif end == "silent":
         world.wait(int(r.LEASE_TTL) + 1)
     else:
-        await mount.files.partitions.change(ROOT, r.Leave())
+        await mount.files.metadata.execute(ROOT_INO, r.EndSession())
     assert not state(world).reservations
 
 
@@ -162,11 +162,11 @@ async def drop_writes(world: Any, mount: Any, how: str) -> None:
             with pytest.raises(NoSpace):
                 await mount.files.close(world.node, handle)
         elif how == "chmod":
-            await mount.files.alter(0, r.SetAttributes(world.node, 1, mode=0o600))
+            await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, mode=0o600))
         elif how == "background":
             await mount.files.flush_all()
         elif how == "mapping":
-            mount.files.admission.out_of_space()
+            mount.files.admission.on_out_of_space()
             with pytest.raises(NoSpace):
                 await mount.files.write_back(0, world.node, 0, memoryview(LARGE), 0)
         await mount.release(handle)
@@ -253,7 +253,7 @@ async def test_refused_writes_do_not_come_back_while_a_reader_has_the_file_open(
     reader = await mount.open(os.O_RDONLY)
     await drop_writes(world, mount, "close")
     handle = await other.open()
-    await other.files.alter(0, r.SetAttributes(world.node, 1, size=0))
+    await other.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=0))
     await other.write(b"repeated")
     # The truncation has cleared the error.
     await other.sync(handle)
@@ -266,15 +266,15 @@ async def test_refused_writes_do_not_come_back_while_a_reader_has_the_file_open(
 async def test_flush_that_is_refused_midway_keeps_its_committed_part_and_leaves_no_objects(
     world: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(open_file, "MOST_RECORDS", 1)
+    monkeypatch.setattr(open_file, "MAX_SLICES_PER_COMMAND", 1)
     mount = world.mount(1)
     handle = await mount.open()
-    await mount.write(b"first", INLINE)
+    await mount.write(b"first", INLINE_LIMIT)
     await mount.write(b"x" * 100, MiB // 2)
     quota(world, 100)
     with no_space():
         await mount.sync(handle)
-    assert await mount.read() == bytes(INLINE) + b"first" and len(list(world.store.glob("*/*"))) == 1
+    assert await mount.read() == bytes(INLINE_LIMIT) + b"first" and len(list(world.store.glob("*/*"))) == 1
 
 
 async def test_truncation_works_on_a_full_store(world: Any) -> None:
@@ -282,7 +282,7 @@ async def test_truncation_works_on_a_full_store(world: Any) -> None:
     await mount.write(b"old", flags=os.O_DSYNC)
     await mount.write(LARGE)
     with full_store(mount):
-        await mount.files.alter(0, r.SetAttributes(world.node, 1, size=0))
+        await mount.files.flush_and_execute(0, r.SetAttributes(world.node, 1, size=0))
     await mount.sync(await mount.open())
     assert await world.mount(2).read() == b""
 
@@ -291,14 +291,14 @@ async def test_truncation_works_on_a_full_store(world: Any) -> None:
 async def test_refused_writes_do_not_outlast_their_lock(world: Any, how: str) -> None:
     """Otherwise they would be stored once there is space again, overwriting the next lock holder's data."""
     one, other, node = world.mount(1), world.mount(2), world.node
-    handle, second, lock = await one.open(), await one.open(), Lock(0, 7, 0, 9, True)
-    await one.locking.take(node, handle, lock)
+    handle, second, lock = await one.open(), await one.open(), FileLock(0, 7, 0, 9, True)
+    await one.locking.acquire(node, handle, lock)
     await one.write(b"stale")
     quota(world, 1)
     await {
-        "unlock": lambda: one.locking.give_up(node, lock),
-        "downgrade": lambda: one.locking.take(node, handle, Lock(0, 7, 0, 9, False)),
-        "close": lambda: one.locking.closed(node, lock.owner),
+        "unlock": lambda: one.locking.unlock(node, lock),
+        "downgrade": lambda: one.locking.acquire(node, handle, FileLock(0, 7, 0, 9, False)),
+        "close": lambda: one.locking.on_close(node, lock.owner),
         "release": lambda: one.release(handle),
     }[how]()
     quota(world, 0)

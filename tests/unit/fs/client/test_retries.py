@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fuse import abi
 from curve_storage.fuse.request import Request
 
 
-@pytest.mark.parametrize(("after", "left"), [(r.Make, b""), (r.SetAttributes, b"newer")])
+@pytest.mark.parametrize(("after", "left"), [(r.CreateInode, b""), (r.SetAttributes, b"newer")])
 async def test_resent_create_truncates_existing_file_only_once(world: Any, after: type, left: bytes) -> None:
     one, other = world.mount(1), world.mount(2)
     await other.write(b"old", flags=os.O_DSYNC)
@@ -26,11 +26,11 @@ async def test_resent_create_truncates_existing_file_only_once(world: Any, after
             raise asyncio.CancelledError
 
     one.calls.after = dies
-    await asyncio.gather(one.requests._create(Request(1000, False, 0, 0, 0), ROOT, body), return_exceptions=True)
+    await asyncio.gather(one.requests._create(Request(1000, False, 0, 0, 0), ROOT_INO, body), return_exceptions=True)
     await other.write(b"newer", flags=os.O_DSYNC)
     successor = world.mount(1, generation=2)
-    successor.files.partitions.settled = lambda: False
-    await asyncio.create_task(successor.requests._create(Request(1000, True, 0, 0, 0), ROOT, body))
+    successor.files.metadata.settled = lambda: False
+    await asyncio.create_task(successor.requests._create(Request(1000, True, 0, 0, 0), ROOT_INO, body))
     assert await other.read(os.O_DIRECT) == await successor.read(os.O_DIRECT) == left
 
 
@@ -39,8 +39,8 @@ async def test_truncating_create_clears_privileges_of_existing_file(world: Any, 
     one, other, name = world.mount(1), world.mount(2), b"security.capability"
     await other.write(b"old", flags=os.O_DSYNC)
     for command in (r.SetAttributes(world.node, 1, mode=0o4755), r.SetXattr(world.node, name, b"all", 1)):
-        await other.files.change(world.node, command, 0)
+        await other.files.change_inode(world.node, command, 0)
     body = memoryview(abi.CREATE_IN.pack(os.O_WRONLY | os.O_CREAT | os.O_TRUNC, stat.S_IFREG, 0, how) + b"file\0")
-    await asyncio.create_task(one.requests._create(Request(1000, False, 0, 0, 0), ROOT, body))
-    inode = await other.files.ask(world.node, r.GetInode(world.node))
-    assert (stat.S_IMODE(inode.mode), inode.xattr_names) == (left, 0)
+    await asyncio.create_task(one.requests._create(Request(1000, False, 0, 0, 0), ROOT_INO, body))
+    inode = await other.files.query_inode(world.node, r.GetInode(world.node))
+    assert (stat.S_IMODE(inode.mode), inode.xattr_list_size) == (left, 0)

@@ -15,12 +15,12 @@ import pytest
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import SystemClock
 from curve_storage.errors import NoSpace
-from curve_storage.fs.client.data.object_io import RecordObjects
+from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.client.write_behind import small_files
-from curve_storage.fs.client.write_behind.small_files import Cargo
+from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import CARRIED, INLINE, Record
+from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_JOURNALED_DATA, Slice
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.units import KiB, MiB
 from tests.support.lease_client import Client, Mount
@@ -47,8 +47,8 @@ class Process:
         clock = SystemClock()
         self.client, self._numbers = client, world.numbers
         self.folder = world.folder / f"mount{client.behind.session}"
-        objects = RecordObjects(store, client.behind, StallMonitor(clock, "test"), generation)
-        self.cargo = Cargo(objects, clock)
+        objects = SliceStore(store, client.behind, StallMonitor(clock, "test"), generation)
+        self.cargo = SmallFileUploader(objects, clock)
         self.files = Filesystem(client.behind, objects, self.folder, clock)
         self.files.kernel = SimpleNamespace(invalidate_attributes=lambda _: None)
 
@@ -71,8 +71,8 @@ class Process:
     async def get(self, node: int) -> bytes:
         return bytes(await self.files.read(node, 0, MiB, 0))
 
-    async def records(self, node: int) -> list[Record]:
-        return [record for _, record in (await self.client.behind.ask(node, r.GetRecords(node, 0))).records]
+    async def records(self, node: int) -> list[Slice]:
+        return [record for _, record in (await self.client.behind.query(node, r.GetSlices(node, 0))).slices]
 
 
 def content(seed: int, size: int) -> bytes:
@@ -120,7 +120,7 @@ async def test_close_does_not_wait_for_upload_but_fsync_and_other_mounts_do(
 async def test_close_of_large_file_waits_for_upload(one: Process, store: Store) -> None:
     work = await one.begin()
     store.open.clear()
-    closing = asyncio.create_task(one.put(work, b"file", bytes(CARRIED + 1)))
+    closing = asyncio.create_task(one.put(work, b"file", bytes(MAX_JOURNALED_DATA + 1)))
     assert await waits(closing)
     store.open.set()
     await closing
@@ -132,7 +132,7 @@ async def test_number_of_pending_small_file_uploads_is_bounded(one: Process, sto
 
     async def write() -> None:
         for number in range(100):
-            closed.append(await one.put(work, b"%d" % number, bytes(INLINE + 1)))
+            closed.append(await one.put(work, b"%d" % number, bytes(INLINE_LIMIT + 1)))
 
     writing = asyncio.create_task(write())
     while len(closed) < 64:
@@ -147,8 +147,8 @@ async def test_number_of_pending_small_file_uploads_is_bounded(one: Process, sto
 async def test_failed_small_file_upload_falls_back_to_inline_data(
     one: Process, other: Process, store: Store, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    work, size = await one.begin(), CARRIED - KiB
-    monkeypatch.setattr(small_files, "PATIENCE", 1.5 if how == "away" else 60)
+    work, size = await one.begin(), MAX_JOURNALED_DATA - KiB
+    monkeypatch.setattr(small_files, "UPLOAD_TIMEOUT", 1.5 if how == "away" else 60)
     store.open.clear()
     nodes = [await one.put(work, b"%d" % number, content(number, size)) for number in range(6)]
     if how == "full":
@@ -159,7 +159,7 @@ async def test_failed_small_file_upload_falls_back_to_inline_data(
     store.full = True
     store.open.set()
     with pytest.raises(NoSpace):
-        await one.put(work, b"told", bytes(INLINE + 1))
+        await one.put(work, b"told", bytes(INLINE_LIMIT + 1))
     assert [await other.get(node) for node in nodes] == [content(number, size) for number in range(6)]
 
 
@@ -180,14 +180,14 @@ async def test_restarted_data_process_uploads_journaled_small_files(
 async def test_upload_timeout_starts_cooldown_that_skips_further_uploads(
     one: Process, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    command = r.Write(2, [Record(INLINE, 1, data=b"x")], 1)
+    command = r.Write(2, [Slice(INLINE_LIMIT, 1, data=b"x")], 1)
     store.open.clear()
-    for patience in (0.01, 60):
-        monkeypatch.setattr(small_files, "PATIENCE", patience)
-        assert await asyncio.wait_for(one.cargo.unload(command), 10) == command
+    for timeout in (0.01, 60):
+        monkeypatch.setattr(small_files, "UPLOAD_TIMEOUT", timeout)
+        assert await asyncio.wait_for(one.cargo.upload(command), 10) == command
 
 
 async def test_inline_append_past_inline_limit_fails_with_erange(one: Process) -> None:
-    node = await one.put(await one.begin(), b"file", bytes(INLINE))
-    command = r.Append(node, [Record(0, 1, data=b"x")], 1)
-    assert (await one.client.behind.change(node, command, expected=(errno.ERANGE,))).errno == errno.ERANGE
+    node = await one.put(await one.begin(), b"file", bytes(INLINE_LIMIT))
+    command = r.Append(node, [Slice(0, 1, data=b"x")], 1)
+    assert (await one.client.behind.execute(node, command, expected=(errno.ERANGE,))).errno == errno.ERANGE

@@ -8,21 +8,21 @@ from typing import Any
 
 import pytest
 
-from curve_storage.fs.client.background import Chores
-from curve_storage.fs.client.kept_writes import Aside
+from curve_storage.fs.client.background import BackgroundTasks
+from curve_storage.fs.client.kept_writes import KeptWriteStore
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT
+from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.volumehost.fs import kept_writes
 
 LIMIT = 60
 
 
-async def silent_mount(world: Any) -> tuple[Any, Chores, int]:
+async def silent_mount(world: Any) -> tuple[Any, BackgroundTasks, int]:
     """Returns a mount with a staged write, its background work (not started), and the open handle."""
     mount = world.mount(1)
-    mount.files.partitions.aside = Aside(world.folder / "kept" / f"{1:016x}", "shared", "/mnt")
-    chores = Chores(mount.files, LIMIT)
-    await chores.begin()
+    mount.files.metadata.kept_writes = KeptWriteStore(world.folder / "kept" / f"{1:016x}", "shared", "/mnt")
+    chores = BackgroundTasks(mount.files, LIMIT)
+    await chores.register_session()
     handle = await mount.open()
     await mount.write(b"old data", handle=handle)
     return mount, chores, handle
@@ -65,13 +65,13 @@ async def test_cluster_outage_does_not_count_toward_time_limit(world: Any) -> No
 
 async def test_a_mount_stays_overdue_until_it_resumes_in_time(world: Any) -> None:
     mount, _, _ = await silent_mount(world)
-    change = mount.files.partitions.change
+    change = mount.files.metadata.execute
     world.wait(LIMIT + 1)
-    assert (await change(ROOT, r.Renew())).overdue and (await change(ROOT, r.Renew())).overdue
-    assert (await change(ROOT, r.Acquire(world.node, False))).grant is None
+    assert (await change(ROOT_INO, r.RenewSession())).overdue and (await change(ROOT_INO, r.RenewSession())).overdue
+    assert (await change(ROOT_INO, r.AcquireLease(world.node, False))).grant is None
     world.wait(LIMIT + 1)
-    assert (await change(ROOT, r.Renew(resume=True))).overdue
-    assert not (await change(ROOT, r.Renew(resume=True))).overdue
+    assert (await change(ROOT_INO, r.RenewSession(resume=True))).overdue
+    assert not (await change(ROOT_INO, r.RenewSession(resume=True))).overdue
 
 
 def test_kept_file_and_its_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,6 +80,6 @@ def test_kept_file_and_its_new_directories_are_synced(tmp_path: Path, monkeypatc
     journal, kept = tmp_path / "mount" / "journals" / "0.1", tmp_path / "kept" / "mount"
     journal.parent.mkdir(parents=True)
     journal.write_bytes(b"entries")
-    Aside(kept, "shared", "/mnt").keep(journal)
+    KeptWriteStore(kept, "shared", "/mnt").keep(journal)
     assert (kept / "journals" / "0.1").samefile(journal)
     assert synced == [kept / "journals", kept, kept.parent, tmp_path]

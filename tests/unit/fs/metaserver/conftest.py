@@ -14,11 +14,11 @@ import pytest
 from curve_storage.errors import CurveError
 from curve_storage.fs.metaserver import state_machine
 from curve_storage.fs.metaserver.kv_store import shared_cache
-from curve_storage.fs.metaserver.replica_store import Machines
-from curve_storage.fs.metaserver.state_machine import Surroundings
+from curve_storage.fs.metaserver.replica_store import MetadataReplicaFactory
+from curve_storage.fs.metaserver.state_machine import ReplicaContext
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT
-from curve_storage.fs.protocol.requests import Head, Reply, decode_reply, encode
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests import Reply, RequestHeader, decode_reply, encode
 from curve_storage.units import MiB
 
 KEEP = 60
@@ -27,7 +27,7 @@ KEEP = 60
 class Replica:
     """A replica without Raft. `wall` is the leader's wall-clock time in seconds."""
 
-    def __init__(self, machines: Machines, path: Path) -> None:
+    def __init__(self, machines: MetadataReplicaFactory, path: Path) -> None:
         self.machines = machines
         self.path = path
         machines.create(path, 1)
@@ -35,9 +35,9 @@ class Replica:
         self.wall = 1000.0
         self._numbers = itertools.count(1)
 
-    def apply(self, head: Head, command: r.Command) -> Any:
+    def apply(self, head: RequestHeader, command: r.Command) -> Any:
         """Apply a command and return its reply, or the CurveError that it produced."""
-        header = state_machine.header(head.pack(), self.wall)
+        header = state_machine.encode_header(head.pack(), self.wall)
         result = self.machine.apply(self.machine.applied + 1, 1, header, memoryview(encode(command)))
         if isinstance(result, CurveError):
             return result
@@ -47,35 +47,35 @@ class Replica:
 
     def do(self, command: r.Command, session: int = 1, filesystem: int = 1) -> Reply:
         number = next(self._numbers)
-        session = 0 if isinstance(command, r.Administration) else session
-        reply = self.apply(Head(1, filesystem, 0, session, 1, number, number), command)
+        session = 0 if isinstance(command, r.AdminCommand) else session
+        reply = self.apply(RequestHeader(1, filesystem, 0, session, 1, number, number), command)
         if isinstance(reply, CurveError):
             raise reply
         return reply
 
     def ask(self, query: r.Query, filesystem: int = 1) -> Reply:
-        reply = self.machine.answer(Head(1, filesystem, 0), query)
+        reply = self.machine.query(RequestHeader(1, filesystem, 0), query)
         assert type(reply) is r.reply_type(query)
         return reply
 
-    def make(self, name: bytes, mode: int = stat.S_IFREG | 0o644, parent: int = ROOT) -> int:
-        return self.do(r.Make(parent, name, mode, 0, 0, 0, 1)).inode.node
+    def make(self, name: bytes, mode: int = stat.S_IFREG | 0o644, parent: int = ROOT_INO) -> int:
+        return self.do(r.CreateInode(parent, name, mode, 0, 0, 0, 1)).inode.ino
 
     def wait(self, seconds: int, session: int = 99) -> None:
         """Advance the partition's clock by sending heartbeats from another session."""
         for _ in range(seconds):
             self.wall += 1
-            self.do(r.Renew(), session)
+            self.do(r.RenewSession(), session)
 
     def everything(self) -> list[tuple[bytes, bytes]]:
-        return self.machine.engine.scan(b"", b"\xff", 1 << 30)
+        return self.machine.kv_store.scan(b"", b"\xff", 1 << 30)
 
 
 @pytest.fixture
 def replicas(tmp_path: Path) -> Iterator[Any]:
     """Return a factory for empty replicas."""
     with ThreadPoolExecutor(1) as io:
-        machines, numbers = Machines(Surroundings(shared_cache(MiB), io)), itertools.count(1)
+        machines, numbers = MetadataReplicaFactory(ReplicaContext(shared_cache(MiB), io)), itertools.count(1)
         yield lambda: Replica(machines, tmp_path / f"{next(numbers):016x}")
     machines.close()
 
@@ -84,5 +84,5 @@ def replicas(tmp_path: Path) -> Iterator[Any]:
 def replica(replicas: Any) -> Replica:
     """Return a replica in which file system 1 is formatted."""
     made: Replica = replicas()
-    made.do(r.Format(1, KEEP))
+    made.do(r.FormatPartition(1, KEEP))
     return made

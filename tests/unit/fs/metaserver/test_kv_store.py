@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from curve_storage.fs.metaserver.kv_store import Engine, shared_cache
+from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.units import MiB
 
 
 def test_reopened_database_uses_block_cache_and_bloom_filters(tmp_path: Path) -> None:
     """Without them, every lookup decompresses a whole file's index once there are a million names."""
-    Engine(tmp_path, shared_cache(MiB), create=True).close()
+    KvStore(tmp_path, shared_cache(MiB), create=True).close()
     cache = shared_cache(64 * MiB)
-    engine = Engine(tmp_path, cache)
+    engine = KvStore(tmp_path, cache)
     try:
         engine.write({b"%08d" % number: bytes(100) for number in range(20_000)})
         engine.flush()

@@ -14,57 +14,65 @@ from curve_storage.fs.metadata.ops import locks
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import model
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import CHUNK, ROOT, XATTR_OVERHEAD, Lock, Objects, Record, Usage
+from curve_storage.fs.protocol.model import (
+    CHUNK_SIZE,
+    ROOT_INO,
+    XATTR_OVERHEAD,
+    FileLock,
+    QuotaUsage,
+    Slice,
+    SliceObjects,
+)
 
 DIRECTORY = stat.S_IFDIR | 0o755
 
 
 def tree(replica: Any, name: bytes, most_bytes: int = 0, most_files: int = 0) -> int:
-    assert not replica.do(r.MakeTree(name, 0o777, 1, most_bytes, most_files)).errno
-    return int(replica.ask(r.Lookup(ROOT, name)).inode.node)
+    assert not replica.do(r.CreateQuotaDirectory(name, 0o777, 1, most_bytes, most_files)).errno
+    return int(replica.ask(r.Lookup(ROOT_INO, name)).inode.ino)
 
 
 def problems(replica: Any) -> list[consistency.Problem]:
-    return list(consistency.problems(Partition(replica.machine.engine, 1, 0)))
+    return list(consistency.find_problems(Partition(replica.machine.kv_store, 1, 0)))
 
 
 def write(replica: Any, node: int, length: int, offset: int = 0) -> int:
-    return int(replica.do(r.Write(node, [Record(offset, length, Objects(1, offset, bytes(4)))], 1)).errno)
+    return int(replica.do(r.Write(node, [Slice(offset, length, SliceObjects(1, offset, bytes(4)))], 1)).errno)
 
 
 def test_usage_is_charged_to_quota_directory_and_file_system(replica: Any) -> None:
     top, other = tree(replica, b"a", 100, 4), tree(replica, b"b", 100)
-    folder = replica.make(b"folder", DIRECTORY, top)
-    one, two = replica.make(b"one", parent=folder), replica.make(b"two", parent=top)
-    assert replica.do(r.Make(folder, b"three", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
+    directory = replica.make(b"folder", DIRECTORY, top)
+    one, two = replica.make(b"one", parent=directory), replica.make(b"two", parent=top)
+    assert replica.do(r.CreateInode(directory, b"three", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
     assert [write(replica, one, 60), write(replica, two, 41), write(replica, two, 40)] == [0, errno.ENOSPC, 0]
     assert not write(replica, replica.make(b"one", parent=other), 100)
     assert replica.do(r.Link(one, top, b"again", 1)).errno == errno.ENOSPC
-    assert replica.ask(r.GetUsage(one)).usage == Usage(100, 4, 100, 4)
-    assert replica.ask(r.GetUsage(ROOT)).usage == Usage(200, 7)
-    replica.do(r.Rename(folder, b"one", top, b"two", 1))
+    assert replica.ask(r.GetUsage(one)).usage == QuotaUsage(100, 4, 100, 4)
+    assert replica.ask(r.GetUsage(ROOT_INO)).usage == QuotaUsage(200, 7)
+    replica.do(r.Rename(directory, b"one", top, b"two", 1))
     replica.do(r.SetAttributes(one, 1, size=10))
-    assert replica.do(r.MakeTree(b"a", 0, 1, 1, 1)).usage == Usage(10, 3, 100, 4)
-    assert replica.do(r.SetQuota(500, None, b"a")).usage == Usage(10, 3, 500, 4)
+    assert replica.do(r.CreateQuotaDirectory(b"a", 0, 1, 1, 1)).usage == QuotaUsage(10, 3, 100, 4)
+    assert replica.do(r.SetQuota(500, None, b"a")).usage == QuotaUsage(10, 3, 500, 4)
     replica.do(r.SetQuota(150, None))
-    assert replica.ask(r.GetUsage(one)).usage == Usage(10, 3, 50, 4)
+    assert replica.ask(r.GetUsage(one)).usage == QuotaUsage(10, 3, 50, 4)
     assert write(replica, one, 41, 10) == errno.ENOSPC
 
 
 def test_temporary_files_count_until_they_are_closed_linked_or_swept(replica: Any) -> None:
     top = tree(replica, b"a", 100, 4)
-    temporary = r.Make(top, None, stat.S_IFREG, 0, 0, 0, 1)
-    closed, linked, abandoned = (replica.do(temporary).inode.node for _ in range(3))
+    temporary = r.CreateInode(top, None, stat.S_IFREG, 0, 0, 0, 1)
+    closed, linked, abandoned = (replica.do(temporary).inode.ino for _ in range(3))
     assert replica.do(temporary).errno == errno.ENOSPC
     assert [write(replica, node, 40) for node in (closed, linked, abandoned)] == [0, 0, errno.ENOSPC]
     for _ in range(2):
         replica.do(r.CloseUnlinked(closed))
     assert not write(replica, abandoned, 60) and not replica.do(r.Link(linked, top, b"name", 1)).errno
     replica.do(r.CloseUnlinked(linked))
-    assert replica.ask(r.GetUsage(top)).usage == Usage(100, 3, 100, 4) and not problems(replica)
+    assert replica.ask(r.GetUsage(top)).usage == QuotaUsage(100, 3, 100, 4) and not problems(replica)
     replica.wait(62)
-    replica.do(r.Sweep())
-    assert replica.ask(r.GetUsage(top)).usage == Usage(40, 2, 100, 4) and not problems(replica)
+    replica.do(r.CollectGarbage())
+    assert replica.ask(r.GetUsage(top)).usage == QuotaUsage(40, 2, 100, 4) and not problems(replica)
 
 
 def test_a_removed_file_counts_again_when_it_grows_or_is_reported_open(replica: Any) -> None:
@@ -73,13 +81,13 @@ def test_a_removed_file_counts_again_when_it_grows_or_is_reported_open(replica: 
     for node, name in ((held, b"held"), (growing, b"growing")):
         write(replica, node, 40)
         replica.do(r.Remove(top, name, False, 1))
-    assert replica.ask(r.GetUsage(top)).usage == Usage(0, 1, 100)
-    replica.do(r.Renew([held]))
+    assert replica.ask(r.GetUsage(top)).usage == QuotaUsage(0, 1, 100)
+    replica.do(r.RenewSession([held]))
     assert [write(replica, growing, length, 40) for length in (21, 20)] == [errno.ENOSPC, 0]
-    assert replica.ask(r.GetUsage(top)).usage == Usage(100, 3, 100) and not problems(replica)
-    replica.do(r.DeleteTree(top, 1))
-    assert not replica.do(r.Renew([held])).errno and not replica.do(r.CloseUnlinked(held)).errno
-    assert replica.ask(r.GetUsage()).usage == Usage(0, 1)
+    assert replica.ask(r.GetUsage(top)).usage == QuotaUsage(100, 3, 100) and not problems(replica)
+    replica.do(r.DeleteQuotaDirectory(top, 1))
+    assert not replica.do(r.RenewSession([held])).errno and not replica.do(r.CloseUnlinked(held)).errno
+    assert replica.ask(r.GetUsage()).usage == QuotaUsage(0, 1)
 
 
 def test_each_hard_link_counts_as_a_file(replica: Any) -> None:
@@ -89,7 +97,7 @@ def test_each_hard_link_counts_as_a_file(replica: Any) -> None:
     assert [replica.do(r.Link(node, top, name, 1)).errno for name in (b"one", b"two")] == [0, errno.ENOSPC]
     assert not problems(replica)
     replica.do(r.Remove(top, b"file", False, 1))
-    assert replica.ask(r.GetUsage(top)).usage == Usage(10, 2, 100, 3)
+    assert replica.ask(r.GetUsage(top)).usage == QuotaUsage(10, 2, 100, 3)
 
 
 def test_extended_attributes_are_charged_to_the_quota(replica: Any) -> None:
@@ -106,9 +114,9 @@ def test_extended_attributes_are_charged_to_the_quota(replica: Any) -> None:
 def test_inherited_acls_are_charged_to_the_quota(replica: Any) -> None:
     entries = [(1, 7, 0), (2, 7, 1000), (4, 5, 0), (16, 7, 0), (32, 5, 0)]
     default = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
-    assert not replica.do(r.SetXattr(ROOT, b"system.posix_acl_default", default, 1)).errno
+    assert not replica.do(r.SetXattr(ROOT_INO, b"system.posix_acl_default", default, 1)).errno
     top = tree(replica, b"a", 400)
-    made = [replica.do(r.Make(top, b"%d" % number, stat.S_IFREG, 0, 0, 0, 1)).errno for number in range(3)]
+    made = [replica.do(r.CreateInode(top, b"%d" % number, stat.S_IFREG, 0, 0, 0, 1)).errno for number in range(3)]
     assert made == [0, 0, errno.ENOSPC] and not problems(replica)
 
 
@@ -124,7 +132,9 @@ def test_number_of_locks_per_quota_directory_is_limited(replica: Any, monkeypatc
 
     def granted(name: bytes) -> tuple[int, int]:
         node = replica.make(name, parent=top)
-        wanted = [Lock(session=1, owner=1, whole=False, exclusive=True, start=at, last=at) for at in range(0, 60, 2)]
+        wanted = [
+            FileLock(session=1, owner=1, is_flock=False, exclusive=True, start=at, last=at) for at in range(0, 60, 2)
+        ]
         return node, [replica.do(r.SetLock(node, lock)).errno for lock in wanted].index(errno.ENOLCK)
 
     first, count = granted(b"first")
@@ -133,7 +143,7 @@ def test_number_of_locks_per_quota_directory_is_limited(replica: Any, monkeypatc
     assert granted(b"third")[1] == locks.FREE_LOCKS + 5
     replica.do(r.Remove(top, b"third", False, 1))
     replica.wait(62)
-    replica.do(r.Sweep())
+    replica.do(r.CollectGarbage())
     assert granted(b"fourth")[1] == locks.FREE_LOCKS + 5
 
 
@@ -143,20 +153,20 @@ def test_links_and_renames_across_or_of_quota_directories_are_rejected(replica: 
     replica.make(b"plain", DIRECTORY)
     for command, expected in (
         (r.Link(inside, other, b"x", 1), errno.EXDEV),
-        (r.Link(inside, ROOT, b"x", 1), errno.EXDEV),
+        (r.Link(inside, ROOT_INO, b"x", 1), errno.EXDEV),
         (r.Link(outside, top, b"x", 1), errno.EXDEV),
         (r.Rename(top, b"in", other, b"x", 1), errno.EXDEV),
-        (r.Rename(ROOT, b"out", top, b"in", 1, exchange=True), errno.EXDEV),
-        (r.Rename(ROOT, b"a", ROOT, b"x", 1), errno.EBUSY),
-        (r.Rename(ROOT, b"plain", ROOT, b"b", 1), errno.EBUSY),
-        (r.Rename(ROOT, b"plain", ROOT, b"b", 1, exchange=True), errno.EBUSY),
-        (r.Remove(ROOT, b"b", True, 1), errno.EBUSY),
-        (r.MakeTree(b"plain", 0, 1, 0, 0), errno.EEXIST),
+        (r.Rename(ROOT_INO, b"out", top, b"in", 1, exchange=True), errno.EXDEV),
+        (r.Rename(ROOT_INO, b"a", ROOT_INO, b"x", 1), errno.EBUSY),
+        (r.Rename(ROOT_INO, b"plain", ROOT_INO, b"b", 1), errno.EBUSY),
+        (r.Rename(ROOT_INO, b"plain", ROOT_INO, b"b", 1, exchange=True), errno.EBUSY),
+        (r.Remove(ROOT_INO, b"b", True, 1), errno.EBUSY),
+        (r.CreateQuotaDirectory(b"plain", 0, 1, 0, 0), errno.EEXIST),
         (r.SetQuota(1, 1, b"plain"), errno.ENOENT),
     ):
         assert replica.do(command).errno == expected, command
-    assert [each.name for each in replica.ask(r.ListTrees()).trees] == [b"a", b"b"]
-    assert [each.name for each in replica.ask(r.ListTrees(top)).trees] == [b"b"]
+    assert [each.name for each in replica.ask(r.ListQuotaDirectories()).trees] == [b"a", b"b"]
+    assert [each.name for each in replica.ask(r.ListQuotaDirectories(top)).trees] == [b"b"]
 
 
 @pytest.mark.parametrize("session", [0, 1])
@@ -164,34 +174,34 @@ def test_deleted_quota_directory_is_removed_incrementally_and_completely(replica
     kept = replica.make(b"kept")
     write(replica, kept, 5)
     before = {key for key, _ in replica.everything()}
-    folder = top = tree(replica, b"a")
+    directory = top = tree(replica, b"a")
     for depth in range(3):
-        folder = replica.make(b"deeper", DIRECTORY, folder)
+        directory = replica.make(b"deeper", DIRECTORY, directory)
         for number in range(150):
-            node = replica.make(b"%d" % number, parent=folder)
+            node = replica.make(b"%d" % number, parent=directory)
             write(replica, node, 10)
         replica.do(r.Link(node, top, b"link%d" % depth, 1))
-        replica.do(r.SetXattr(folder, b"user.x", b"", 1))
+        replica.do(r.SetXattr(directory, b"user.x", b"", 1))
     for chunk in range(1, 601):
-        write(replica, node, 10, chunk * CHUNK)
+        write(replica, node, 10, chunk * CHUNK_SIZE)
 
-    replica.do(r.DeleteTree(top, 1))
-    assert replica.ask(r.GetUsage()).usage == Usage(5, 2) and replica.ask(r.GetInode(ROOT)).inode.links == 2
-    assert replica.do(r.Make(folder, b"late", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOENT
+    replica.do(r.DeleteQuotaDirectory(top, 1))
+    assert replica.ask(r.GetUsage()).usage == QuotaUsage(5, 2) and replica.ask(r.GetInode(ROOT_INO)).inode.links == 2
+    assert replica.do(r.CreateInode(directory, b"late", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOENT
     assert write(replica, node, 10, 10) == replica.ask(r.GetUsage(node)).errno == errno.ESTALE
     again = tree(replica, b"a")
-    replica.do(r.DeleteTree(top, 1))
-    assert replica.ask(r.GetTree(b"a")).tree.node == again
-    replica.do(r.DeleteTree(again, 1))
+    replica.do(r.DeleteQuotaDirectory(top, 1))
+    assert replica.ask(r.GetQuotaDirectory(b"a")).tree.node == again
+    replica.do(r.DeleteQuotaDirectory(again, 1))
 
     objects, steps = set(), 0
-    while (due := replica.ask(r.GetChores())).garbage or due.inodes_due:
-        objects |= {(each.node, each.record.offset) for each in due.garbage}
-        assert not replica.do(r.Sweep([each.key for each in due.garbage]), session).errno
+    while (due := replica.ask(r.GetGcWork())).garbage or due.inodes_due:
+        objects |= {(each.ino, each.file_slice.offset) for each in due.garbage}
+        assert not replica.do(r.CollectGarbage([each.key for each in due.garbage]), session).errno
         steps += 1
     assert len(objects) == 450 + 600 and steps > 5
     assert {key for key, _ in replica.everything()} == before
-    assert replica.ask(r.GetUsage()).usage == Usage(5, 2)
+    assert replica.ask(r.GetUsage()).usage == QuotaUsage(5, 2)
 
 
 @pytest.mark.parametrize("leased", [False, True])
@@ -206,19 +216,19 @@ def test_deleted_files_that_wait_for_collection_are_limited(
         assert not write(replica, ino, 50)
         remove = r.Remove(top, b"file", False, 1)
         if leased:
-            replica.do(r.Acquire(top, False))
-            lease = replica.do(r.Acquire(ino, False)).grant.lease
-            assert (replica.do(r.Replay(lease, 0, [remove])).grant is None) == (count == 3)
-            replica.do(r.GiveBack())
+            replica.do(r.AcquireLease(top, False))
+            lease = replica.do(r.AcquireLease(ino, False)).grant.lease
+            assert (replica.do(r.ReplayJournal(lease, 0, [remove])).grant is None) == (count == 3)
+            replica.do(r.ReleaseLeases())
         else:
             replica.do(remove)
-        record = Partition(replica.machine.engine, 1, 0).tree(top)
-        assert (record.usage, record.deleted) == (Usage(0, 1, 100, 2), Usage(50 * count, count))
-    assert replica.do(r.Make(top, b"file", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
-    assert replica.do(r.Acquire(top, False)).grant is None
+        record = Partition(replica.machine.kv_store, 1, 0).get_quota_dir(top)
+        assert (record.usage, record.deleted) == (QuotaUsage(0, 1, 100, 2), QuotaUsage(50 * count, count))
+    assert replica.do(r.CreateInode(top, b"file", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
+    assert replica.do(r.AcquireLease(top, False)).grant is None
     assert not write(replica, replica.make(b"file", parent=other), 100)
-    replica.wait(Partition(replica.machine.engine, 1, 0).state.keep // 1000 + 1)
-    replica.do(r.Sweep())
-    assert Partition(replica.machine.engine, 1, 0).tree(top).deleted == Usage()
+    replica.wait(Partition(replica.machine.kv_store, 1, 0).state.retention_ms // 1000 + 1)
+    replica.do(r.CollectGarbage())
+    assert Partition(replica.machine.kv_store, 1, 0).get_quota_dir(top).deleted == QuotaUsage()
     assert not write(replica, replica.make(b"file", parent=top), 100)
     assert not problems(replica)

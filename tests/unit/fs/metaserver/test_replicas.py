@@ -10,12 +10,12 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
-from curve_storage.consensus.api import Piece
+from curve_storage.consensus.api import SnapshotPiece
 from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion
 from curve_storage.fs.metaserver import state_machine
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import CHUNK, LARGEST, ROOT
-from curve_storage.fs.protocol.requests import Head
+from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, ROOT_INO
+from curve_storage.fs.protocol.requests import RequestHeader
 
 STORED = Path(__file__).with_name("format-1.dump")
 
@@ -25,12 +25,12 @@ def fill(replica: Any, count: int, first: int = 0) -> None:
         replica.do(r.SetXattr(replica.make(b"%d" % number), b"user.x", random.Random(number).randbytes(1000), 1))
 
 
-async def pieces_of(source: Any) -> list[Piece]:
+async def pieces_of(source: Any) -> list[SnapshotPiece]:
     return [piece async for piece in source.pieces()]
 
 
 def test_range_scan_includes_start_and_excludes_end_in_both_directions(replica: Any) -> None:
-    engine = replica.machine.engine
+    engine = replica.machine.kv_store
     engine.write({bytes((9, n)): b"" for n in (1, 3, 4, 5, 7)})
     for start, end, expected in ((2, 6, [3, 4, 5]), (3, 5, [3, 4]), (6, 7, [])):
         found = [engine.scan(bytes((9, start)), bytes((9, end)), 9, backwards=back) for back in (False, True)]
@@ -53,7 +53,7 @@ async def test_raft_snapshot_is_unaffected_by_later_commands(replica: Any, repli
     source, before = await replica.machine.snapshot(), replica.everything()
     fill(replica, 5, 300)
     target = replicas()
-    target.do(r.Format(1, 60), filesystem=2)
+    target.do(r.FormatPartition(1, 60), filesystem=2)
     outgoing = await target.machine.snapshot()
     sink, pieces = await target.machine.restore(), await pieces_of(source)
     for piece in pieces:
@@ -68,7 +68,7 @@ async def test_raft_snapshot_is_unaffected_by_later_commands(replica: Any, repli
 
 async def test_installing_snapshot_does_not_affect_other_replicas(replica: Any, replicas: Any) -> None:
     target, other = replicas(), replicas()
-    other.do(r.Format(1, 60))
+    other.do(r.FormatPartition(1, 60))
     fill(other, 3)
     await other.machine.checkpoint()
     before, tables = other.everything(), {path: path.read_bytes() for path in other.path.rglob("*.sst")}
@@ -84,7 +84,7 @@ async def test_corrupt_snapshot_does_not_replace_replica(replica: Any, replicas:
     source, target = await replica.machine.snapshot(), replicas()
     before, sink = target.everything(), await target.machine.restore()
     for piece in await pieces_of(source):
-        await sink.piece(Piece(piece.name, piece.offset, bytes(piece.data).replace(b"format", b"Format")))
+        await sink.piece(SnapshotPiece(piece.name, piece.offset, bytes(piece.data).replace(b"format", b"Format")))
     with pytest.raises(Corruption):
         await sink.commit(source.index)
     sink.abort()
@@ -94,17 +94,17 @@ async def test_corrupt_snapshot_does_not_replace_replica(replica: Any, replicas:
 async def test_a_dump_of_the_first_format_loads(replicas: Any) -> None:
     target = replicas()
     sink = await target.machine.restore()
-    await sink.piece(Piece("curvefs.dump", 0, STORED.read_bytes()))
+    await sink.piece(SnapshotPiece("curvefs.dump", 0, STORED.read_bytes()))
     await sink.commit(6)
-    folder = target.ask(r.Lookup(ROOT, b"folder")).inode
-    (entry,) = target.ask(r.List(folder.node, 0, 10)).entries
+    directory = target.ask(r.Lookup(ROOT_INO, b"folder")).inode
+    (entry,) = target.ask(r.ListDirectory(directory.ino, 0, 10)).entries
     assert (entry.name, entry.inode.size) == (b"file", 70_000)
-    assert [one.data or one.objects.number for _, one in target.ask(r.GetRecords(entry.inode.node, 0)).records] == [
+    assert [one.data or one.objects.number for _, one in target.ask(r.GetSlices(entry.inode.ino, 0)).records] == [
         b"inline",
         7,
     ]
-    assert target.ask(r.GetXattr(entry.inode.node, b"user.x")).data == b"value"
-    assert not target.do(r.Remove(folder.node, b"file", False, 1), session=2).errno
+    assert target.ask(r.GetXattr(entry.inode.ino, b"user.x")).data == b"value"
+    assert not target.do(r.Remove(directory.ino, b"file", False, 1), session=2).errno
 
 
 async def test_corrupt_table_file_takes_replica_out_of_service(replica: Any) -> None:
@@ -120,29 +120,29 @@ async def test_corrupt_table_file_takes_replica_out_of_service(replica: Any) -> 
         for node in range(2, 102):
             replica.ask(r.GetXattr(node, b"user.x"))
     with pytest.raises(Corruption):
-        replica.do(r.Renew())
+        replica.do(r.RenewSession())
 
 
 def test_log_entry_of_newer_version_raises_and_changes_nothing(replica: Any) -> None:
-    header, before = state_machine.header(Head(1, 1, 0, 1).pack(), 0), replica.everything()
-    for entry in ((header, r.encode([63, 1])), (b"\2" + header[1:], r.encode(r.Renew()))):
+    header, before = state_machine.encode_header(RequestHeader(1, 1, 0, 1).pack(), 0), replica.everything()
+    for entry in ((header, r.encode([63, 1])), (b"\2" + header[1:], r.encode(r.RenewSession()))):
         with pytest.raises(NewerVersion):
             replica.machine.apply(replica.machine.applied + 1, 1, entry[0], memoryview(entry[1]))
     assert replica.everything() == before
 
 
-def wild(rng: random.Random, kind: Any) -> Any:
+def random_value(rng: random.Random, kind: Any) -> Any:
     """Return a random value, biased toward edge cases, that is usually valid for the field type."""
     match kind:
         case msgspec.inspect.StructType():
-            return [kind.tag] * (kind.tag is not None) + [wild(rng, field.type) for field in kind.fields]
+            return [kind.tag] * (kind.tag is not None) + [random_value(rng, field.type) for field in kind.fields]
         case msgspec.inspect.UnionType():
-            return wild(rng, rng.choice(kind.types))
+            return random_value(rng, rng.choice(kind.types))
         case msgspec.inspect.ListType():
-            return [wild(rng, kind.item_type) for _ in range(rng.randrange(3))]
+            return [random_value(rng, kind.item_type) for _ in range(rng.randrange(3))]
         case msgspec.inspect.IntType():
-            edge = LARGEST if kind.lt is None and kind.le is None else kind.le or kind.lt - 1
-            return rng.choice((0, 1, 1, 1, 2, 2, 3, 4, edge, edge - 1, 0o40755, 0o100644, 0o120777, CHUNK - 1))
+            edge = MAX_INT64 if kind.lt is None and kind.le is None else kind.le or kind.lt - 1
+            return rng.choice((0, 1, 1, 1, 2, 2, 3, 4, edge, edge - 1, 0o40755, 0o100644, 0o120777, CHUNK_SIZE - 1))
         case msgspec.inspect.BytesType():
             return rng.choice((b"", b"a", b"b", b"g", b"..", b"x" * 300, bytes(4), b"system.posix_acl_default"))
         case msgspec.inspect.BoolType():
@@ -157,11 +157,11 @@ def test_no_decodable_request_crashes_replica(replica: Any, seed: int) -> None:
     replica.make(b"a")
     replica.make(b"b", 0o40755)
     kinds = [msgspec.inspect.type_info(one) for one in (*get_args(r.Command), *get_args(r.Query))]
-    kinds = [kind for kind in kinds if kind.cls not in (r.Drop, r.Leave, r.Evict, r.SetQuota)]
+    kinds = [kind for kind in kinds if kind.cls not in (r.DropPartition, r.EndSession, r.EvictSession, r.SetQuota)]
     for _ in range(3000):
         kind = rng.choice(kinds)
         try:
-            request = msgspec.msgpack.decode(r.encode(wild(rng, kind)), type=kind.cls)
+            request = msgspec.msgpack.decode(r.encode(random_value(rng, kind)), type=kind.cls)
         except msgspec.ValidationError:
             continue
         replica.wall += 0.2

@@ -12,75 +12,75 @@ from curve_storage.errors import Aborted, Fenced, InvalidArgument
 from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import LARGEST, ROOT, Lock, Record
-from curve_storage.fs.protocol.requests import SESSION_TTL, Head
+from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, FileLock, Slice
+from curve_storage.fs.protocol.requests import SESSION_TTL, RequestHeader
 
-MAKE = r.Make(ROOT, b"name", stat.S_IFREG, 0, 0, 0, 1)
+MAKE = r.CreateInode(ROOT_INO, b"name", stat.S_IFREG, 0, 0, 0, 1)
 
 
-def head(generation: int, number: int, low: int, unique: int = 0, *, settled: bool = False) -> Head:
-    return Head(1, 1, 0, 7, generation, number, low, unique, settled)
+def head(generation: int, number: int, low: int, unique: int = 0, *, settled: bool = False) -> RequestHeader:
+    return RequestHeader(1, 1, 0, 7, generation, number, low, unique, settled)
 
 
 def answers(replica: Any) -> int:
-    return len(sessions.load(Partition(replica.machine.engine, 1, 0), 7).answers)
+    return len(sessions.load(Partition(replica.machine.kv_store, 1, 0), 7).replies)
 
 
 @pytest.mark.parametrize("unique", [0, 40])
 def test_retry_gets_cached_reply_and_stale_duplicate_is_aborted(replica: Any, unique: int) -> None:
     first = replica.apply(head(1, 1, 1, unique), MAKE)
     assert not first.errno and replica.apply(head(1, 1, 1, unique), MAKE) == first
-    replica.apply(head(1, 2, 2), r.Remove(ROOT, b"name", False, 1))
+    replica.apply(head(1, 2, 2), r.Remove(ROOT_INO, b"name", False, 1))
     assert isinstance(replica.apply(head(1, 1, 1, unique), MAKE), Aborted)
-    assert replica.ask(r.Lookup(ROOT, b"name")).errno == errno.ENOENT and answers(replica) == 1
+    assert replica.ask(r.Lookup(ROOT_INO, b"name")).errno == errno.ENOENT and answers(replica) == 1
 
 
 def test_retry_of_failed_command_gets_cached_error(replica: Any) -> None:
     replica.make(b"name")
     assert replica.apply(head(1, 1, 1, 40), MAKE).errno == errno.EEXIST
-    replica.do(r.Remove(ROOT, b"name", False, 1))
+    replica.do(r.Remove(ROOT_INO, b"name", False, 1))
     assert replica.apply(head(1, 1, 1, 40), MAKE).errno == errno.EEXIST
 
 
 def test_later_generations_get_cached_reply_by_fuse_request_id_until_settled(replica: Any) -> None:
     first = replica.apply(head(1, 5, 5, 40), MAKE)
-    replica.apply(head(1, 6, 5, 42), r.SetAttributes(ROOT, 1))
+    replica.apply(head(1, 6, 5, 42), r.SetAttributes(ROOT_INO, 1))
     for generation in (2, 3):
-        replica.apply(head(generation, 1, 1), r.Renew())
+        replica.apply(head(generation, 1, 1), r.RenewSession())
         assert replica.apply(head(generation, 2, 2, 40), MAKE) == first
-    assert isinstance(replica.apply(head(1, 7, 5, 44), r.Remove(ROOT, b"name", False, 1)), Fenced)
-    replica.apply(head(3, 3, 3, settled=True), r.Renew())
+    assert isinstance(replica.apply(head(1, 7, 5, 44), r.Remove(ROOT_INO, b"name", False, 1)), Fenced)
+    replica.apply(head(3, 3, 3, settled=True), r.RenewSession())
     assert answers(replica) == 1
 
 
 def test_sequence_numbers_of_new_generation_do_not_match_old_replies(replica: Any) -> None:
-    replica.apply(head(1, 1, 1), r.Renew())
+    replica.apply(head(1, 1, 1), r.RenewSession())
     assert replica.apply(head(2, 1, 1), MAKE).inode is not None
 
 
 def test_an_evicted_session_can_neither_change_nor_read(replica: Any) -> None:
-    assert replica.do(r.Acquire(ROOT), session=5).grant is not None
-    replica.do(r.Evict(5))
+    assert replica.do(r.AcquireLease(ROOT_INO), session=5).grant is not None
+    replica.do(r.EvictSession(5))
     with pytest.raises(Fenced):
         replica.do(MAKE, session=5)
     with pytest.raises(Fenced):
-        replica.machine.answer(r.Head(1, 1, 0, 5), r.GetInode(ROOT))
+        replica.machine.query(r.RequestHeader(1, 1, 0, 5), r.GetInode(ROOT_INO))
     assert replica.do(MAKE, session=6).inode is not None
 
 
 def test_commands_are_rejected_after_session_ends_or_file_system_is_dropped(replica: Any) -> None:
-    replica.apply(head(1, 2, 1), r.Leave())
+    replica.apply(head(1, 2, 1), r.EndSession())
     assert isinstance(replica.apply(head(1, 1, 1), MAKE), Fenced)
-    replica.do(r.Format(1, 60), filesystem=2)
-    replica.do(r.Drop())
+    replica.do(r.FormatPartition(1, 60), filesystem=2)
+    replica.do(r.DropPartition())
     with pytest.raises(InvalidArgument, match="deleted"):
-        replica.do(r.Format(1, 60))
+        replica.do(r.FormatPartition(1, 60))
     assert [key for key, _ in replica.everything() if key[3] == 1] == [b"\0\0\0\1\0\0\0\0p"]
-    assert replica.ask(r.GetInode(ROOT), filesystem=2).inode is not None
+    assert replica.ask(r.GetInode(ROOT_INO), filesystem=2).inode is not None
 
 
-def lock(start: int = 0, last: int = LARGEST, *, exclusive: bool = True) -> Lock:
-    return Lock(0, 1, start, last, exclusive)
+def lock(start: int = 0, last: int = MAX_INT64, *, exclusive: bool = True) -> FileLock:
+    return FileLock(0, 1, start, last, exclusive)
 
 
 def test_lock_ranges_of_one_owner_are_split_and_merged(replica: Any) -> None:
@@ -103,7 +103,7 @@ def test_session_that_lost_expired_lock_cannot_write_until_it_closes_file(replic
     assert not replica.do(r.SetLock(wanted, lock()), session=2).errno
 
     def write(node: int) -> int:
-        return replica.do(r.Write(node, [Record(0, 1, data=b"x")], 1)).errno
+        return replica.do(r.Write(node, [Slice(0, 1, data=b"x")], 1)).errno
 
     assert (write(wanted), write(unwanted)) == (errno.EIO, 0)
     assert replica.do(r.SetAttributes(wanted, 1, size=0)).errno == errno.EIO

@@ -10,21 +10,29 @@ from unittest.mock import Mock
 import pytest
 
 from curve_storage.consensus.api import Role
-from curve_storage.fs.client.data.extents import Extents
+from curve_storage.fs.client.data.extents import ExtentMap
 from curve_storage.fs.metadata.ops import slices
 from curve_storage.fs.metaserver.metrics import DeletionBacklogCollector
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import CARRIED, CHUNK, LARGEST, PIECE, ROOT, Objects, Record
+from curve_storage.fs.protocol.model import (
+    CHUNK_SIZE,
+    MAX_INT64,
+    MAX_JOURNALED_DATA,
+    PIECE_SIZE,
+    ROOT_INO,
+    Slice,
+    SliceObjects,
+)
 
-UNIT = CHUNK // 8
+UNIT = CHUNK_SIZE // 8
 
 
-def record(offset: int, length: int, number: int) -> Record:
-    return Record(offset, length, Objects(1, number, bytes(4 * -(-length // PIECE))))
+def record(offset: int, length: int, number: int) -> Slice:
+    return Slice(offset, length, SliceObjects(1, number, bytes(4 * -(-length // PIECE_SIZE))))
 
 
-def records_of(replica: Any, node: int, chunks: int) -> list[Record]:
-    return [one for chunk in range(chunks) for _, one in replica.ask(r.GetRecords(node, chunk)).records]
+def records_of(replica: Any, node: int, chunks: int) -> list[Slice]:
+    return [one for chunk in range(chunks) for _, one in replica.ask(r.GetSlices(node, chunk)).records]
 
 
 def finish(replica: Any, command: r.Command) -> int:
@@ -40,9 +48,9 @@ def collect(replica: Any) -> set[int]:
     deleted = set()
     for _ in range(3):
         replica.wait(61)
-        while (due := replica.ask(r.GetChores())).garbage or due.inodes_due:
-            deleted |= {each.record.objects.number for each in due.garbage}
-            assert not replica.do(r.Sweep([each.key for each in due.garbage])).errno
+        while (due := replica.ask(r.GetGcWork())).garbage or due.inodes_due:
+            deleted |= {each.file_slice.objects.number for each in due.garbage}
+            assert not replica.do(r.CollectGarbage([each.key for each in due.garbage])).errno
     return deleted
 
 
@@ -50,8 +58,8 @@ def collect(replica: Any) -> set[int]:
 def test_slices_show_latest_writes_and_no_object_leaks(
     replica: Any, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(slices, "STEP", 2)
-    monkeypatch.setattr(slices, "CROWD", 3)
+    monkeypatch.setattr(slices, "MAX_SLICES_PER_STEP", 2)
+    monkeypatch.setattr(slices, "MAX_SLICES_PER_CHUNK_STEP", 3)
     rng = random.Random(seed)
     nodes = [replica.make(name) for name in (b"a", b"b", b"c")]
     models: dict[int, list[int]] = {node: [] for node in nodes}
@@ -73,17 +81,17 @@ def test_slices_show_latest_writes_and_no_object_leaks(
             finish(replica, r.Allocate(node, start * UNIT, (end - start) * UNIT, True, True, 1))
             model[start:end] = [0] * len(model[start:end])
         for each, model in models.items():
-            shown: Extents[int] = Extents()
+            shown: ExtentMap[int] = ExtentMap()
             for one in records_of(replica, each, 5):
                 shown.cover(one.offset, one.end, one.objects.number if one.objects else 0)
             units = [sum(what for _, _, what in shown.within(n * UNIT, n * UNIT + 1)) for n in range(40)]
             assert units == model + [0] * (40 - len(model))
             assert replica.ask(r.GetInode(each)).inode.size == len(model) * UNIT
-    assert replica.ask(r.GetUsage()).usage.bytes == sum(replica.ask(r.GetInode(n)).inode.used for n in nodes)
+    assert replica.ask(r.GetUsage()).usage.bytes == sum(replica.ask(r.GetInode(n)).inode.used_bytes for n in nodes)
     named = {one.objects.number for node in nodes for one in records_of(replica, node, 5) if one.objects}
     assert collect(replica) == written - named
     for name in (b"a", b"b", b"c"):
-        replica.do(r.Remove(ROOT, name, False, 1))
+        replica.do(r.Remove(ROOT_INO, name, False, 1))
     assert collect(replica) == named
     assert {key[8:9] for key, _ in replica.everything() if key[3]} == {b"p", b"i", b"s"}
     assert replica.ask(r.GetUsage()).usage.bytes == 0
@@ -92,7 +100,7 @@ def test_slices_show_latest_writes_and_no_object_leaks(
 def test_large_file_is_truncated_in_steps(replica: Any) -> None:
     node = replica.make(b"large")
     for first in range(0, 1280, 128):
-        replica.do(r.Write(node, [record(n * CHUNK, 1, n) for n in range(first, first + 128)], 1))
+        replica.do(r.Write(node, [record(n * CHUNK_SIZE, 1, n) for n in range(first, first + 128)], 1))
     assert finish(replica, r.SetAttributes(node, 1, size=0)) == 3
 
 
@@ -101,58 +109,58 @@ def test_chunk_with_many_small_slices_is_truncated_in_steps(replica: Any) -> Non
     for first in range(0, 9216, 128):
         replica.do(r.Write(node, [record(n, 1, n) for n in range(first, first + 128)], 1))
     assert finish(replica, r.SetAttributes(node, 1, size=0)) == 2
-    assert not records_of(replica, node, 1) and replica.ask(r.GetInode(node)).inode.stored == 0
+    assert not records_of(replica, node, 1) and replica.ask(r.GetInode(node)).inode.stored_bytes == 0
 
 
-@pytest.mark.parametrize("chunk", [0, LARGEST // CHUNK])
+@pytest.mark.parametrize("chunk", [0, MAX_INT64 // CHUNK_SIZE])
 def test_each_truncation_step_removes_bounded_number_of_slices(
     replica: Any, monkeypatch: pytest.MonkeyPatch, chunk: int
 ) -> None:
-    monkeypatch.setattr(slices, "CROWD", 16)
-    node, start = replica.make(b"log"), chunk * CHUNK
+    monkeypatch.setattr(slices, "MAX_SLICES_PER_CHUNK_STEP", 16)
+    node, start = replica.make(b"log"), chunk * CHUNK_SIZE
     replica.do(r.Write(node, [record(start + n, 1, n) for n in range(128)], 1))
     finish(replica, r.SetAttributes(node, 1, size=start + 1))
-    assert replica.ask(r.GetInode(node)).inode.stored >= 128 - 16
-    shown: Extents[Record] = Extents()
-    for _, each in replica.ask(r.GetRecords(node, chunk)).records:
+    assert replica.ask(r.GetInode(node)).inode.stored_bytes >= 128 - 16
+    shown: ExtentMap[Slice] = ExtentMap()
+    for _, each in replica.ask(r.GetSlices(node, chunk)).records:
         shown.cover(each.offset, each.end, each)
-    assert [part[:2] for part in shown.within(0, LARGEST) if not part[2].is_hole] == [(start, start + 1)]
+    assert [part[:2] for part in shown.within(0, MAX_INT64) if not part[2].is_hole] == [(start, start + 1)]
     assert finish(replica, r.SetAttributes(node, 1, size=0)) > 5
-    assert not replica.ask(r.GetRecords(node, chunk)).records
+    assert not replica.ask(r.GetSlices(node, chunk)).records
 
 
 @pytest.mark.parametrize(
     "wrong",
     [
-        Record(CHUNK - 1, 2, Objects(1, 1, bytes(4))),
-        Record(0, CARRIED + 1, data=bytes(CARRIED + 1)),
-        Record(0, 2, data=b"x"),
-        Record(0, 1, Objects(1, 1)),
-        Record(LARGEST, 1, Objects(1, 1, bytes(4))),
+        Slice(CHUNK_SIZE - 1, 2, SliceObjects(1, 1, bytes(4))),
+        Slice(0, MAX_JOURNALED_DATA + 1, data=bytes(MAX_JOURNALED_DATA + 1)),
+        Slice(0, 2, data=b"x"),
+        Slice(0, 1, SliceObjects(1, 1)),
+        Slice(MAX_INT64, 1, SliceObjects(1, 1, bytes(4))),
     ],
 )
-def test_invalid_slices_are_rejected(replica: Any, wrong: Record) -> None:
+def test_invalid_slices_are_rejected(replica: Any, wrong: Slice) -> None:
     assert replica.do(r.Write(replica.make(b"file"), [wrong], 1)).errno == errno.EINVAL
 
 
 def test_unlinked_file_is_kept_while_reported_open(replica: Any) -> None:
     held, forgotten = replica.make(b"held"), replica.make(b"forgotten")
     for name in (b"held", b"forgotten"):
-        replica.do(r.Remove(ROOT, name, False, 1))
+        replica.do(r.Remove(ROOT_INO, name, False, 1))
     replica.wait(50)
-    replica.do(r.Renew(replica.ask(r.GetChores([ROOT, held])).unlinked))
+    replica.do(r.RenewSession(replica.ask(r.GetGcWork([ROOT_INO, held])).unlinked))
     replica.wait(50)
-    replica.do(r.Sweep())
+    replica.do(r.CollectGarbage())
     assert [replica.ask(r.GetInode(node)).errno for node in (held, forgotten)] == [0, errno.ESTALE]
 
 
 def test_wall_clock_jumps_do_not_expire_unlinked_inodes(replica: Any) -> None:
     replica.make(b"open")
-    replica.do(r.Remove(ROOT, b"open", False, 1))
+    replica.do(r.Remove(ROOT_INO, b"open", False, 1))
     for jump in (86400, -2 * 86400, 86400):
         replica.wall += jump
         replica.wait(1)
-    assert not replica.ask(r.GetChores()).inodes_due
+    assert not replica.ask(r.GetGcWork()).inodes_due
 
 
 def test_write_rejected_by_quota_changes_nothing(replica: Any) -> None:
@@ -172,9 +180,9 @@ def test_postponed_garbage_does_not_block_other_garbage(replica: Any) -> None:
     finish(replica, r.SetAttributes(node, 1, size=0))
     for _ in range(2):
         replica.wait(61)
-        while due := replica.ask(r.GetChores()).garbage:
-            locked = [each.key for each in due if each.record.objects.number <= 200]
-            assert not replica.do(r.Sweep([each.key for each in due if each.key not in locked], locked)).errno
+        while due := replica.ask(r.GetGcWork()).garbage:
+            locked = [each.key for each in due if each.file_slice.objects.number <= 200]
+            assert not replica.do(r.CollectGarbage([each.key for each in due if each.key not in locked], locked)).errno
     backlog = replica.ask(r.GetDeletionBacklog()).backlog
     assert (backlog.objects, backlog.size) == (200, 2000) and backlog.age_seconds >= 60
     for role, expected in ((Role.LEADER, [200, 2000, backlog.age_seconds]), (Role.FOLLOWER, [])):
@@ -182,4 +190,4 @@ def test_postponed_garbage_does_not_block_other_garbage(replica: Any) -> None:
         gauges = DeletionBacklogCollector(host, {1: replica.machine}).collect()
         assert [sample.value for gauge in gauges for sample in gauge.samples] == expected
     assert collect(replica) == set(range(1, 201))
-    assert replica.ask(r.GetDeletionBacklog()).backlog == r.Backlog()
+    assert replica.ask(r.GetDeletionBacklog()).backlog == r.DeletionBacklog()

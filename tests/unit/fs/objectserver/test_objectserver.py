@@ -25,11 +25,11 @@ from curve_storage.errors import (
 )
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.objectserver.daemon import ObjectServer
-from curve_storage.fs.objectserver.directory_backend import Disk
+from curve_storage.fs.objectserver.directory_backend import DirectoryBackend
 from curve_storage.fs.objectserver.service import ObjectService
 from curve_storage.objectstore import directory, location, objectserver_client, protocol
-from curve_storage.objectstore.api import MARK, release_marker
-from curve_storage.objectstore.objectserver_client import RemoteStore
+from curve_storage.objectstore.api import MARKER_NAME, release_marker
+from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.units import MiB
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.frame import encode
@@ -61,7 +61,7 @@ class Rig:
             del tokens[:-1]
 
         self.pools.append(ChannelPool(token=lambda: tokens[0], client="test"))
-        return RemoteStore(f"{host}:{self.server.port}", 1, self.pools[-1], renew)
+        return ObjectServerClient(f"{host}:{self.server.port}", 1, self.pools[-1], renew)
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
     await made.server.start()
     administrator = made.store(0)
     await administrator.prepare()
-    await administrator.put(MARK, b"mark")
+    await administrator.put(MARKER_NAME, b"mark")
     await made.store(5).put(NAME, b"0123456789")
     yield made
     for pool in made.pools:
@@ -83,11 +83,11 @@ async def test_objects_are_put_read_listed_and_deleted(rig: Rig, monkeypatch: py
     names = [f"{6:016x}/2_{number}_0_0" for number in range(3)]
     await asyncio.gather(*(store.put(name, large) for name in names * 2))
     assert await store.get(names[0], 0, 4 * MiB) == large and await store.get(NAME, 8, 5) == b"89"
-    monkeypatch.setattr(directory, "PAGE", 2)
+    monkeypatch.setattr(directory, "LISTING_PAGE_SIZE", 2)
     assert await administrator.listing("") == [(NAME, 10), (names[0], 4 * MiB)]
-    assert await administrator.listing(names[1]) == [(names[2], 4 * MiB), (MARK, 4)]
-    assert await administrator.listing(MARK) == []
-    await store.delete([names[0]] * protocol.MOST_NAMES + [NAME])
+    assert await administrator.listing(names[1]) == [(names[2], 4 * MiB), (MARKER_NAME, 4)]
+    assert await administrator.listing(MARKER_NAME) == []
+    await store.delete([names[0]] * protocol.MAX_DELETE_NAMES + [NAME])
     with pytest.raises(NotFound):
         await store.get(NAME, 0, 1)
     await administrator.clear()
@@ -126,7 +126,7 @@ async def test_token_is_limited_to_its_file_system_session_and_rights(rig: Rig) 
         stranger.get(NAME, 0, 1), stranger.put(NAME, b"x"), stranger.delete([NAME]),
         rig.store(0, scope="filesystem:2").clear(), rig.store(5, scope="volume:1").get(NAME, 0, 1),
         reader.put(NAME, b"x"), reader.delete([NAME]),
-        other.put(NAME, b"x"), other.put(MARK, b"x"), other.clear(), other.prepare(), other.listing(""),
+        other.put(NAME, b"x"), other.put(MARKER_NAME, b"x"), other.clear(), other.prepare(), other.listing(""),
     ):  # fmt: skip
         with pytest.raises(PermissionDenied):
             await refused
@@ -136,7 +136,7 @@ async def test_token_is_limited_to_its_file_system_session_and_rights(rig: Rig) 
 @pytest.mark.parametrize("name", ["../2/filesystem", "/etc/passwd", f"{5:016x}/../../x", f"{5:016x}/..", "", "a\0"])
 async def test_object_names_cannot_escape_store_directory(rig: Rig, name: str) -> None:
     store = rig.store(0)
-    for refused in (store.get(name, 0, 1), store.put(name, b"x"), store.delete([name]), store.delete([MARK])):
+    for refused in (store.get(name, 0, 1), store.put(name, b"x"), store.delete([name]), store.delete([MARKER_NAME])):
         with pytest.raises(InvalidArgument):
             await refused
 
@@ -156,7 +156,7 @@ async def test_empty_data_disk_is_reported_as_unavailable_not_as_missing_object(
 
 async def test_object_corrupted_in_transit_is_not_stored(rig: Rig) -> None:
     with pytest.raises(Unavailable, match="corrupted in transit"):
-        await rig.store(5)._call(protocol.PUT, protocol.Ask(1, NAME, checksum=1), b"x")
+        await rig.store(5)._call(protocol.PUT, protocol.ObjectRequest(1, NAME, checksum=1), b"x")
     assert (rig.data / "1" / NAME).read_bytes() == b"0123456789"
 
 
@@ -199,7 +199,9 @@ async def test_one_way_get_requests_are_not_executed(rig: Rig, monkeypatch: pyte
     monkeypatch.setattr(directory.DirectoryStore, "get", slow)
     channel = rig.pools[-1].channel(f"127.0.0.1:{rig.server.port}")
     try:
-        assert all(channel.post(protocol.GET, protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))) for _ in range(500))
+        assert all(
+            channel.post(protocol.GET, protocol.encode(protocol.ObjectRequest(1, NAME, 0, 4 * MiB))) for _ in range(500)
+        )
         # After two round trips the server has read the requests and would have started them.
         for _ in range(2):
             await channel.call(MessageType.PING, b"", timeout=30)
@@ -211,9 +213,9 @@ async def test_one_way_get_requests_are_not_executed(rig: Rig, monkeypatch: pyte
 async def test_slow_reader_uses_bounded_memory_and_does_not_block_others(rig: Rig) -> None:
     large = bytes(4 * MiB)
     await rig.store(5).put(NAME, large)
-    service = ObjectService(Disk(rig.data))
+    service = ObjectService(DirectoryBackend(rig.data))
     service.register(server := Server(verifier=None))
-    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))
+    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.ObjectRequest(1, NAME, 0, 4 * MiB))
     with ExitStack() as sockets:
         try:
             for number in range(1, 5):
@@ -235,8 +237,8 @@ async def test_slow_reader_uses_bounded_memory_and_does_not_block_others(rig: Ri
 async def test_client_that_never_reads_replies_is_disconnected(rig: Rig) -> None:
     """Otherwise two hung machines would permanently limit all other clients to the minimum buffer size."""
     await rig.store(5).put(NAME, bytes(4 * MiB))
-    ObjectService(Disk(rig.data)).register(server := Server(verifier=None, stall_timeout=0.5))
-    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.Ask(1, NAME, 0, 4 * MiB))
+    ObjectService(DirectoryBackend(rig.data)).register(server := Server(verifier=None, stall_timeout=0.5))
+    port, ask = await server.start("127.0.0.1", 0), protocol.encode(protocol.ObjectRequest(1, NAME, 0, 4 * MiB))
     try:
         with socket.create_connection(("127.0.0.1", port)), socket.create_connection(("127.0.0.1", port)) as slow:
             slow.sendall(b"".join(encode(protocol.GET, ask, b"", request_id=n + 1) for n in range(8)))
@@ -259,7 +261,7 @@ async def test_read_error_is_corruption_unless_marker_is_unreadable_too(rig: Rig
     spoil(NAME)
     with pytest.raises(Corruption, match=NAME):
         await store.get(NAME, 0, 1)
-    spoil(MARK)
-    for name in (NAME, MARK):
+    spoil(MARKER_NAME)
+    for name in (NAME, MARKER_NAME):
         with pytest.raises(Unavailable):
             await store.get(name, 0, 1)

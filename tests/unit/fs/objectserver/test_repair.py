@@ -8,9 +8,9 @@ import pytest
 
 from curve_storage.errors import Corruption, FailedPrecondition, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer, repair
-from curve_storage.fs.objectserver.volume_backend.index import Entry
-from curve_storage.fs.objectserver.volume_backend.store import VolumeObjects
-from curve_storage.objectstore.api import MARK
+from curve_storage.fs.objectserver.volume_backend.index import IndexEntry
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
+from curve_storage.objectstore.api import MARKER_NAME
 from tests.support.memory_blocks import MemoryBlocks
 from tests.support.small_store import SMALL, STRIPE, B, audit, content, fill, made, opened
 
@@ -33,22 +33,22 @@ async def rebuilt(blocks: MemoryBlocks) -> dict[str, bytes]:
     await repair.rebuild(blocks, "/volume", SMALL, epoch=9, marks={})
     report = await repair.check(blocks, "/volume", SMALL)
     assert not report.index_problems and not report.damaged
-    store, folder = await opened(blocks)
+    store, directory = await opened(blocks)
     await audit(store)
-    return await content(folder)
+    return await content(directory)
 
 
 @pytest.mark.parametrize("lost", ["index", "first stripe's metadata"])
 async def test_a_rebuild_finds_live_objects_and_no_deleted_or_replaced_ones(lost: str) -> None:
-    blocks, _, folder = await made(5 * STRIPE)
-    names = await fill(folder)
-    await folder.delete(names[::2])
+    blocks, _, directory = await made(5 * STRIPE)
+    names = await fill(directory)
+    await directory.delete(names[::2])
     expected = dict.fromkeys(names[1::2], b"x")
     # The list of the large object's extents is longer than a block.
     for name, size in {"large": 400 * B, "empty": 0, "block": B, names[1]: 7}.items():
         expected[name] = random.Random(size).randbytes(size)
-        await folder.put(name, expected[name])
-    await folder.delete([names[1]])
+        await directory.put(name, expected[name])
+    await directory.delete([names[1]])
     del expected[names[1]]
     assert await repair.check(blocks, "/volume", SMALL) == repair.Report(len(expected))
     blocks = corrupt(blocks, set(range(1, SMALL.backup) if lost == "index" else range(SMALL.data(0))))
@@ -57,8 +57,8 @@ async def test_a_rebuild_finds_live_objects_and_no_deleted_or_replaced_ones(lost
 
 
 async def test_a_check_finds_an_unreadable_page_that_opening_does_not_need() -> None:
-    blocks, store, folder = await made(4 * STRIPE)
-    names = await fill(folder, "n" * 800)
+    blocks, store, directory = await made(4 * STRIPE)
+    names = await fill(directory, "n" * 800)
     blocks = corrupt(blocks, {SMALL.home(store._pages.count // 2)})
     await opened(blocks)
     assert (await repair.check(blocks, "/volume", SMALL, data=False)).index_problems
@@ -66,45 +66,45 @@ async def test_a_check_finds_an_unreadable_page_that_opening_does_not_need() -> 
 
 
 async def test_file_content_cannot_imitate_a_footer() -> None:
-    blocks, store, folder = await made()
-    await folder.put("victim", b"true")
+    blocks, store, directory = await made()
+    await directory.put("victim", b"true")
     at = SMALL.data(0) + 1
-    forged = footer.Footer(1, "victim", (99, 0), Entry(0, 0, [(at, 1)]))
-    await folder.put("attack", attack := footer.append(bytes(16), b"", forged) + blocks.content[SMALL.data(0)])
+    forged = footer.Footer(1, "victim", (99, 0), IndexEntry(0, 0, [(at, 1)]))
+    await directory.put("attack", attack := footer.append(bytes(16), b"", forged) + blocks.content[SMALL.data(0)])
     assert blocks.content[at] == attack[:B] and store._pages.key != bytes(16)
     assert await rebuilt(blocks.successor()) == {"victim": b"true", "attack": attack}
 
 
 async def test_a_footer_that_a_crash_left_behind_displaces_no_live_object(monkeypatch: pytest.MonkeyPatch) -> None:
-    blocks, store, folder = await made()
+    blocks, store, directory = await made()
 
     async def crashed(_: object) -> None:
         pass
 
     monkeypatch.setattr(store, "_erase_footers", crashed)
-    await folder.put(MARK, b"first")
-    await folder.put("deleted", (zeros := bytes(B)) * 5)
-    await folder.put(MARK, b"second")
-    await folder.delete(["deleted"])
-    folder = (await VolumeObjects.open(blocks := blocks.successor(), "/volume", SMALL, epoch=1)).folder(1)
-    await folder.put("new", zeros * 2)
-    assert await rebuilt(blocks.successor()) == {MARK: b"second", "new": zeros * 2}
+    await directory.put(MARKER_NAME, b"first")
+    await directory.put("deleted", (zeros := bytes(B)) * 5)
+    await directory.put(MARKER_NAME, b"second")
+    await directory.delete(["deleted"])
+    directory = (await VolumeObjectStore.open(blocks := blocks.successor(), "/volume", SMALL, epoch=1)).store_for(1)
+    await directory.put("new", zeros * 2)
+    assert await rebuilt(blocks.successor()) == {MARKER_NAME: b"second", "new": zeros * 2}
 
 
 async def test_damaged_objects_are_reported_and_a_lost_mark_is_written_again() -> None:
-    blocks, _, folder = await made()
-    for name, data in {MARK: b"mark", "damaged": bytes(2 * B), "intact": b"i"}.items():
-        await folder.put(name, data)
+    blocks, _, directory = await made()
+    for name, data in {MARKER_NAME: b"mark", "damaged": bytes(2 * B), "intact": b"i"}.items():
+        await directory.put(name, data)
     blocks = corrupt(blocks, {SMALL.data(0), SMALL.data(0) + 1})
-    assert await repair.check(blocks, "/volume", SMALL) == repair.Report(1, [], ["1/damaged", f"1/{MARK}"])
+    assert await repair.check(blocks, "/volume", SMALL) == repair.Report(1, [], ["1/damaged", f"1/{MARKER_NAME}"])
     report = await repair.rebuild(blocks, "/volume", SMALL, epoch=1, marks={1: b"mark", 2: b"other"})
     assert report == repair.Report(1, [], ["1/damaged"], 2)
-    assert await content((await opened(blocks))[1]) == {MARK: b"mark", "intact": b"i"}
+    assert await content((await opened(blocks))[1]) == {MARKER_NAME: b"mark", "intact": b"i"}
 
 
 async def test_an_interrupted_rebuild_never_leaves_a_partial_index() -> None:
-    blocks, _, folder = await made(2 * STRIPE)
-    expected = dict.fromkeys(await fill(folder, "n" * 300, data := b"d" * 9 * B), data)
+    blocks, _, directory = await made(2 * STRIPE)
+    expected = dict.fromkeys(await fill(directory, "n" * 300, data := b"d" * 9 * B), data)
     blocks, crashes = blocks.successor(), list[MemoryBlocks]()
 
     async def crash(kind: str, offset: int, length: int) -> None:

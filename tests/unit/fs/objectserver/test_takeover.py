@@ -18,8 +18,8 @@ from curve_storage.fs.objectserver.config import ObjectServerConfig, VolumeConfi
 from curve_storage.fs.objectserver.daemon import ObjectServer
 from curve_storage.fs.objectserver.volume_backend.layout import Layout
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.api import MARK
-from curve_storage.objectstore.objectserver_client import RemoteStore
+from curve_storage.objectstore.api import MARKER_NAME
+from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import BLOCK_SIZE, GiB
 from curve_storage.wire.channel import ChannelPool
@@ -82,8 +82,8 @@ class Rig:
         self.pools.append(ChannelPool(token=None, client="test"))
         return self.pools[-1]
 
-    def store(self, address: str) -> RemoteStore:
-        return RemoteStore(address, 1, self.pool(), lambda: asyncio.sleep(0))
+    def store(self, address: str) -> ObjectServerClient:
+        return ObjectServerClient(address, 1, self.pool(), lambda: asyncio.sleep(0))
 
     def stall(self, kind: str) -> SimpleNamespace:
         """Block reads or allocating writes of the data area until the returned object's `over` event is set."""
@@ -112,7 +112,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     await made.start(made.second)
     store = made.store(made.first)
     await store.prepare()
-    await store.put(MARK, b"mark")
+    await store.put(MARKER_NAME, b"mark")
     await store.put(NAME, b"old")
     yield made
     for pool in made.pools:
@@ -121,7 +121,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
         await server.stop()
 
 
-async def read(store: RemoteStore) -> bytes:
+async def read(store: ObjectServerClient) -> bytes:
     for _ in range(5):
         with suppress(Unavailable):
             return await store.get(NAME, 0, 9)
@@ -138,7 +138,7 @@ async def test_stale_attachment_of_server_restarted_at_same_address_is_replaced(
 
 
 async def test_server_that_cannot_open_attached_volume_loses_it(rig: Rig) -> None:
-    holder = rig.servers[rig.second].holder
+    holder = rig.servers[rig.second].failover
     assert holder is not None
     rig.attached, rig.blocks.fenced, rig.cut_off = holder.name, True, {rig.second}
     assert await read(rig.store(rig.first)) == b"old"
@@ -146,17 +146,19 @@ async def test_server_that_cannot_open_attached_volume_loses_it(rig: Rig) -> Non
 
 async def test_busy_object_server_keeps_the_volume(rig: Rig) -> None:
     stall, store, epoch = rig.stall("read"), rig.store(rig.first), rig.epoch
-    reads = asyncio.gather(*(store.get(NAME, 0, 9) for _ in range(daemon._IN_HAND)), return_exceptions=True)
-    while stall.waiting < daemon._IN_HAND:
+    reads = asyncio.gather(
+        *(store.get(NAME, 0, 9) for _ in range(daemon._MAX_INFLIGHT_REQUESTS)), return_exceptions=True
+    )
+    while stall.waiting < daemon._MAX_INFLIGHT_REQUESTS:
         await asyncio.sleep(0.001)
-    ask = protocol.encode(protocol.Ask(1, NAME, 0, 9, doubt=True))
+    ask = protocol.encode(protocol.ObjectRequest(1, NAME, 0, 9, suspect_holder=True))
     await asyncio.gather(rig.pool().channel(rig.second).call(protocol.GET, ask, timeout=30), return_exceptions=True)
     assert rig.epoch == epoch
     stall.over.set()
     assert set(await reads) == {b"old"}
 
 
-@pytest.mark.parametrize("size", [1, protocol.LARGEST_OBJECT])
+@pytest.mark.parametrize("size", [1, protocol.MAX_OBJECT_SIZE])
 async def test_reads_and_deletes_work_while_puts_wait_for_full_pool(rig: Rig, size: int) -> None:
     stall, store, data = rig.stall("write"), rig.store(rig.first), bytes(size)
     puts: list[asyncio.Task[None]] = []

@@ -23,40 +23,40 @@ from curve_storage.errors import (
 from curve_storage.fs.objectserver.volume_backend import page_journal
 from curve_storage.fs.objectserver.volume_backend import store as objects
 from curve_storage.fs.objectserver.volume_backend.layout import Layout
-from curve_storage.objectstore.api import MARK, ObjectStore, release_marker
+from curve_storage.objectstore.api import MARKER_NAME, ObjectStore, release_marker
 from curve_storage.units import GiB, MiB
 from tests.support.memory_blocks import MemoryBlocks
-from tests.support.small_store import SMALL, STRIPE, B, Gate, a_while, audit, content, fill, made, opened
+from tests.support.small_store import SMALL, STRIPE, B, Gate, audit, content, fill, made, opened, yield_to_tasks
 
 # ---- object store contract
 
 
 async def test_objects_are_put_read_in_parts_listed_and_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(objects, "PAGE", 2)
-    _, store, folder = await made()
+    monkeypatch.setattr(objects, "LISTING_PAGE_SIZE", 2)
+    _, store, directory = await made()
     data = random.Random(0).randbytes(3 * B + 5)
-    wanted = {"a/1": data, "a/2": b"", "b/1": b"1", MARK: b"a long mark"}
+    wanted = {"a/1": data, "a/2": b"", "b/1": b"1", MARKER_NAME: b"a long mark"}
     for name, value in wanted.items():
-        await folder.put(name, memoryview(value))
-    await folder.put(MARK, b"mark")
+        await directory.put(name, memoryview(value))
+    await directory.put(MARKER_NAME, b"mark")
     for offset, length in [(0, 1), (B - 1, 2), (B, B), (5, 9 * B), (3 * B + 4, 7), (3 * B + 5, 1), (9 * B, 1), (1, 0)]:
-        assert await folder.get("a/1", offset, length) == data[offset : offset + length]
-    assert await folder.listing("a/1") == [("a/2", 0), ("b/1", 1)]
-    await folder.delete(["b/1", "c/1"])
+        assert await directory.get("a/1", offset, length) == data[offset : offset + length]
+    assert await directory.listing("a/1") == [("a/2", 0), ("b/1", 1)]
+    await directory.delete(["b/1", "c/1"])
     with pytest.raises(NotFound):
-        await folder.get("b/1", 0, 1)
-    assert await content(folder) == {"a/1": data, "a/2": b"", MARK: b"mark"}
+        await directory.get("b/1", 0, 1)
+    assert await content(directory) == {"a/1": data, "a/2": b"", MARKER_NAME: b"mark"}
     await audit(store)
 
 
 async def test_file_system_namespace_exists_from_prepare_to_clear_and_is_isolated() -> None:
-    _, store, folder = await made(2 * STRIPE)
-    other = store.folder(2)
+    _, store, directory = await made(2 * STRIPE)
+    other = store.store_for(2)
     await other.prepare()
     await other.put("00000", b"other")
-    await fill(folder)
-    await asyncio.gather(folder.clear(), folder.clear())
-    for call in (folder.get("00000", 0, 1), folder.put("a", b"a"), folder.delete([]), folder.listing("")):
+    await fill(directory)
+    await asyncio.gather(directory.clear(), directory.clear())
+    for call in (directory.get("00000", 0, 1), directory.put("a", b"a"), directory.delete([]), directory.listing("")):
         with pytest.raises(Unavailable):
             await call
     assert await content(other) == {"00000": b"other"}
@@ -64,12 +64,12 @@ async def test_file_system_namespace_exists_from_prepare_to_clear_and_is_isolate
 
 
 async def test_marker_existence_check_needs_no_volume_io() -> None:
-    blocks, _, folder = await made()
-    await folder.put(MARK, b"mark")
+    blocks, _, directory = await made()
+    await directory.put(MARKER_NAME, b"mark")
     blocks.log.clear()
-    assert await folder.get(MARK, 0, 0) == b""
+    assert await directory.get(MARKER_NAME, 0, 0) == b""
     with pytest.raises(NotFound):
-        await folder.get(release_marker(5), 0, 0)
+        await directory.get(release_marker(5), 0, 0)
     assert not blocks.log
 
 
@@ -83,7 +83,7 @@ async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monke
 
     Each round continues from one of the previous round's copies.
     """
-    monkeypatch.setattr(page_journal, "CACHED", 48)
+    monkeypatch.setattr(page_journal, "MAX_CACHED_PAGES", 48)
     chance = random.Random(seed)
     blocks = MemoryBlocks(STRIPE + 100 * B, chance)
     possible: dict[str, list[bytes | None]] = {f"{w}/{n}{'_' * 400}": [None] for w in range(4) for n in range(8)}
@@ -93,35 +93,35 @@ async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monke
         if kind != "read":
             crashes.append((blocks.after_crash(chance), dict(possible)))
 
-    async def work(folder: ObjectStore, names: list[str]) -> None:
+    async def work(directory: ObjectStore, names: list[str]) -> None:
         for _ in range(10):
             name = chance.choice(names)
             data = chance.randbytes(chance.choice([1, B, 3 * B + 1, 20 * B])) if chance.random() < 0.7 else None
             (before,) = possible[name]
             possible[name] = [before, data]
             try:
-                await (folder.delete([name]) if data is None else folder.put(name, data))
+                await (directory.delete([name]) if data is None else directory.put(name, data))
             except NoSpace:
                 data = before
             possible[name] = [data]
             if data is not None:
-                assert await folder.get(name, 0, MiB) == data
+                assert await directory.get(name, 0, MiB) == data
 
     for _ in range(3):
         blocks.before = crash
-        store, folder = await opened(blocks)
-        await folder.prepare()
-        await asyncio.gather(*(work(folder, list(possible)[8 * w : 8 * w + 8]) for w in range(4)))
+        store, directory = await opened(blocks)
+        await directory.prepare()
+        await asyncio.gather(*(work(directory, list(possible)[8 * w : 8 * w + 8]) for w in range(4)))
         await audit(store)
         assert not store._held
         await store.close()
         outcomes = []
         for copy, allowed in crashes:
             copy.chance = None
-            store, folder = await opened(copy)
+            store, directory = await opened(copy)
             if not any(None not in values for values in allowed.values()):
-                await folder.prepare()
-            found = await content(folder)
+                await directory.prepare()
+            found = await content(directory)
             assert all(found.get(name) in values for name, values in allowed.items())
             await audit(store)
             await store.close()
@@ -134,29 +134,29 @@ async def test_a_crash_in_any_write_keeps_what_was_acknowledged(seed: int, monke
 
 async def test_torn_journal_record_is_not_completed_by_next_writer() -> None:
     """Both writers change the same pages, but with different data in one block."""
-    blocks, _, folder = await made(layout=Layout(stripe=256, index=24, head=64, lap=48, chunk=8))
-    await folder.put("first", b"1")
-    _, folder = await opened(blocks := blocks.successor())
-    await folder.put("torn", b"old")
+    blocks, _, directory = await made(layout=Layout(stripe=256, index=24, head=64, lap=48, chunk=8))
+    await directory.put("first", b"1")
+    _, directory = await opened(blocks := blocks.successor())
+    await directory.put("torn", b"old")
     _, offset, length = blocks.log[-1]
     header = offset // B
     last = max(range(header + 1, header + length // B), key=lambda n: b"torn" not in blocks.content[n])
     del blocks.content[last]
     blocks = blocks.successor()
-    _, folder = await opened(blocks)
+    _, directory = await opened(blocks)
     gate = Gate(blocks, "write", data=False)
-    putting = asyncio.create_task(folder.put("torn", b"new"))
+    putting = asyncio.create_task(directory.put("torn", b"new"))
     await gate.reached.wait()
-    await a_while()
-    for flying in blocks.flying.values():
+    await yield_to_tasks()
+    for flying in blocks.in_flight.values():
         blocks.content.update({number: block for number, block in flying.items() if number == last})
     assert await content((await opened(blocks.successor()))[1]) == {"first": b"1"}
     putting.cancel()
 
 
 async def test_transaction_larger_than_journal_lap_is_durable() -> None:
-    blocks, _, folder = await made(layout=Layout(stripe=256, index=64, head=64, lap=8, chunk=8))
-    await folder.put(name := "n" * 10 * B, b"data")
+    blocks, _, directory = await made(layout=Layout(stripe=256, index=64, head=64, lap=8, chunk=8))
+    await directory.put(name := "n" * 10 * B, b"data")
     assert blocks.log[-1][2] > 8 * B
     assert await content((await opened(blocks.successor()))[1]) == {name: b"data"}
 
@@ -165,77 +165,77 @@ async def test_transaction_larger_than_journal_lap_is_durable() -> None:
 
 
 async def test_full_store_accepts_deletes_and_repeated_puts_and_reuses_every_gap() -> None:
-    blocks, store, folder = await made(2 * STRIPE)
-    names = await fill(folder)
+    blocks, store, directory = await made(2 * STRIPE)
+    names = await fill(directory)
     assert store.space() == (len(names) * B, 0)
-    await folder.put(names[0], b"x")
+    await directory.put(names[0], b"x")
     with pytest.raises(NoSpace):
-        await folder.put(names[0], b"y")
-    await folder.delete(names[1::2])
+        await directory.put(names[0], b"y")
+    await directory.delete(names[1::2])
     # Leave one block for the footer, which lists all the extents.
     data = random.Random(0).randbytes(store.space()[1] - B)
-    await folder.put("large", data)
-    store, folder = await opened(blocks.successor())
-    assert await content(folder) == dict.fromkeys(names[::2], b"x") | {"large": data}
-    assert await folder.get("large", 7 * B - 1, 2 * B) == data[7 * B - 1 : 9 * B - 1]
+    await directory.put("large", data)
+    store, directory = await opened(blocks.successor())
+    assert await content(directory) == dict.fromkeys(names[::2], b"x") | {"large": data}
+    assert await directory.get("large", 7 * B - 1, 2 * B) == data[7 * B - 1 : 9 * B - 1]
     await audit(store)
 
 
 async def test_a_full_index_refuses_puts_and_still_deletes() -> None:
-    _, store, folder = await made(2 * STRIPE)
-    names = await fill(folder, "n" * 800)
+    _, store, directory = await made(2 * STRIPE)
+    names = await fill(directory, "n" * 800)
     assert store.space()[1] > 0 and store._pages.count > SMALL.index
-    await folder.delete(names[::2])
-    await folder.delete(names[1::2])
-    assert len(await fill(folder, "n" * 800)) >= len(names) - 4
+    await directory.delete(names[::2])
+    await directory.delete(names[1::2])
+    assert len(await fill(directory, "n" * 800)) >= len(names) - 4
     await audit(store)
 
 
 @pytest.mark.parametrize("more", [10 * B, 100 * B, 3 * STRIPE])
 async def test_store_uses_space_of_expanded_volume(more: int) -> None:
-    blocks, store, folder = await made(STRIPE - 20 * B)
-    first = await fill(folder)
+    blocks, store, directory = await made(STRIPE - 20 * B)
+    first = await fill(directory)
     blocks.size += more
     free = store.space()[1]
-    assert len(await fill(folder, "more")) * B == free > 0
-    assert len(await content(folder)) == len(first) + free // B
+    assert len(await fill(directory, "more")) * B == free > 0
+    assert len(await content(directory)) == len(first) + free // B
     await audit(store)
 
 
 async def test_store_keeps_volume_thin_and_discards_free_chunks() -> None:
-    blocks, _, folder = await made(100 * STRIPE)
-    await folder.put("kept", b"k")
-    await folder.put("large", b"l" * 29 * B)
-    await folder.put("last", b"l")
+    blocks, _, directory = await made(100 * STRIPE)
+    await directory.put("kept", b"k")
+    await directory.put("large", b"l" * 29 * B)
+    await directory.put("last", b"l")
     assert max(blocks.content) < SMALL.stripe
-    await folder.delete(["large"])
+    await directory.delete(["large"])
     first = SMALL.data(0)
     assert [each[1:] for each in blocks.log if each[0] == "discard"] == [((first + n) * B, 8 * B) for n in (8, 16)]
-    assert await content(folder) == {"kept": b"k", "last": b"l"}
+    assert await content(directory) == {"kept": b"k", "last": b"l"}
 
 
 @pytest.mark.parametrize("what", ["reader", "delete", "replacement", "discard", "cancelled"])
 async def test_blocks_are_not_reused_while_io_on_them_is_in_flight(what: str) -> None:
-    blocks, _, folder = await made()
-    await folder.put("old", old := b"o" * 8 * B)
+    blocks, _, directory = await made()
+    await directory.put("old", old := b"o" * 8 * B)
     calls: dict[str, tuple[str, bool, Callable[[], Awaitable[object]]]] = {
-        "reader": ("read", True, lambda: folder.get("old", 0, MiB)),
-        "delete": ("write", False, lambda: folder.delete(["old"])),
-        "replacement": ("write", False, lambda: folder.put("old", old)),
-        "discard": ("discard", True, lambda: folder.delete(["old"])),
-        "cancelled": ("write", True, lambda: folder.put("other", old)),
+        "reader": ("read", True, lambda: directory.get("old", 0, MiB)),
+        "delete": ("write", False, lambda: directory.delete(["old"])),
+        "replacement": ("write", False, lambda: directory.put("old", old)),
+        "discard": ("discard", True, lambda: directory.delete(["old"])),
+        "cancelled": ("write", True, lambda: directory.put("other", old)),
     }
     kind, data, call = calls[what]
     gate = Gate(blocks, kind, data=data)
     slow = asyncio.ensure_future(call())
     await gate.reached.wait()
     if what == "reader":
-        await folder.delete(["old"])
+        await directory.delete(["old"])
     if what == "cancelled":
         slow.cancel()
-        await a_while()
-    putting = asyncio.create_task(folder.put("new", new := b"n" * 8 * B))
-    await a_while()
+        await yield_to_tasks()
+    putting = asyncio.create_task(directory.put("new", new := b"n" * 8 * B))
+    await yield_to_tasks()
     if not data:
         assert (await content((await opened(blocks.after_crash(random.Random(1))))[1])).get("old", old) == old
         assert blocks.content[SMALL.data(0)] == old[:B]
@@ -243,42 +243,42 @@ async def test_blocks_are_not_reused_while_io_on_them_is_in_flight(what: str) ->
     await putting
     with suppress(asyncio.CancelledError):
         assert await slow in (old, None)
-    await a_while()
-    assert await folder.get("new", 0, MiB) == new
+    await yield_to_tasks()
+    assert await directory.get("new", 0, MiB) == new
 
 
 async def test_timed_out_write_landing_late_does_not_corrupt_other_objects() -> None:
-    blocks, store, folder = await made()
+    blocks, store, directory = await made()
     Gate(blocks, "write", data=True, error=DeadlineExceeded("no answer"))
     with pytest.raises(Unavailable):
-        await folder.put("a", b"a")
-    await folder.put("b", b"b")
-    blocks.content.update(*blocks.flying.values())
-    assert await content(folder) == {"b": b"b"} and store.broken is None
+        await directory.put("a", b"a")
+    await directory.put("b", b"b")
+    blocks.content.update(*blocks.in_flight.values())
+    assert await content(directory) == {"b": b"b"} and store.broken is None
 
 
 # ---- opening
 
 
 async def test_open_needs_four_reads_regardless_of_object_count() -> None:
-    blocks, store, folder = await made(1024 * GiB, Layout())
+    blocks, store, directory = await made(1024 * GiB, Layout())
     for count in (0, 1500):
-        await asyncio.gather(*(folder.put(f"{n:0140}", b"") for n in range(count)))
+        await asyncio.gather(*(directory.put(f"{n:0140}", b"") for n in range(count)))
         await store.close()
-        store, folder = await opened(blocks := blocks.successor())
+        store, directory = await opened(blocks := blocks.successor())
         assert [kind for kind, _, _ in blocks.log] == ["read"] * 4
         assert sum(length for _, _, length in blocks.log) < 3 * MiB
-    assert len(await folder.listing(f"{499:0140}")) == 1000
+    assert len(await directory.listing(f"{499:0140}")) == 1000
 
 
 async def test_index_larger_than_page_cache_stays_correct(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pages are read while others are being written back, and transactions are restarted."""
-    monkeypatch.setattr(page_journal, "CACHED", 40)
+    monkeypatch.setattr(page_journal, "MAX_CACHED_PAGES", 40)
     chance = random.Random(0)
     blocks = MemoryBlocks(8 * STRIPE, chance)
-    store, folder = await opened(blocks, Layout(stripe=512, index=200, head=64, lap=24, chunk=8))
+    store, directory = await opened(blocks, Layout(stripe=512, index=200, head=64, lap=24, chunk=8))
     store._database.sql.execute("PRAGMA cache_size = 10")
-    await folder.prepare()
+    await directory.prepare()
 
     async def slowly(kind: str, offset: int, length: int) -> None:
         blocks.lingering = 300 if chance.random() < 0.2 else 0
@@ -288,13 +288,13 @@ async def test_index_larger_than_page_cache_stays_correct(monkeypatch: pytest.Mo
 
     async def work(mine: list[str]) -> None:
         for name in mine:
-            await folder.put(name, name.encode())
-        await folder.delete(mine[::2])
+            await directory.put(name, name.encode())
+        await directory.delete(mine[::2])
 
     await asyncio.gather(*(work(names[n::6]) for n in range(6)))
     blocks.before, blocks.lingering, blocks.chance = None, 0, None
-    assert await content(folder) == {name: name.encode() for n in range(6) for name in names[n::6][1::2]}
-    monkeypatch.setattr(page_journal, "CACHED", 1000)
+    assert await content(directory) == {name: name.encode() for n in range(6) for name in names[n::6][1::2]}
+    monkeypatch.setattr(page_journal, "MAX_CACHED_PAGES", 1000)
     await audit(store)
 
 
@@ -313,8 +313,8 @@ async def test_index_larger_than_page_cache_stays_correct(monkeypatch: pytest.Mo
     ],
 )
 async def test_open_rejects_foreign_or_damaged_volume_without_writing(damage: str, error: type[CurveError]) -> None:
-    blocks, _, folder = await made(2 * STRIPE)
-    await fill(folder, data=bytes(9 * B))
+    blocks, _, directory = await made(2 * STRIPE)
+    await fill(directory, data=bytes(9 * B))
     blocks = blocks.successor()
     first, rest = blocks.content[0], {n: block for n, block in blocks.content.items() if n}
     blocks.content = {
@@ -338,47 +338,47 @@ async def test_open_rejects_foreign_or_damaged_volume_without_writing(damage: st
 # ---- failures
 
 CALLS: dict[str, Callable[[ObjectStore], Awaitable[object]]] = {
-    "get": lambda folder: folder.get("a", 0, 1),
-    "get nothing": lambda folder: folder.get("a", 1, 1),
-    "get what is not there": lambda folder: folder.get("b", 0, 1),
-    "put": lambda folder: folder.put("a", b"a"),
-    "put too much": lambda folder: folder.put("a", bytes(MiB)),
-    "delete what is not there": lambda folder: folder.delete(["b"]),
-    "listing": lambda folder: folder.listing(""),
-    "prepare": lambda folder: folder.prepare(),
-    "clear": lambda folder: folder.clear(),
+    "get": lambda directory: directory.get("a", 0, 1),
+    "get nothing": lambda directory: directory.get("a", 1, 1),
+    "get what is not there": lambda directory: directory.get("b", 0, 1),
+    "put": lambda directory: directory.put("a", b"a"),
+    "put too much": lambda directory: directory.put("a", bytes(MiB)),
+    "delete what is not there": lambda directory: directory.delete(["b"]),
+    "listing": lambda directory: directory.listing(""),
+    "prepare": lambda directory: directory.prepare(),
+    "clear": lambda directory: directory.clear(),
 }
 
 
 @pytest.mark.parametrize("number", [1, 2])
 @pytest.mark.parametrize("call", CALLS)
 async def test_fenced_store_fails_every_operation(call: str, number: int) -> None:
-    blocks, store, folder = await made()
-    await folder.put("a", b"a")
+    blocks, store, directory = await made()
+    await directory.put("a", b"a")
     blocks.successor()
     with pytest.raises(Fenced):
-        await CALLS[call](store.folder(number))
+        await CALLS[call](store.store_for(number))
     assert isinstance(store.broken, Fenced)
 
 
 async def test_failed_index_write_fails_all_later_operations() -> None:
-    blocks, store, folder = await made()
+    blocks, store, directory = await made()
     Gate(blocks, "write", data=False, error=NotFound("no such volume"))
     with pytest.raises(Unavailable):
-        await folder.put("a", b"a")
+        await directory.put("a", b"a")
     blocks.log.clear()
     for call in CALLS.values():
         with pytest.raises(Unavailable) as raised:
-            await call(folder)
+            await call(directory)
         assert raised.value is store.broken
     assert not blocks.log
 
 
 @pytest.mark.parametrize("failure", [NotFound("no such volume"), Corruption("bad checksum"), None])
 async def test_unreadable_index_raises_unavailable_instead_of_not_found(failure: CurveError | None) -> None:
-    blocks, _, folder = await made(4 * STRIPE)
-    names = await fill(folder, "n" * 800)
-    store, folder = await opened(blocks := blocks.successor())
+    blocks, _, directory = await made(4 * STRIPE)
+    names = await fill(directory, "n" * 800)
+    store, directory = await opened(blocks := blocks.successor())
     if failure is None:
         blocks.content = {n: block for n, block in blocks.content.items() if n < SMALL.stripe}
     else:
@@ -389,19 +389,19 @@ async def test_unreadable_index_raises_unavailable_instead_of_not_found(failure:
 
         blocks.before = fail
     with pytest.raises(Unavailable):
-        await folder.get(names[len(names) // 2], 0, 1)
+        await directory.get(names[len(names) // 2], 0, 1)
     blocks.before = None
     if failure is not None:
-        assert len(await content(folder)) == len(names) and store.broken is None
+        assert len(await content(directory)) == len(names) and store.broken is None
 
 
 async def test_open_tolerates_corruption_only_in_unused_blocks() -> None:
     blocks = MemoryBlocks(GiB)
-    store = await objects.VolumeObjects.open(blocks, "store")
-    await store.folder(1).prepare()
+    store = await objects.VolumeObjectStore.open(blocks, "store")
+    await store.store_for(1).prepare()
     stored = {f"o{number}": b"x" * 100 for number in range(130)}
     for name, data in stored.items():
-        await store.folder(1).put(name, data)
+        await store.store_for(1).put(name, data)
     layout, used, length = Layout(), store._pages._used, store._pages.count
     assert 0 < used < layout.lap - 2 and length < 15
 
@@ -412,7 +412,7 @@ async def test_open_tolerates_corruption_only_in_unused_blocks() -> None:
 
         damaged = blocks.successor()
         damaged.before = fail
-        return (await objects.VolumeObjects.open(damaged, "store")).folder(1)
+        return (await objects.VolumeObjectStore.open(damaged, "store")).store_for(1)
 
     for unused in (0, layout.backup, used, used + 1, used + 2, layout.lap, layout.home(15)):
         assert await content(await open_without(unused)) == stored
@@ -423,46 +423,46 @@ async def test_open_tolerates_corruption_only_in_unused_blocks() -> None:
 
 
 async def test_discarded_object_data_raises_instead_of_reading_as_zeros() -> None:
-    blocks, _, folder = await made()
-    await folder.put("a", b"a")
-    await folder.put(MARK, b"mark")
+    blocks, _, directory = await made()
+    await directory.put("a", b"a")
+    await directory.put(MARKER_NAME, b"mark")
     blocks.content = {n: block for n, block in blocks.content.items() if n < SMALL.data(0)}
     with pytest.raises(Corruption):
-        await folder.get("a", 0, 1)
+        await directory.get("a", 0, 1)
     with pytest.raises(Unavailable):
-        await folder.get(MARK, 0, 4)
+        await directory.get(MARKER_NAME, 0, 4)
 
 
 async def test_close_fails_pending_calls_without_waiting_or_writing() -> None:
-    blocks, store, folder = await made()
-    await folder.put("a", b"a")
+    blocks, store, directory = await made()
+    await directory.put("a", b"a")
 
     async def hang(kind: str, offset: int, length: int) -> None:
         await asyncio.Event().wait()
 
     blocks.before = hang
-    calls = asyncio.gather(*(call(folder) for call in CALLS.values()), return_exceptions=True)
-    await a_while()
+    calls = asyncio.gather(*(call(directory) for call in CALLS.values()), return_exceptions=True)
+    await yield_to_tasks()
     blocks.log.clear()
     await store.close()
     assert all(isinstance(result, Unavailable) for result in await calls)
-    await a_while()
+    await yield_to_tasks()
     assert not blocks.log and asyncio.all_tasks() == {asyncio.current_task()}
 
 
 async def test_fragmented_object_io_has_bounded_concurrency() -> None:
-    blocks, _, folder = await made(2 * STRIPE)
-    await folder.delete((await fill(folder))[::2])
-    data, flying, most = random.randbytes(150 * B), 0, 0
+    blocks, _, directory = await made(2 * STRIPE)
+    await directory.delete((await fill(directory))[::2])
+    data, flying, limit = random.randbytes(150 * B), 0, 0
 
     async def before(*_: object) -> None:
-        nonlocal flying, most
+        nonlocal flying, limit
         flying += 1
-        most = max(most, flying)
+        limit = max(limit, flying)
         await asyncio.sleep(0)
         flying -= 1
 
     blocks.before = before
-    await folder.put("large", data)
-    assert await folder.get("large", 0, len(data)) == data
-    assert 1 < most <= 32
+    await directory.put("large", data)
+    assert await directory.get("large", 0, len(data)) == data
+    assert 1 < limit <= 32

@@ -24,15 +24,15 @@ from curve_storage.system.atomic_file import seal, unseal
 from curve_storage.units import BLOCK_SIZE
 
 FILE = "changes"
-NEXT = "changes.next"
+NEXT_FILE = "changes.next"
 _MAGIC = b"CURVECHG"
 _VERSION = 1
-_FORGOTTEN = 60
+_RETAIN_CHECKPOINTS = 60
 """For how many checkpoints after the last Raft snapshot changed blocks are tracked.
 
 Under load this is about an hour. An idle copyset has no changes to track.
 """
-_PARTS = 8
+_MAX_INTERVALS = 8
 """How many intervals between Raft snapshots are tracked separately."""
 
 
@@ -43,39 +43,39 @@ class ChangedBlocks:
     changed since.
     """
 
-    __slots__ = ("_newest", "_parts", "age", "copies")
+    __slots__ = ("_intervals", "_newest", "active_snapshots", "idle_checkpoints")
 
     def __init__(self) -> None:
         self._newest: dict[int, int] = {}
         """The current interval: for each chunk, a bit mask of its changed blocks."""
-        self._parts: list[tuple[int, dict[int, int]]] = []
+        self._intervals: list[tuple[int, dict[int, int]]] = []
         """The intervals, oldest first, each with the log index after which it begins."""
-        self.copies = 0
+        self.active_snapshots = 0
         """The number of Raft snapshots that are being sent."""
-        self.age = 0
+        self.idle_checkpoints = 0
 
-    def begin(self, applied: int) -> None:
+    def start_interval(self, applied: int) -> None:
         """Start a new interval after the log index `applied`, dropping the oldest one if there are too many."""
-        if not self._parts or self._parts[-1][0] < applied:
+        if not self._intervals or self._intervals[-1][0] < applied:
             self._newest = {}
-            self._parts = [*self._parts[1 - _PARTS :], (applied, self._newest)]
+            self._intervals = [*self._intervals[1 - _MAX_INTERVALS :], (applied, self._newest)]
 
-    def note(self, chunk: int, offset: int, length: int) -> None:
+    def record(self, chunk: int, offset: int, length: int) -> None:
         """Record that a byte range of a chunk has changed."""
         first, end = offset // BLOCK_SIZE, -(-(offset + length) // BLOCK_SIZE)
         self._newest[chunk] = self._newest.get(chunk, 0) | (1 << end) - (1 << first)
 
-    def knows(self, after: int) -> bool:
+    def covers(self, after: int) -> bool:
         """Return whether all changes after the log index `after` have been recorded."""
-        return bool(self._parts) and self._parts[0][0] <= after
+        return bool(self._intervals) and self._intervals[0][0] <= after
 
-    def runs(self, chunk: int, after: int, first: int, count: int) -> list[tuple[int, int]]:
+    def changed_runs(self, chunk: int, after: int, first: int, count: int) -> list[tuple[int, int]]:
         """Return the (first block, count) runs within a range that changed after the log index `after`.
 
         The result may include blocks that changed somewhat earlier.
         """
         bits = 0
-        for since, blocks in reversed(self._parts):
+        for since, blocks in reversed(self._intervals):
             bits |= blocks.get(chunk, 0)
             if since <= after:
                 break
@@ -108,32 +108,32 @@ class ChangeIndex:
     def copy(self) -> ChangeIndex:
         return ChangeIndex(self.since, dict(self.last))
 
-    def changed(self, chunk: int, index: int, offset: int, length: int) -> None:
+    def record(self, chunk: int, index: int, offset: int, length: int) -> None:
         """Record a change to a byte range of a chunk. `index` is the entry's log index, or an upper bound on it."""
         self.last[chunk] = index
         if self.recent is not None:
-            self.recent.note(chunk, offset, length)
+            self.recent.record(chunk, offset, length)
 
-    def forget(self, chunks: Iterable[int]) -> None:
+    def remove(self, chunks: Iterable[int]) -> None:
         """Drop the entries of deleted chunks. If such a chunk is recreated, its blocks are recorded as new changes."""
         for chunk in chunks:
             self.last.pop(chunk, None)
 
-    def copying(self, applied: int) -> None:
+    def on_snapshot_started(self, applied: int) -> None:
         """Start tracking changed blocks for a Raft snapshot of the state at the log index `applied`."""
         if self.recent is None:
             self.recent = ChangedBlocks()
-        self.recent.begin(applied)
-        self.recent.copies += 1
+        self.recent.start_interval(applied)
+        self.recent.active_snapshots += 1
 
-    def checkpointed(self, *, learners: bool = False) -> None:
+    def on_checkpoint(self, *, learners: bool = False) -> None:
         """Count a checkpoint, and stop tracking changed blocks once no Raft snapshot has needed them for a while.
 
         Tracking continues while the group has `learners`, because their next snapshot may be queued for hours.
         """
-        if self.recent is not None and not self.recent.copies and not learners:
-            self.recent.age += 1
-            if self.recent.age > _FORGOTTEN:
+        if self.recent is not None and not self.recent.active_snapshots and not learners:
+            self.recent.idle_checkpoints += 1
+            if self.recent.idle_checkpoints > _RETAIN_CHECKPOINTS:
                 self.recent = None
 
     def unchanged(self, chunks: Iterable[int], after: int) -> set[int]:
@@ -172,7 +172,7 @@ def decode(data: bytes, group: int, index: int, term: int, *, where: str) -> Cha
 
 def load(directory: Path, group: int, index: int, term: int) -> ChangeIndex:
     """Load the index of the given checkpoint, or return an empty one that starts at that checkpoint."""
-    for name in (FILE, NEXT):
+    for name in (FILE, NEXT_FILE):
         with suppress(Corruption, OSError):
             return decode((directory / name).read_bytes(), group, index, term, where=str(directory / name))
     return ChangeIndex(since=index)
@@ -189,7 +189,7 @@ def prepare(directory: Path, data: bytes) -> bool:
     Raises:
         OSError: The write failed for another reason.
     """
-    path = directory / NEXT
+    path = directory / NEXT_FILE
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
@@ -208,6 +208,6 @@ def prepare(directory: Path, data: bytes) -> bool:
     return True
 
 
-def settle(directory: Path) -> None:
+def commit(directory: Path) -> None:
     """Replace the current index with the prepared one, after `meta` has been written. Raise OSError on failure."""
-    os.rename(directory / NEXT, directory / FILE)
+    os.rename(directory / NEXT_FILE, directory / FILE)

@@ -13,14 +13,14 @@ from typing import Any
 
 import msgspec
 
-from curve_storage.block.chunkserver.copyset.deferred_writes import Change
+from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange
 from curve_storage.errors import Corruption, NewerVersion
 from curve_storage.system.atomic_file import seal, unseal
 
 FILE = "meta"
 MAGIC = b"CURVECPM"
 VERSION = 1
-WITH_DEFERRED = 2
+VERSION_WITH_DEFERRED = 2
 """The format version that is used only while there are deferred writes.
 
 An older chunkserver then rejects the file instead of silently ignoring those writes.
@@ -49,26 +49,26 @@ class CopysetMeta:
     index: int = 0
     term: int = 0
     chunks: list[int] = field(default_factory=list)
-    hollow: list[int] = field(default_factory=list)
+    missing_chunks: list[int] = field(default_factory=list)
     since: list[int] = field(default_factory=list)
     owners: list[int] = field(default_factory=list)
-    unfilled: list[tuple[int, int, bytes]] = field(default_factory=list)
-    deferred: list[tuple[int, Change]] = field(default_factory=list)
+    incomplete_chunks: list[tuple[int, int, bytes]] = field(default_factory=list)
+    deferred: list[tuple[int, ChunkChange]] = field(default_factory=list)
     writers: dict[str, Any] = field(default_factory=lambda: {"fences": {}, "writers": {}})
     allocations: dict[str, Any] = field(default_factory=dict)
 
 
 def encode(meta: CopysetMeta) -> bytes:
     body = {
-        "version": WITH_DEFERRED if meta.deferred else VERSION,
+        "version": VERSION_WITH_DEFERRED if meta.deferred else VERSION,
         "group": meta.group,
         "index": meta.index,
         "term": meta.term,
         "chunks": array("Q", meta.chunks).tobytes(),
-        "hollow": meta.hollow,
+        "hollow": meta.missing_chunks,
         "since": meta.since,
         "owners": meta.owners,
-        "unfilled": meta.unfilled,
+        "unfilled": meta.incomplete_chunks,
         "deferred": meta.deferred,
         "writers": meta.writers,
     }
@@ -82,7 +82,7 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
     body = unseal(MAGIC, data, where=where)
     try:
         state = msgspec.msgpack.decode(body, strict=False)
-        if state["version"] not in (VERSION, WITH_DEFERRED):
+        if state["version"] not in (VERSION, VERSION_WITH_DEFERRED):
             raise NewerVersion(
                 f"checkpoint format {state['version']} is not known to this version",
                 where=where,
@@ -95,11 +95,11 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
             index=state["index"],
             term=state["term"],
             chunks=list(chunks),
-            hollow=list(state["hollow"]),
+            missing_chunks=list(state["hollow"]),
             since=list(state.get("since", ())),
             owners=list(state.get("owners", ())),
-            unfilled=[(chunk, since, blocks) for chunk, since, blocks in state.get("unfilled", ())],
-            deferred=[(chunk, Change(*change)) for chunk, change in state.get("deferred", ())],
+            incomplete_chunks=[(chunk, since, blocks) for chunk, since, blocks in state.get("unfilled", ())],
+            deferred=[(chunk, ChunkChange(*change)) for chunk, change in state.get("deferred", ())],
             writers=state["writers"],
             allocations=state.get("allocations", {}),
         )

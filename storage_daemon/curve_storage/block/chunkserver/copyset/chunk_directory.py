@@ -20,7 +20,7 @@ from typing import Final
 
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.disk import block_bitmap
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, fetch_head
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, prefetch_head
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.released_files import CHUNK_PREFIX
 from curve_storage.errors import NoSpace, Unavailable
@@ -29,7 +29,7 @@ from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE
 
 PREFIX: Final = CHUNK_PREFIX
-_SCAN: Final = 32
+_MAX_TRIM_SCAN: Final = 32
 """How many open chunks one call to `trim` examines."""
 
 log: Final = logs.get("chunks")
@@ -42,7 +42,7 @@ def chunk_file_name(chunk: int) -> str:
 _NAME_LENGTH: Final = len(chunk_file_name(0))
 
 
-def chunk_of(name: str) -> int | None:
+def parse_chunk_file_name(name: str) -> int | None:
     """Return the chunk ID in a file name that starts with PREFIX.
 
     Return -1 if the name has the right length but is corrupt, as after a bit flip. Return None if the name has a
@@ -70,18 +70,18 @@ class OpenFiles:
     def __len__(self) -> int:
         return len(self._queue)
 
-    def suspect(self) -> set[int]:
+    def groups_with_bad_blocks(self) -> set[int]:
         """Return the IDs of the Raft groups that have an open chunk with bad blocks."""
         return {directory.group for directory, chunk in self._queue if chunk.bad and not chunk.stale}
 
-    def opened(self, directory: ChunkDirectory, chunk: ChunkFile) -> None:
+    def add(self, directory: ChunkDirectory, chunk: ChunkFile) -> None:
         self.trim()
         # Append after trimming, so that the chunk is not closed before the caller has used it.
         self._queue.append((directory, chunk))
 
     def trim(self) -> None:
         """Close some of the chunks that exceed the limit. This also runs after checkpoints, when chunks are clean."""
-        for _ in range(min(_SCAN, len(self._queue))):
+        for _ in range(min(_MAX_TRIM_SCAN, len(self._queue))):
             if len(self._queue) < self._limit:
                 break
             owner, oldest = self._queue.popleft()
@@ -103,16 +103,16 @@ class ChunkDirectory:
         self._pool = pool
         self._files = files
         self._chunks: dict[int, ChunkFile | None] = {}
-        self.hollow: set[int] = set()
+        self.missing_chunks: set[int] = set()
         """The chunks that exist in the replicated state but have no file on this disk."""
-        self._since: dict[int, int] = {}
+        self._unchanged_since: dict[int, int] = {}
         """For each chunk with missing data, the log index after which that data has not changed."""
-        self.missing: dict[int, bytes] = {}
+        self.missing_blocks: dict[int, bytes] = {}
         """For each closed chunk with bad blocks, a bitmap of the blocks to fetch, excluding those that were corrupted.
         """
-        self.renewals = 0
+        self.replacements = 0
         """Increases whenever the whole state is reloaded or a chunk is replaced from a Raft snapshot."""
-        self._reached: dict[int, int] = {}
+        self._snapshot_indexes: dict[int, int] = {}
         """For each chunk replaced from a Raft snapshot, that snapshot's log index, which this replica may not have
         reached.
         """
@@ -135,63 +135,72 @@ class ChunkDirectory:
         version are left alone.
         """
         self.removed = False
-        self.renewals += 1
-        self._reached = {}
+        self.replacements += 1
+        self._snapshot_indexes = {}
         listed = set(meta.chunks)
-        hollow = set(meta.hollow)
+        missing_chunks = set(meta.missing_chunks)
         present, newer = set(), []
         for name in os.listdir(self.path):
             if not name.startswith(PREFIX):
                 continue
-            chunk = chunk_of(name)
+            chunk = parse_chunk_file_name(name)
             if chunk is None:
                 newer.append(name)
-            elif chunk in listed and chunk not in hollow:
+            elif chunk in listed and chunk not in missing_chunks:
                 present.add(chunk)
             else:
-                self._pool.give_back(self.path / name)
+                self._pool.recycle(self.path / name)
         if newer:
             log.warning(
                 "ignoring chunk files that a newer version created", path=str(self.path), count=len(newer), one=newer[0]
             )
         self._chunks = dict.fromkeys(sorted(present))
-        self.hollow = (listed | hollow) - present
-        self._since = {chunk: since for chunk, since in zip(meta.hollow, meta.since, strict=False) if since}
-        self.missing = {}
-        for chunk, since, blocks in meta.unfilled:
+        self.missing_chunks = (listed | missing_chunks) - present
+        self._unchanged_since = {
+            chunk: since for chunk, since in zip(meta.missing_chunks, meta.since, strict=False) if since
+        }
+        self.missing_blocks = {}
+        for chunk, since, blocks in meta.incomplete_chunks:
             if chunk in present:
-                self.missing[chunk] = blocks
+                self.missing_blocks[chunk] = blocks
                 if since:
-                    self._since[chunk] = since
+                    self._unchanged_since[chunk] = since
         self._dirty = []
         self.fetched.clear()
-        self._owners = {chunk: owner for chunk, owner in zip(meta.hollow, meta.owners, strict=False) if owner}
+        self._owners = {chunk: owner for chunk, owner in zip(meta.missing_chunks, meta.owners, strict=False) if owner}
 
     def __len__(self) -> int:
-        return len(self._chunks) + len(self.hollow)
+        return len(self._chunks) + len(self.missing_chunks)
 
     def ids(self) -> list[int]:
         """Return the IDs of all chunks in the replicated state, including missing ones."""
-        return sorted({*self._chunks, *self.hollow})
+        return sorted({*self._chunks, *self.missing_chunks})
 
     def with_files(self) -> list[int]:
         """Return the IDs of the chunks that have a file on this disk."""
         return sorted(self._chunks)
 
-    def suspect(self) -> list[int]:
+    def with_bad_blocks(self) -> list[int]:
         """Return the IDs of the chunks that have a file with known bad blocks."""
-        return [*self.missing, *[number for number, chunk in self._chunks.items() if chunk is not None and chunk.bad]]
+        return [
+            *self.missing_blocks,
+            *[number for number, chunk in self._chunks.items() if chunk is not None and chunk.bad],
+        ]
 
-    def unfilled(self) -> list[tuple[int, int, bytes]]:
+    def incomplete_chunks(self) -> list[tuple[int, int, bytes]]:
         """Return (chunk ID, unchanged-since index, bitmap of blocks to fetch) for each chunk with bad blocks."""
-        found = [(number, self._since.get(number, 0), blocks) for number, blocks in self.missing.items()]
+        incomplete = [
+            (number, self._unchanged_since.get(number, 0), blocks) for number, blocks in self.missing_blocks.items()
+        ]
         for number, chunk in self._chunks.items():
             if chunk is not None and chunk.bad:
-                found.append((number, self._since.get(number, 0), block_bitmap.pack(chunk.bad - chunk.damaged)))
-        return found
+                incomplete.append(
+                    (number, self._unchanged_since.get(number, 0), block_bitmap.pack(chunk.bad - chunk.corrupted))
+                )
+        return incomplete
 
     def exists(self, chunk: int) -> bool:
-        return chunk in self._chunks or chunk in self.hollow
+        return chunk in self._chunks or chunk in self.missing_chunks
 
     def get(self, chunk: int, wait: bool = True) -> ChunkFile | None:
         """Return the open chunk, opening it if necessary, or None if it has no file on this disk.
@@ -201,84 +210,84 @@ class ChunkDirectory:
             DiskFailed: The file cannot be opened.
             Unavailable: The replica was removed.
         """
-        found = self._chunks.get(chunk)
-        if found is not None:
-            found.used = True
-            return found
+        chunk_file = self._chunks.get(chunk)
+        if chunk_file is not None:
+            chunk_file.used = True
+            return chunk_file
         if chunk not in self._chunks:
             return None
-        self.refuse_removed()
+        self.check_not_removed()
         path = self.path / chunk_file_name(chunk)
         try:
-            found = ChunkFile.open(path, self.group, chunk, wait)
+            chunk_file = ChunkFile.open(path, self.group, chunk, wait)
         except BlockingIOError:
             raise
         except OSError as error:
             raise disk_failed(error, path) from error
-        _recall(found, block_bitmap.unpack(self.missing.pop(chunk, b"")))
-        self._chunks[chunk] = found
-        self._files.opened(self, found)
-        if found.bad:
-            self.changed(found)
-        return found
+        _classify_bad_blocks(chunk_file, block_bitmap.unpack(self.missing_blocks.pop(chunk, b"")))
+        self._chunks[chunk] = chunk_file
+        self._files.add(self, chunk_file)
+        if chunk_file.bad:
+            self.mark_dirty(chunk_file)
+        return chunk_file
 
     def owner(self, chunk: int, wait: bool = True) -> int:
         """Return the ID of the volume that first wrote the chunk, or 0 if unknown. Errors are as for `get`."""
-        found = self._owners.get(chunk)
-        if found is None:
+        volume = self._owners.get(chunk)
+        if volume is None:
             opened = self.get(chunk, wait)
-            found = opened.volume if opened is not None else 0
-            if found:
-                self._owners[chunk] = found
-        return found
+            volume = opened.volume if opened is not None else 0
+            if volume:
+                self._owners[chunk] = volume
+        return volume
 
-    async def ready(self, chunk: int, io: Executor) -> None:
+    async def prefetch(self, chunk: int, io: Executor) -> None:
         """Read the chunk's header into the page cache in a thread, so that `get` does not block the event loop."""
         if chunk in self._chunks and self._chunks[chunk] is None:
             path = self.path / chunk_file_name(chunk)
-            await asyncio.get_running_loop().run_in_executor(io, fetch_head, path)
+            await asyncio.get_running_loop().run_in_executor(io, prefetch_head, path)
 
     def is_open(self, chunk: int) -> bool:
         return self._chunks.get(chunk) is not None
 
     def for_write(self, chunk: int, volume: int, sn: int) -> ChunkFile | None:
         """Return the chunk, creating it if necessary, and mark it as dirty. Return None if there is no space for it."""
-        found = self._chunks.get(chunk)
-        if found is None:
-            found = self.get(chunk) or self._create(chunk, volume, sn)
-            if found is None:
+        chunk_file = self._chunks.get(chunk)
+        if chunk_file is None:
+            chunk_file = self.get(chunk) or self._create(chunk, volume, sn)
+            if chunk_file is None:
                 return None
-        if sn > found.sn:
-            found.sn = sn
-        if not found.dirty:
-            found.dirty = True
-            self._dirty.append(found)
+        if sn > chunk_file.sn:
+            chunk_file.sn = sn
+        if not chunk_file.dirty:
+            chunk_file.dirty = True
+            self._dirty.append(chunk_file)
             # The owner is 0 if the header was corrupt.
-            found.volume = found.volume or volume
-        return found
+            chunk_file.volume = chunk_file.volume or volume
+        return chunk_file
 
     def _create(self, chunk: int, volume: int, sn: int) -> ChunkFile | None:
-        self.refuse_removed()
+        self.check_not_removed()
         path = self.path / chunk_file_name(chunk)
         try:
-            if chunk in self.hollow:
+            if chunk in self.missing_chunks:
                 # Other replicas hold this chunk's data, so it does not justify exceeding the pool's size.
                 self._pool.take(path)
             else:
-                self._pool.take_beyond(path)
+                self._pool.take_or_allocate(path)
         except NoSpace:
             return None
         except OSError as error:
             if error.errno in NO_SPACE:
                 return None
             raise disk_failed(error, path) from error
-        found = ChunkFile.create(path, self.group, chunk, self._owners.get(chunk, volume), sn)
-        if chunk in self.hollow:
-            self.hollow.discard(chunk)
-            found.mark_all_bad()
-        self._chunks[chunk] = found
-        self._files.opened(self, found)
-        return found
+        chunk_file = ChunkFile.create(path, self.group, chunk, self._owners.get(chunk, volume), sn)
+        if chunk in self.missing_chunks:
+            self.missing_chunks.discard(chunk)
+            chunk_file.mark_all_bad()
+        self._chunks[chunk] = chunk_file
+        self._files.add(self, chunk_file)
+        return chunk_file
 
     def materialize(self, chunk: int) -> bool:
         """Create a file for a missing chunk, with all blocks marked as bad. Return False if there is still no space."""
@@ -287,47 +296,47 @@ class ChunkDirectory:
     def lacks_file(self, chunk: int) -> bool:
         return chunk not in self._chunks
 
-    def leave_to_others(self, chunk: int, since: int, owner: int) -> None:
+    def mark_held_by_peers(self, chunk: int, since: int, owner: int) -> None:
         """Record that every other replica that has reached the log index `since` holds the chunk's missing data."""
         if chunk not in self._chunks:
-            self.hollow.add(chunk)
+            self.missing_chunks.add(chunk)
             self._owners.setdefault(chunk, owner)
-        self._since[chunk] = since
+        self._unchanged_since[chunk] = since
 
-    def left_to_others(self, chunk: ChunkFile) -> list[int]:
+    def blocks_held_by_peers(self, chunk: ChunkFile) -> list[int]:
         """Return the blocks that were dropped for lack of space and have not been fetched back yet."""
-        if chunk.id in self._since:
-            blocks = chunk.bad - chunk.damaged
+        if chunk.id in self._unchanged_since:
+            blocks = chunk.bad - chunk.corrupted
             if blocks:
                 return sorted(blocks)
-            del self._since[chunk.id]
+            del self._unchanged_since[chunk.id]
         return []
 
     def unchanged_since(self, chunk: int, blocks: Collection[int], now: int) -> int:
         """Return the log index after which these missing blocks have not changed, or at least `now` if unknown."""
-        found, unknown = self._chunks.get(chunk), max(now, self._reached.get(chunk, 0))
-        if chunk in self.hollow or (
-            found is not None and found.bad.issuperset(blocks) and found.damaged.isdisjoint(blocks)
+        chunk_file, unknown = self._chunks.get(chunk), max(now, self._snapshot_indexes.get(chunk, 0))
+        if chunk in self.missing_chunks or (
+            chunk_file is not None and chunk_file.bad.issuperset(blocks) and chunk_file.corrupted.isdisjoint(blocks)
         ):
-            return self._since.get(chunk, unknown)
+            return self._unchanged_since.get(chunk, unknown)
         return unknown
 
-    def since_of(self, chunks: Sequence[int]) -> list[int]:
+    def unchanged_since_indexes(self, chunks: Sequence[int]) -> list[int]:
         """Return for each chunk the log index after which its missing data has not changed, or 0 if it is unknown."""
-        return [self._since.get(chunk, 0) for chunk in chunks]
+        return [self._unchanged_since.get(chunk, 0) for chunk in chunks]
 
-    def changed(self, chunk: ChunkFile) -> None:
+    def mark_dirty(self, chunk: ChunkFile) -> None:
         """Include the chunk in the next checkpoint."""
         if not chunk.dirty:
             chunk.dirty = True
             self._dirty.append(chunk)
 
-    def has_fetched(self, chunk: ChunkFile) -> None:
+    def mark_fetched(self, chunk: ChunkFile) -> None:
         """Record that blocks from another replica were written to the chunk and are not durable yet."""
         self.fetched.add(chunk.id)
-        self.changed(chunk)
+        self.mark_dirty(chunk)
 
-    def checkpointed(self) -> None:
+    def on_checkpoint(self) -> None:
         """Record that the chunks from `take_dirty` are durable, except those that have been changed again."""
         self.fetched &= {chunk.id for chunk in self._dirty}
 
@@ -335,19 +344,19 @@ class ChunkDirectory:
         """Delete chunks, ignoring those that do not exist. Their files are returned to the pool in the background."""
         names = []
         for chunk in chunks:
-            self.hollow.discard(chunk)
-            self._since.pop(chunk, None)
-            self.missing.pop(chunk, None)
+            self.missing_chunks.discard(chunk)
+            self._unchanged_since.pop(chunk, None)
+            self.missing_blocks.pop(chunk, None)
             self._owners.pop(chunk, None)
             if chunk in self._chunks:
-                found = self._chunks.pop(chunk)
-                if found is not None:
-                    found.stale = True
+                chunk_file = self._chunks.pop(chunk)
+                if chunk_file is not None:
+                    chunk_file.stale = True
                 names.append(chunk_file_name(chunk))
         if names:
-            self._pool.left.leave(self.path, names)
+            self._pool.released.release(self.path, names)
 
-    def exchange(self, chunk: int, received: Path, reached: int) -> Path:
+    def replace_file(self, chunk: int, received: Path, snapshot_index: int) -> Path:
         """Atomically replace a chunk's file with the durable file `received` from a Raft snapshot.
 
         `snapshot_index` is the log index of that snapshot. A crash leaves either the old file or the new one.
@@ -358,41 +367,41 @@ class ChunkDirectory:
         Raises:
             DiskFailed: The link or the rename failed.
         """
-        found, path = self._chunks[chunk], self.path / received.name
+        chunk_file, path = self._chunks[chunk], self.path / received.name
         # The name lacks the chunk prefix, so cleanup after a crash only unlinks it and does not recycle a file still in
         # use.
-        aside = received.with_name(f"replaced_{chunk:016x}")
+        old_path = received.with_name(f"replaced_{chunk:016x}")
         try:
-            os.link(path, aside)
+            os.link(path, old_path)
             os.rename(received, path)
         except OSError as error:
             raise disk_failed(error, received) from error
-        if found is not None:
-            found.stale = True
+        if chunk_file is not None:
+            chunk_file.stale = True
         self._chunks[chunk] = None
-        self._since.pop(chunk, None)
-        self.missing.pop(chunk, None)
+        self._unchanged_since.pop(chunk, None)
+        self.missing_blocks.pop(chunk, None)
         self._owners.pop(chunk, None)
-        self._reached[chunk] = reached
-        self.renewals += 1
-        return aside
+        self._snapshot_indexes[chunk] = snapshot_index
+        self.replacements += 1
+        return old_path
 
     def close(self, chunk: ChunkFile) -> None:
         """Close a chunk, which must not be dirty. Its next use reopens it."""
         if self._chunks.get(chunk.id) is chunk:
             self._chunks[chunk.id] = None
             if chunk.bad:
-                self.missing[chunk.id] = block_bitmap.pack(chunk.bad - chunk.damaged)
+                self.missing_blocks[chunk.id] = block_bitmap.pack(chunk.bad - chunk.corrupted)
             else:
-                self._since.pop(chunk.id, None)
+                self._unchanged_since.pop(chunk.id, None)
             chunk.stale = True
 
     def close_all(self) -> None:
         """Close all chunks, because the directory is about to be replaced or removed."""
-        self._pool.left.replaced(self.path)
-        for chunk, found in self._chunks.items():
-            if found is not None:
-                found.stale = True
+        self._pool.released.cancel(self.path)
+        for chunk, chunk_file in self._chunks.items():
+            if chunk_file is not None:
+                chunk_file.stale = True
                 self._chunks[chunk] = None
         self._dirty = []
 
@@ -401,7 +410,7 @@ class ChunkDirectory:
         self.close_all()
         self.removed = True
 
-    def refuse_removed(self) -> None:
+    def check_not_removed(self) -> None:
         """Raise Unavailable if the replica was removed."""
         if self.removed:
             raise Unavailable(
@@ -440,7 +449,7 @@ class ChunkDirectory:
                 self._dirty.append(current)
 
 
-def _recall(chunk: ChunkFile, missing: Set[int]) -> None:
+def _classify_bad_blocks(chunk: ChunkFile, missing: Set[int]) -> None:
     """Split the bad blocks of a newly opened chunk into those known to be `missing` and those that were corrupted.
 
     Raises:
@@ -449,6 +458,6 @@ def _recall(chunk: ChunkFile, missing: Set[int]) -> None:
     for block in missing - chunk.bad:
         # The block was fetched after the checkpoint, but a power failure may have preserved its checksum without its
         # data.
-        if chunk.check(block * BLOCK_SIZE, chunk.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)):
+        if chunk.verify(block * BLOCK_SIZE, chunk.read_blocking(block * BLOCK_SIZE, BLOCK_SIZE)):
             chunk.mark_bad([block])
-    chunk.damaged = chunk.bad - missing
+    chunk.corrupted = chunk.bad - missing

@@ -49,12 +49,12 @@ def chunk_command(prefix: bytes, meta: Buffer) -> bytes:
     return prefix + meta
 
 
-def chunk_meta(header: bytes) -> ChunkMeta:
+def parse_chunk_meta(header: bytes) -> ChunkMeta:
     """Decode the header of a WRITE, DISCARD or DELETE command."""
     return ChunkMeta._make(CHUNK.unpack_from(header, PREFIX.size))
 
 
-def vector(header: bytes) -> tuple[VectorMeta, list[Extent]]:
+def parse_vector(header: bytes) -> tuple[VectorMeta, list[Extent]]:
     """Decode the header of a WRITEV command."""
     return unpack_vector(memoryview(header)[PREFIX.size :])
 
@@ -68,23 +68,23 @@ def parse_fence(header: bytes) -> tuple[int, int]:
     return volume, epoch
 
 
-def delete_volume(volume: int, chunks: Iterable[int], forgotten: Iterable[int] = ()) -> tuple[bytes, bytes]:
+def delete_volume(volume: int, chunks: Iterable[int], expired: Iterable[int] = ()) -> tuple[bytes, bytes]:
     """Return the header and payload of a DELETE_VOLUME command.
 
     `expired` lists the tombstones to drop (see `WriterTable.delete`). It must be empty unless `Feature.FORGET_DELETED`
     is allowed.
     """
     header = PREFIX.pack(DELETE_VOLUME, VERSION) + _VOLUME.pack(volume)
-    return header + array("Q", forgotten).tobytes(), array("Q", chunks).tobytes()
+    return header + array("Q", expired).tobytes(), array("Q", chunks).tobytes()
 
 
 def parse_delete_volume(header: bytes, payload: Buffer) -> tuple[int, Sequence[int], Sequence[int]]:
     """Return the volume, the IDs of its chunks, and the deleted volumes whose tombstones expire."""
     (volume,) = _VOLUME.unpack_from(header, PREFIX.size)
-    chunks, forgotten = array("Q"), array("Q")
+    chunks, expired = array("Q"), array("Q")
     chunks.frombytes(bytes(payload))
-    forgotten.frombytes(header[PREFIX.size + _VOLUME.size :])
-    return volume, chunks, forgotten
+    expired.frombytes(header[PREFIX.size + _VOLUME.size :])
+    return volume, chunks, expired
 
 
 def allocate(allocations: Iterable[tuple[int, int]], complete: bool) -> tuple[bytes, bytes]:
@@ -103,7 +103,7 @@ def operation(header: bytes) -> int:
     return header[0] if len(header) >= PREFIX.size and header[1] == VERSION else 0
 
 
-def not_known(header: bytes) -> NewerVersion:
+def unknown_command_error(header: bytes) -> NewerVersion:
     """Build the error for an unknown command.
 
     The cause must be a newer version and not corruption, because the WAL's checksums have verified the entry.

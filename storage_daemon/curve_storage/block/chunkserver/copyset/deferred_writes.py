@@ -17,7 +17,7 @@ from curve_storage.consensus.api import Buffer
 from curve_storage.units import BLOCK_SIZE
 
 
-class Change(NamedTuple):
+class ChunkChange(NamedTuple):
     """A write to whole blocks of a chunk, or a discard if `data` is None."""
 
     volume: int
@@ -33,18 +33,18 @@ class Change(NamedTuple):
     @property
     def cost(self) -> int:
         """The approximate memory that the change occupies, in bytes."""
-        return len(self.data) if self.data is not None else _COST
+        return len(self.data) if self.data is not None else _DISCARD_COST
 
 
-_COST: Final = 256
+_DISCARD_COST: Final = 256
 """The bytes of memory that are accounted for a discard."""
 
 
-class Deferred:
+class DeferredWrites:
     """The deferred changes of one copyset, kept per chunk in log order."""
 
     def __init__(self) -> None:
-        self._changes: dict[int, list[Change]] = {}
+        self._changes: dict[int, list[ChunkChange]] = {}
         self.size = 0
         """The total bytes held in memory."""
 
@@ -57,10 +57,10 @@ class Deferred:
     def chunks(self) -> list[int]:
         return list(self._changes)
 
-    def of(self, chunk: int) -> Sequence[Change]:
+    def changes_of(self, chunk: int) -> Sequence[ChunkChange]:
         return tuple(self._changes.get(chunk, ()))
 
-    def add(self, chunk: int, change: Change) -> None:
+    def add(self, chunk: int, change: ChunkChange) -> None:
         self._changes.setdefault(chunk, []).append(change)
         self.size += change.cost
 
@@ -73,11 +73,11 @@ class Deferred:
         if not changes:
             self._changes.pop(chunk, None)
 
-    def dump(self) -> list[tuple[int, Change]]:
+    def dump(self) -> list[tuple[int, ChunkChange]]:
         """Return all changes as (chunk ID, change) pairs, in the form that `restore` accepts."""
         return [(chunk, change) for chunk, changes in self._changes.items() for change in changes]
 
-    def restore(self, dumped: Sequence[tuple[int, Change]]) -> None:
+    def restore(self, dumped: Sequence[tuple[int, ChunkChange]]) -> None:
         self._changes.clear()
         self.size = 0
         for chunk, change in dumped:
@@ -88,7 +88,7 @@ class Deferred:
         return any(block in change.blocks for change in self._changes.get(chunk, ()))
 
     def overlay(
-        self, chunk: int, offset: int, found: Buffer, bad: Sequence[int], earlier: Sequence[Change] = ()
+        self, chunk: int, offset: int, stored: Buffer, bad: Sequence[int], earlier: Sequence[ChunkChange] = ()
     ) -> tuple[bytearray, list[int]]:
         """Apply a chunk's deferred changes to data that was read at `offset`.
 
@@ -97,7 +97,7 @@ class Deferred:
         Returns:
             The resulting data, and those of the `bad` blocks that no change has overwritten.
         """
-        data, unknown = bytearray(found), set(bad)
+        data, unknown = bytearray(stored), set(bad)
         first, end = offset // BLOCK_SIZE, (offset + len(data)) // BLOCK_SIZE
         for change in (*earlier, *self._changes.get(chunk, ())):
             for block in range(max(first, change.blocks.start), min(end, change.blocks.stop)):
@@ -107,7 +107,7 @@ class Deferred:
                 unknown.discard(block)
         return data, sorted(unknown)
 
-    def put_into(self, path: Path, group: int, chunk: int) -> bool:
+    def write_to_file(self, path: Path, group: int, chunk: int) -> bool:
         """Write a chunk's deferred changes to the file at `path`, which must not be open. The caller syncs it.
 
         Returns:
@@ -117,7 +117,7 @@ class Deferred:
             OSError, DiskFailed: The file cannot be read or written.
         """
         opened = ChunkFile.open(path, group, chunk)
-        for change in self.of(chunk):
+        for change in self.changes_of(chunk):
             opened.volume = opened.volume or change.volume
             if change.data is None:
                 opened.discard(change.offset, change.length)

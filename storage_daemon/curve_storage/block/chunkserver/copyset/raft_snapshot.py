@@ -36,40 +36,40 @@ from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset import change_index, checkpoint, raft_snapshot_delta
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
-from curve_storage.block.chunkserver.copyset.chunk_directory import PREFIX, chunk_file_name, chunk_of
-from curve_storage.block.chunkserver.copyset.deferred_writes import Deferred
-from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import Difference, Held
-from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import KeptBlocks
+from curve_storage.block.chunkserver.copyset.chunk_directory import PREFIX, chunk_file_name, parse_chunk_file_name
+from curve_storage.block.chunkserver.copyset.deferred_writes import DeferredWrites
+from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import ReceiverState, SnapshotDelta
+from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import ChunkMerger
 from curve_storage.block.chunkserver.disk.chunk_file import (
     BLOCKS,
     DATA_START,
     FILE_SIZE,
     HEADER_SIZE,
     ChunkFile,
-    Handle,
-    fetch_head,
-    head_of_copy,
+    FileHandle,
+    head_from_checksums,
+    prefetch_head,
     write_all,
 )
-from curve_storage.block.chunkserver.disk.crc_combine import joined
-from curve_storage.consensus.api import Buffer, Piece
+from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
+from curve_storage.consensus.api import Buffer, SnapshotPiece
 from curve_storage.errors import Aborted, Corruption, InvalidArgument, NewerVersion, NoSpace, Unavailable
 from curve_storage.replica_server.disk.errors import data_lost, disk_failed
-from curve_storage.replica_server.snapshot_install import INCOMING, UNCHANGED, complete, make_ready, with_space
+from curve_storage.replica_server.snapshot_install import INCOMING, UNCHANGED, complete, make_ready, retry_until_space
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, MiB
 
 if TYPE_CHECKING:
-    from curve_storage.block.chunkserver.copyset.state_machine import Copyset, OtherReplicas
+    from curve_storage.block.chunkserver.copyset.state_machine import Copyset, PeerReplicas
 
-_RUN = MiB // BLOCK_SIZE
+_MAX_RUN_BLOCKS = MiB // BLOCK_SIZE
 _BLANK_PAGE = bytes(HEADER_SIZE)
 
-_ASKING = 10.0
+_REPAIR_TIMEOUT = 10.0
 """Seconds that the sender spends on repairing a bad block. It is limited because the receiver times out when idle."""
-_CLEANING = 5.0
+_CLEANING_TIMEOUT = 5.0
 """Seconds to wait for the pool's worker to clean the files that an early replacement has freed."""
-_PAUSE = 0.05
+_POLL_INTERVAL = 0.05
 
 
 class CopysetSource:
@@ -83,72 +83,74 @@ class CopysetSource:
         self._copyset = copyset
         self._meta = meta
         self._changes = copyset.changes.copy()
-        copyset.changes.copying(copyset.applied)
+        copyset.changes.on_snapshot_started(copyset.applied)
         self._recent = copyset.changes.recent
-        self._partly: frozenset[int] = frozenset()
-        self._held: Held | None = None
+        self._partial_chunks: frozenset[int] = frozenset()
+        self._receiver: ReceiverState | None = None
         self._closed = False
-        self._alone = False
+        self._peer_unavailable = False
         """Set once a peer has failed to respond to a repair, so that later bad blocks do not wait for it again."""
 
-    def leave_out(self, held: bytes) -> None:
-        self._held = raft_snapshot_delta.held(held)
+    def exclude_existing(self, held: bytes) -> None:
+        self._receiver = raft_snapshot_delta.decode_receiver_state(held)
 
-    async def pieces(self) -> AsyncIterator[Piece]:
-        hollow = set(self._meta.hollow)
+    async def pieces(self) -> AsyncIterator[SnapshotPiece]:
+        missing_chunks = set(self._meta.missing_chunks)
         # Keep the list of incomplete chunks, so that the receiver also tries to repair the blocks that are still bad.
-        unfilled = [(number, 0, b"") for number, _, _ in self._meta.unfilled]
-        chunks = sorted({*self._meta.chunks, *hollow})
-        meta = replace(self._meta, chunks=chunks, hollow=[], since=[], owners=[], unfilled=unfilled)
+        incomplete_chunks = [(chunk_id, 0, b"") for chunk_id, _, _ in self._meta.incomplete_chunks]
+        chunks = sorted({*self._meta.chunks, *missing_chunks})
+        meta = replace(
+            self._meta, chunks=chunks, missing_chunks=[], since=[], owners=[], incomplete_chunks=incomplete_chunks
+        )
         encoded = checkpoint.encode(meta)
         for offset in range(0, len(encoded), MiB):
-            yield Piece(checkpoint.FILE, offset, encoded[offset : offset + MiB])
+            yield SnapshotPiece(checkpoint.FILE, offset, encoded[offset : offset + MiB])
         unchanged: set[int] = set()
-        if self._held is not None:
-            unchanged = self._changes.unchanged(chunks, self._held.index) - self._held.lacking
-            if self._recent is not None and self._recent.knows(self._held.index):
-                self._partly = frozenset(chunks) - unchanged - self._held.lacking
+        if self._receiver is not None:
+            unchanged = self._changes.unchanged(chunks, self._receiver.index) - self._receiver.lacking
+            if self._recent is not None and self._recent.covers(self._receiver.index):
+                self._partial_chunks = frozenset(chunks) - unchanged - self._receiver.lacking
             changes = self._changes.encode(meta.group, meta.index, meta.term)
-            encoded = Difference(frozenset(unchanged), self._partly, changes).encode()
+            encoded = SnapshotDelta(frozenset(unchanged), self._partial_chunks, changes).encode()
             for offset in range(0, len(encoded), MiB):
-                yield Piece(raft_snapshot_delta.FILE, offset, encoded[offset : offset + MiB])
-        for number in meta.chunks:
-            if number in unchanged:
+                yield SnapshotPiece(raft_snapshot_delta.FILE, offset, encoded[offset : offset + MiB])
+        for chunk_id in meta.chunks:
+            if chunk_id in unchanged:
                 continue
-            chunk = self._copyset.chunks.get(number)
-            name = chunk_file_name(number)
-            if chunk is None and number in self._copyset.chunks.hollow:
-                async for piece in self._fetched(name, number):
+            chunk = self._copyset.chunks.get(chunk_id)
+            name = chunk_file_name(chunk_id)
+            if chunk is None and chunk_id in self._copyset.chunks.missing_chunks:
+                async for piece in self._pieces_from_peers(name, chunk_id):
                     yield piece
                 continue
             if chunk is not None and chunk.bad:
-                left = self._copyset.chunks.left_to_others(chunk)
-                await self._complete(number, left)
+                dropped = self._copyset.chunks.blocks_held_by_peers(chunk)
+                await self._repair_blocks(chunk_id, dropped)
                 # With deferred writes, the bad blocks are merely outdated, and `meta` carries their new contents.
-                if number not in self._copyset.deferred:
-                    await self._repair(number, sorted(chunk.bad.difference(left)))
-                chunk = self._copyset.chunks.get(number)
+                if chunk_id not in self._copyset.deferred:
+                    await self._try_repair(chunk_id, sorted(chunk.bad.difference(dropped)))
+                chunk = self._copyset.chunks.get(chunk_id)
             if chunk is None:
                 # The chunk was deleted or emptied after the snapshot's index. Send a blank file, which the receiver's
                 # replay of the log deletes in the same way.
-                yield Piece(name, 0, _BLANK_PAGE)
+                yield SnapshotPiece(name, 0, _BLANK_PAGE)
                 continue
             # Compute the runs together with the header, so that blocks discarded later are still sent and match it.
-            runs = chunk.written_runs(_RUN)
-            yield Piece(name, 0, chunk.head())
-            async for piece in self._data(name, chunk, runs):
+            runs = chunk.written_runs(_MAX_RUN_BLOCKS)
+            yield SnapshotPiece(name, 0, chunk.encode_head())
+            async for piece in self._data_pieces(name, chunk, runs):
                 yield piece
 
-    def _others(self) -> OtherReplicas:
-        others = self._copyset.around.others
-        if others is None:
+    def _peers(self) -> PeerReplicas:
+        peers = self._copyset.context.peers
+        if peers is None:
             raise Unavailable(
                 "cannot send a Raft snapshot yet: this replica lacks data, and its connections to peers are not ready",
                 where=self._copyset.path.name,
             )
-        return others
+        return peers
 
-    async def _fetched(self, name: str, number: int) -> AsyncIterator[Piece]:
+    async def _pieces_from_peers(self, name: str, chunk_id: int) -> AsyncIterator[SnapshotPiece]:
         """Yield the pieces of a chunk that has no local file, fetching them from peers.
 
         Unresponsive peers are not waited for. Such a peer may be the failed replica that this snapshot replaces, or the
@@ -157,73 +159,77 @@ class CopysetSource:
         Raises:
             Unavailable: No peer that has the data can be reached.
         """
-        others, table, lost = self._others(), list[int](), set[int]()
-        for first in range(0, BLOCKS, _RUN):
+        peers, table, lost = self._peers(), list[int](), set[int]()
+        for first in range(0, BLOCKS, _MAX_RUN_BLOCKS):
             entries: Sequence[int]
             try:
-                entries, data = await others.fetch(self._copyset, number, first, _RUN, patient=False)
+                entries, data = await peers.fetch(self._copyset, chunk_id, first, _MAX_RUN_BLOCKS, wait_for_peers=False)
             except Corruption:
-                entries, data = await self._fetched_one_by_one(number, first, lost)
+                entries, data = await self._fetch_individually(chunk_id, first, lost)
             table += entries
             if any(entries):
-                yield Piece(name, DATA_START + first * BLOCK_SIZE, data)
-        owner = self._copyset.owner(number)
-        yield Piece(name, 0, head_of_copy(self._copyset.group, number, owner, table, lost))
+                yield SnapshotPiece(name, DATA_START + first * BLOCK_SIZE, data)
+        owner = self._copyset.owner(chunk_id)
+        yield SnapshotPiece(name, 0, head_from_checksums(self._copyset.group, chunk_id, owner, table, lost))
 
-    async def _fetched_one_by_one(self, number: int, first: int, lost: set[int]) -> tuple[list[int], bytearray]:
+    async def _fetch_individually(self, chunk_id: int, first: int, lost: set[int]) -> tuple[list[int], bytearray]:
         """Fetch a run of blocks individually, and add those that no peer has to `lost`."""
-        others, entries, data = self._others(), [0] * _RUN, bytearray(_RUN * BLOCK_SIZE)
-        for block in range(_RUN):
+        peers, entries, data = self._peers(), [0] * _MAX_RUN_BLOCKS, bytearray(_MAX_RUN_BLOCKS * BLOCK_SIZE)
+        for block in range(_MAX_RUN_BLOCKS):
             try:
-                (entries[block],), found = await others.fetch(self._copyset, number, first + block, 1, patient=False)
+                (entries[block],), found = await peers.fetch(
+                    self._copyset, chunk_id, first + block, 1, wait_for_peers=False
+                )
                 data[block * BLOCK_SIZE : (block + 1) * BLOCK_SIZE] = found
             except Corruption:
                 lost.add(first + block)
         return entries, data
 
-    async def _complete(self, number: int, blocks: list[int]) -> None:
+    async def _repair_blocks(self, chunk_id: int, blocks: list[int]) -> None:
         """Repair the given blocks from peers, skipping those that no peer has."""
         if not blocks:
             return
-        others = self._others()
+        peers = self._peers()
         try:
-            await others.repair(self._copyset, number, blocks, patient=False)
+            await peers.repair(self._copyset, chunk_id, blocks, wait_for_peers=False)
         except Corruption:
             for block in blocks:
                 # No peer has a good copy of this block.
                 with suppress(Corruption):
-                    await others.repair(self._copyset, number, [block], patient=False)
+                    await peers.repair(self._copyset, chunk_id, [block], wait_for_peers=False)
 
-    async def _repair(self, number: int, blocks: list[int]) -> None:
+    async def _try_repair(self, chunk_id: int, blocks: list[int]) -> None:
         """Try to repair blocks without delaying the snapshot for long, since a quorum may depend on the receiver."""
-        if not self._alone:
+        if not self._peer_unavailable:
             try:
-                await asyncio.wait_for(self._complete(number, blocks), _ASKING)
+                await asyncio.wait_for(self._repair_blocks(chunk_id, blocks), _REPAIR_TIMEOUT)
             except (Unavailable, TimeoutError):
-                self._alone = True
+                self._peer_unavailable = True
 
-    async def _data(self, name: str, chunk: ChunkFile, runs: list[tuple[int, int]]) -> AsyncIterator[Piece]:
+    async def _data_pieces(
+        self, name: str, chunk: ChunkFile, runs: list[tuple[int, int]]
+    ) -> AsyncIterator[SnapshotPiece]:
         loop = asyncio.get_running_loop()
-        for first, count in self._needed(chunk, runs):
+        for first, count in self._runs_to_send(chunk, runs):
             if self._closed:
                 raise Aborted("the snapshot was closed", where=self._copyset.path.name, todo="Start it again")
             offset, length = first * BLOCK_SIZE, count * BLOCK_SIZE
-            data = chunk.read_now(offset, length)
+            data = chunk.read_cached(offset, length)
             if data is None:
-                data = await loop.run_in_executor(self._copyset.around.io, chunk.read_blocking, offset, length)
-            if bad := chunk.check(offset, data):
-                await self._repair(chunk.id, bad)
-                data = await loop.run_in_executor(self._copyset.around.io, chunk.read_blocking, offset, length)
-            yield Piece(name, DATA_START + offset, data)
+                data = await loop.run_in_executor(self._copyset.context.io, chunk.read_blocking, offset, length)
+            if bad := chunk.verify(offset, data):
+                await self._try_repair(chunk.id, bad)
+                data = await loop.run_in_executor(self._copyset.context.io, chunk.read_blocking, offset, length)
+            yield SnapshotPiece(name, DATA_START + offset, data)
 
-    def _needed(self, chunk: ChunkFile, runs: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    def _runs_to_send(self, chunk: ChunkFile, runs: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
         """Yield the (first block, count) runs to send, deciding on each as late as possible."""
         for first, count in runs:
-            recent, held = self._copyset.changes.recent, self._held
-            if chunk.id not in self._partly or held is None or recent is None or recent is not self._recent:
+            recent, receiver = self._copyset.changes.recent, self._receiver
+            if chunk.id not in self._partial_chunks or receiver is None or recent is None or recent is not self._recent:
                 yield first, count
-            elif recent.knows(held.index):
-                yield from recent.runs(chunk.id, held.index, first, count)
+            elif recent.covers(receiver.index):
+                yield from recent.changed_runs(chunk.id, receiver.index, first, count)
             else:
                 # So many snapshots have started since that the record of changed blocks no longer reaches back far
                 # enough.
@@ -231,8 +237,8 @@ class CopysetSource:
 
     def close(self) -> None:
         if not self._closed and self._recent is not None:
-            self._recent.copies -= 1
-            self._recent.age = 0
+            self._recent.active_snapshots -= 1
+            self._recent.idle_checkpoints = 0
         self._closed = True
 
 
@@ -241,35 +247,35 @@ class CopysetSink:
 
     def __init__(self, copyset: Copyset) -> None:
         self._copyset = copyset
-        self._pool = copyset.around.pool
+        self._pool = copyset.context.pool
         self._path = copyset.path.with_name(copyset.path.name + INCOMING)
-        self._pool.left.discard(self._path)
+        self._pool.released.discard(self._path)
         self._path.mkdir(parents=True)
-        self._texts = {checkpoint.FILE: bytearray(), raft_snapshot_delta.FILE: bytearray()}
-        self._handles: dict[str, Handle] = {}
+        self._small_files = {checkpoint.FILE: bytearray(), raft_snapshot_delta.FILE: bytearray()}
+        self._handles: dict[str, FileHandle] = {}
         self._head = bytearray(DATA_START)
         """The header page and the checksum table of the chunk that is being received."""
-        self._kept: KeptBlocks | None = None
+        self._merger: ChunkMerger | None = None
         """Merges in the old file's blocks if the current chunk is sent only partially."""
-        self._partly: frozenset[int] | None = None
-        self._ahead: dict[int, int] = {}
+        self._partial_chunks: frozenset[int] | None = None
+        self._replaced_early: dict[int, int] = {}
         """The chunks that replaced their old files early, each with the log index that was applied at that time."""
-        self._replaced: list[Path] = []
+        self._old_files: list[Path] = []
         """The old files of those chunks. They are recycled once the replacement is durable."""
-        self._left: set[int] = set()
+        self._skipped: set[int] = set()
         """The chunks that were missing on this replica and stay missing, because there is no space for them."""
-        self._given_up = False
+        self._aborted = False
         self._index = 0
-        self._waiting = Deferred()
+        self._sender_deferred = DeferredWrites()
         """The sender's deferred writes, from the snapshot's `meta`. The chunk files that arrive do not include them."""
-        self.held = Held(copyset.applied, frozenset(self._lacking())).encode()
+        self.held = ReceiverState(copyset.applied, frozenset(self._lacking())).encode()
 
     def _lacking(self) -> set[int]:
         """Return the chunks of which this replica has no complete, current file."""
         chunks = self._copyset.chunks
-        return {*chunks.hollow, *chunks.suspect(), *self._copyset.deferred.chunks()}
+        return {*chunks.missing_chunks, *chunks.with_bad_blocks(), *self._copyset.deferred.chunks()}
 
-    async def piece(self, piece: Piece) -> None:
+    async def piece(self, piece: SnapshotPiece) -> None:
         """Store one piece of the snapshot.
 
         Raises:
@@ -278,67 +284,71 @@ class CopysetSink:
             NewerVersion: The snapshot has an unknown format.
             Aborted: The snapshot was aborted or must be restarted.
         """
-        self._refuse_given_up()
-        text = self._texts.get(piece.name)
+        self._check_not_aborted()
+        text = self._small_files.get(piece.name)
         if text is not None:
             if piece.offset != len(text):
-                raise self._wrong(piece)
+                raise self._unexpected_piece_error(piece)
             text += piece.data
             return
         if not piece.name.startswith(PREFIX) or "/" in piece.name or piece.offset + len(piece.data) > FILE_SIZE:
-            raise self._wrong(piece)
+            raise self._unexpected_piece_error(piece)
         path = self._path / piece.name
         handle = self._handles.get(piece.name)
         if handle is None:
-            self._check_known(piece)
-            await self._complete()
-            if _number(piece.name) in self._ahead:
-                raise self._wrong(piece)
-            if _number(piece.name) in self._left:
+            self._check_format(piece)
+            await self._finish_chunk()
+            if _parse_chunk_id(piece.name) in self._replaced_early:
+                raise self._unexpected_piece_error(piece)
+            if _parse_chunk_id(piece.name) in self._skipped:
                 return
             try:
-                if not await self._take(path):
+                if not await self._take_file(path):
                     return
-                handle = self._handles[piece.name] = Handle(path)
+                handle = self._handles[piece.name] = FileHandle(path)
             except OSError as error:
                 # The error may come from a sync. A retry would succeed although the pages were lost, so abort the
                 # snapshot.
                 self.abort()
                 raise disk_failed(error, path) from error
             self._head[:] = bytes(DATA_START)
-            if _number(piece.name) in self._sent_partly():
-                self._kept = KeptBlocks(self._copyset, _number(piece.name), handle, self._head, self._refuse_overtaken)
+            if _parse_chunk_id(piece.name) in self._load_partial_chunks():
+                self._merger = ChunkMerger(
+                    self._copyset, _parse_chunk_id(piece.name), handle, self._head, self._check_not_overtaken
+                )
         data: Buffer = piece.data
         if piece.offset >= DATA_START:
-            data = await self._checked(piece)
-            if self._kept is not None:
-                self._kept.came(piece.offset, len(data))
+            data = await self._verify_piece(piece)
+            if self._merger is not None:
+                self._merger.mark_received(piece.offset, len(data))
         elif piece.offset + len(data) <= DATA_START:
             self._head[piece.offset : piece.offset + len(data)] = data
         loop = asyncio.get_running_loop()
         try:
-            await loop.run_in_executor(self._copyset.around.io, write_all, handle, data, piece.offset)
+            await loop.run_in_executor(self._copyset.context.io, write_all, handle, data, piece.offset)
         except OSError as error:
             raise disk_failed(error, path) from error
 
-    def _sent_partly(self) -> frozenset[int]:
+    def _load_partial_chunks(self) -> frozenset[int]:
         """Return the chunks of which only changed blocks are sent. Raise Corruption if the delta is malformed."""
-        if self._partly is None:
-            text = bytes(self._texts[raft_snapshot_delta.FILE])
-            self._partly = raft_snapshot_delta.difference(text, where=self._path.name).partly if text else frozenset()
-        return self._partly
+        if self._partial_chunks is None:
+            text = bytes(self._small_files[raft_snapshot_delta.FILE])
+            self._partial_chunks = (
+                raft_snapshot_delta.decode_delta(text, where=self._path.name).partial if text else frozenset()
+            )
+        return self._partial_chunks
 
-    async def _complete(self) -> None:
+    async def _finish_chunk(self) -> None:
         """Finish the chunk that was received last, by merging in its unchanged blocks.
 
         Raises:
             Aborted, DiskFailed: The merge failed. It fails again if the sender repeats the next piece.
         """
-        if self._kept is not None:
-            await self._kept.fill()
-            self._kept = None
+        if self._merger is not None:
+            await self._merger.fill()
+            self._merger = None
 
-    async def _checked(self, piece: Piece) -> Buffer:
+    async def _verify_piece(self, piece: SnapshotPiece) -> Buffer:
         """Return the piece's data, with blocks that fail their checksum replaced from the old file where that matches.
 
         A block that differs from the table that was sent before it is either corrupt on the sender or was rewritten
@@ -350,127 +360,129 @@ class CopysetSink:
             return data
         first = start // BLOCK_SIZE
         table = memoryview(self._head)[HEADER_SIZE:].cast("I")[first : first + len(data) // BLOCK_SIZE]
-        if joined(table) == crc32c(data):
+        if combine_checksums(table) == crc32c(data):
             return data
         wrong = [block for block, entry in enumerate(table) if entry and not _matches(data, block, entry)]
         if not wrong:
             return data
-        io, number = self._copyset.around.io, _number(piece.name)
-        await self._copyset.chunks.ready(number, io)
-        own = self._copyset.chunks.get(number)
-        if own is None:
+        io, chunk_id = self._copyset.context.io, _parse_chunk_id(piece.name)
+        await self._copyset.chunks.prefetch(chunk_id, io)
+        old_file = self._copyset.chunks.get(chunk_id)
+        if old_file is None:
             return data
-        old = memoryview(await asyncio.get_running_loop().run_in_executor(io, own.read_blocking, start, len(data)))
-        mended = bytearray(data)
+        old = memoryview(await asyncio.get_running_loop().run_in_executor(io, old_file.read_blocking, start, len(data)))
+        repaired = bytearray(data)
         for block in wrong:
             if _matches(old, block, table[block]):
                 place = slice(block * BLOCK_SIZE, (block + 1) * BLOCK_SIZE)
-                mended[place] = old[place]
-        return mended
+                repaired[place] = old[place]
+        return repaired
 
-    def _check_known(self, piece: Piece) -> None:
+    def _check_format(self, piece: SnapshotPiece) -> None:
         """Raise NewerVersion if the snapshot has an unknown format, before gigabytes of it are transferred."""
-        text = self._texts[checkpoint.FILE]
+        text = self._small_files[checkpoint.FILE]
         if not self._index and text:
             meta = checkpoint.decode(bytes(text), where=f"snapshot for {self._copyset.path.name}")
             self._index = meta.index
-            self._waiting.restore(meta.deferred)
-        if chunk_of(piece.name) is None:
+            self._sender_deferred.restore(meta.deferred)
+        if parse_chunk_file_name(piece.name) is None:
             raise NewerVersion(
                 f"the snapshot has a file {piece.name!r}, which is not known to this version",
                 where=self._copyset.path.name,
                 todo="Run a newer chunkserver here",
             )
 
-    async def _take(self, path: Path) -> bool:
+    async def _take_file(self, path: Path) -> bool:
         """Get a file for an incoming chunk. Return False if the chunk stays missing for lack of space.
 
         Raises:
             NoSpace: The pool is empty and this snapshot cannot free any file.
             Aborted: The snapshot was aborted.
         """
-        patience, number, chunks = 0.0, _number(path.name), self._copyset.chunks
+        wait_seconds, chunk_id, chunks = 0.0, _parse_chunk_id(path.name), self._copyset.chunks
         while True:
-            self._refuse_given_up()
+            self._check_not_aborted()
             try:
                 self._pool.take(path)
                 return True
             except NoSpace:
-                if await self._make_room():
-                    patience = _CLEANING
-                if not (chunks.lacks_file(number) or (patience > 0 and self._pool.returning)):
+                if await self._replace_early():
+                    wait_seconds = _CLEANING_TIMEOUT
+                if not (chunks.lacks_file(chunk_id) or (wait_seconds > 0 and self._pool.is_recycling)):
                     with suppress(NoSpace):
                         # Exceeding the pool's size is temporary, because this file will replace the chunk's old one.
-                        self._pool.take_beyond(path, share=4)
+                        self._pool.take_or_allocate(path, share=4)
                         return True
-                if patience <= 0 and number in chunks.hollow:
-                    self._left.add(number)
+                if wait_seconds <= 0 and chunk_id in chunks.missing_chunks:
+                    self._skipped.add(chunk_id)
                     return False
-                if patience <= 0:
+                if wait_seconds <= 0:
                     raise
-            patience -= _PAUSE
-            await asyncio.sleep(_PAUSE)
+            wait_seconds -= _POLL_INTERVAL
+            await asyncio.sleep(_POLL_INTERVAL)
 
-    async def _make_room(self) -> bool:
+    async def _replace_early(self) -> bool:
         """Free files by replacing old chunks with those already received. Return whether any were replaced."""
-        copyset, found, loop = self._copyset, len(self._ahead), asyncio.get_running_loop()
+        copyset, replaced_before, loop = self._copyset, len(self._replaced_early), asyncio.get_running_loop()
         for name, handle in list(self._handles.items()):
-            number = _number(name)
-            if self._may_exchange(number) and await self._make_whole(number, self._path / name):
-                await loop.run_in_executor(copyset.around.io, os.fsync, handle.fd)
-                self._refuse_given_up()
-                self._refuse_overtaken()
-                if not self._may_exchange(number):
+            chunk_id = _parse_chunk_id(name)
+            if self._can_replace_early(chunk_id) and await self._apply_sender_deferred(chunk_id, self._path / name):
+                await loop.run_in_executor(copyset.context.io, os.fsync, handle.fd)
+                self._check_not_aborted()
+                self._check_not_overtaken()
+                if not self._can_replace_early(chunk_id):
                     continue
                 del self._handles[name]
-                self._replaced.append(copyset.chunks.exchange(number, self._path / name, self._index))
-                self._ahead[number] = copyset.applied
-                copyset.changes.changed(number, copyset.applied, 0, CHUNK_SIZE)
-        if self._replaced:
-            await loop.run_in_executor(copyset.around.io, fsync_directory, copyset.path)
-            self._refuse_given_up()
-            self._give_back_replaced()
-        return len(self._ahead) > found
+                self._old_files.append(copyset.chunks.replace_file(chunk_id, self._path / name, self._index))
+                self._replaced_early[chunk_id] = copyset.applied
+                copyset.changes.record(chunk_id, copyset.applied, 0, CHUNK_SIZE)
+        if self._old_files:
+            await loop.run_in_executor(copyset.context.io, fsync_directory, copyset.path)
+            self._check_not_aborted()
+            self._recycle_old_files()
+        return len(self._replaced_early) > replaced_before
 
-    async def _make_whole(self, number: int, path: Path) -> bool:
+    async def _apply_sender_deferred(self, chunk_id: int, path: Path) -> bool:
         """Write the sender's deferred changes into a received file. Return False if there is no space.
 
         This must precede an early replacement: the old file may contain these changes, and the snapshot may never
         complete.
         """
-        if number in self._waiting:
-            await asyncio.get_running_loop().run_in_executor(self._copyset.around.io, fetch_head, path)
-            self._refuse_given_up()
-            return self._waiting.put_into(path, self._copyset.group, number)
+        if chunk_id in self._sender_deferred:
+            await asyncio.get_running_loop().run_in_executor(self._copyset.context.io, prefetch_head, path)
+            self._check_not_aborted()
+            return self._sender_deferred.write_to_file(path, self._copyset.group, chunk_id)
         return True
 
-    def _give_back_replaced(self) -> None:
+    def _recycle_old_files(self) -> None:
         """Recycle the replaced files. Their directory must have been synced. May raise OSError."""
-        while self._replaced:
-            self._pool.give_back(self._replaced.pop())
+        while self._old_files:
+            self._pool.recycle(self._old_files.pop())
 
-    def _may_exchange(self, number: int) -> bool:
+    def _can_replace_early(self, chunk_id: int) -> bool:
         """Return whether a chunk's file can be replaced early.
 
         It cannot if the chunk has local deferred writes, which are older than the received data and would overwrite it.
         """
-        return number not in self._copyset.deferred and not self._copyset.chunks.lacks_file(number)
+        return chunk_id not in self._copyset.deferred and not self._copyset.chunks.lacks_file(chunk_id)
 
     def _overwritten(self) -> set[int]:
         """Return the chunks that were replaced early and then modified by older entries of the local log."""
-        return {each for each, applied in self._ahead.items() if self._copyset.changes.last.get(each) != applied}
+        return {
+            each for each, applied in self._replaced_early.items() if self._copyset.changes.last.get(each) != applied
+        }
 
-    def _wrong(self, piece: Piece) -> InvalidArgument:
+    def _unexpected_piece_error(self, piece: SnapshotPiece) -> InvalidArgument:
         return InvalidArgument(
             f"unexpected piece {piece.name!r} at {piece.offset}", where=self._path.name, todo="Send the snapshot again"
         )
 
     async def commit(self, index: int) -> None:
-        self._refuse_given_up()
-        await self._complete()
+        self._check_not_aborted()
+        await self._finish_chunk()
         copyset = self._copyset
         where = f"snapshot for {copyset.path.name}"
-        meta = checkpoint.decode(bytes(self._texts[checkpoint.FILE]), where=where)
+        meta = checkpoint.decode(bytes(self._small_files[checkpoint.FILE]), where=where)
         if meta.group != copyset.group or meta.index != index:
             raise InvalidArgument(
                 f"the snapshot is for group {meta.group} at index {meta.index}, but group {copyset.group} at index "
@@ -479,26 +491,26 @@ class CopysetSink:
                 todo="Send the snapshot again",
             )
         files: dict[str, bytes] = {}
-        own = set(self._ahead)
-        if sent := bytes(self._texts[raft_snapshot_delta.FILE]):
-            told = raft_snapshot_delta.difference(sent, where=where)
-            own |= told.unchanged & {*copyset.chunks.with_files()}
+        kept = set(self._replaced_early)
+        if sent := bytes(self._small_files[raft_snapshot_delta.FILE]):
+            delta = raft_snapshot_delta.decode_delta(sent, where=where)
+            kept |= delta.unchanged & {*copyset.chunks.with_files()}
             # An unchanged chunk without a local file was emptied by discards on both replicas.
-            meta.chunks = [number for number in meta.chunks if number in own or number not in told.unchanged]
-            meta.unfilled = [each for each in meta.unfilled if each[0] not in told.unchanged]
-            files[change_index.FILE] = told.changes
-        meta.chunks = [number for number in meta.chunks if number not in self._left]
-        meta.hollow, meta.since = sorted(self._left), [index] * len(self._left)
-        meta.owners = [copyset.owner(number) for number in meta.hollow]
-        if own:
-            files[UNCHANGED] = "\n".join(map(chunk_file_name, sorted(own))).encode()
+            meta.chunks = [chunk_id for chunk_id in meta.chunks if chunk_id in kept or chunk_id not in delta.unchanged]
+            meta.incomplete_chunks = [each for each in meta.incomplete_chunks if each[0] not in delta.unchanged]
+            files[change_index.FILE] = delta.changes
+        meta.chunks = [chunk_id for chunk_id in meta.chunks if chunk_id not in self._skipped]
+        meta.missing_chunks, meta.since = sorted(self._skipped), [index] * len(self._skipped)
+        meta.owners = [copyset.owner(chunk_id) for chunk_id in meta.missing_chunks]
+        if kept:
+            files[UNCHANGED] = "\n".join(map(chunk_file_name, sorted(kept))).encode()
             # The files that are kept become part of the new state, so they must be durable.
             await copyset.checkpoint()
         files[checkpoint.FILE] = checkpoint.encode(meta)
-        io, loop = copyset.around.io, asyncio.get_running_loop()
-        async with copyset.exchange:
-            copyset.chunks.refuse_removed()
-            if bad := own & self._lacking():
+        io, loop = copyset.context.io, asyncio.get_running_loop()
+        async with copyset.checkpoint_lock:
+            copyset.chunks.check_not_removed()
+            if bad := kept & self._lacking():
                 raise Aborted(
                     f"cannot install the Raft snapshot: {len(bad)} local chunks that it omits have gone bad",
                     where=copyset.path.name,
@@ -517,24 +529,24 @@ class CopysetSink:
                 await copyset.save_chunks()
                 # Block access to the files until the new state is loaded.
                 copyset.chunks.remove()
-                old = await with_space(copyset.path, lambda: loop.run_in_executor(io, complete, copyset.path))
+                old = await retry_until_space(copyset.path, lambda: loop.run_in_executor(io, complete, copyset.path))
                 copyset.load()
                 if old is not None:
-                    await with_space(copyset.path, lambda: self._discard(old))
+                    await retry_until_space(copyset.path, lambda: self._discard(old))
             except OSError as error:
                 # After the commit point, the old replica must not continue. The next startup completes the
                 # installation.
                 raise (disk_failed if self._path.exists() else data_lost)(error, self._path) from error
 
     async def _discard(self, old: Path) -> None:
-        self._pool.left.discard(old)
+        self._pool.released.discard(old)
 
-    def _refuse_given_up(self) -> None:
+    def _check_not_aborted(self) -> None:
         """Raise Aborted if this snapshot was aborted, since a new one may already be using the same directory."""
-        if self._given_up:
+        if self._aborted:
             raise Aborted("the Raft snapshot was aborted", where=self._path.name, todo="Send the snapshot again")
 
-    def _refuse_overtaken(self) -> None:
+    def _check_not_overtaken(self) -> None:
         """Raise Aborted if the replica has applied entries beyond the snapshot's index.
 
         A new leader with a longer log may have sent the missing entries. The local chunks are then newer than the
@@ -548,17 +560,17 @@ class CopysetSink:
             )
 
     def abort(self) -> None:
-        if self._given_up:
+        if self._aborted:
             return
-        self._given_up = True
+        self._aborted = True
         self._handles.clear()
-        if self._replaced:
+        if self._old_files:
             fsync_directory(self._copyset.path)
-            self._give_back_replaced()
-        self._pool.left.discard(self._path)
+            self._recycle_old_files()
+        self._pool.released.discard(self._path)
 
 
-def _number(name: str) -> int:
+def _parse_chunk_id(name: str) -> int:
     """Return the chunk ID in a chunk file's name."""
     return int(name[len(PREFIX) :], 16)
 

@@ -17,7 +17,7 @@ _VERSION = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class ReceiverState:
     """The receiver's state: the log index that it has applied, and the chunks of which it has no good copy."""
 
     index: int
@@ -27,17 +27,17 @@ class Held:
         return msgspec.msgpack.encode((_VERSION, self.index, _pack(self.lacking)))
 
 
-def held(data: bytes) -> Held | None:
+def decode_receiver_state(data: bytes) -> ReceiverState | None:
     """Decode the receiver's state. Return None for an unknown format, in which case a full snapshot is sent."""
     try:
         version, index, lacking = msgspec.msgpack.decode(data, type=tuple[int, int, bytes])
     except (msgspec.MsgspecError, ValueError):
         return None
-    return Held(index, frozenset(_unpack(lacking))) if version == _VERSION else None
+    return ReceiverState(index, frozenset(_unpack(lacking))) if version == _VERSION else None
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class SnapshotDelta:
     """The sender's description of what the snapshot omits.
 
     Attributes:
@@ -47,18 +47,18 @@ class Difference:
     """
 
     unchanged: frozenset[int]
-    partly: frozenset[int]
+    partial: frozenset[int]
     changes: bytes
 
     def encode(self) -> bytes:
-        return msgspec.msgpack.encode((_VERSION, _pack(self.unchanged), _pack(self.partly), self.changes))
+        return msgspec.msgpack.encode((_VERSION, _pack(self.unchanged), _pack(self.partial), self.changes))
 
 
-def difference(data: bytes, *, where: str) -> Difference:
+def decode_delta(data: bytes, *, where: str) -> SnapshotDelta:
     """Decode the sender's description of the delta. Raise Corruption if it is malformed."""
     try:
-        _, unchanged, partly, changes = msgspec.msgpack.decode(data, type=tuple[int, bytes, bytes, bytes])
-        return Difference(frozenset(_unpack(unchanged)), frozenset(_unpack(partly)), changes)
+        _, unchanged, partial, changes = msgspec.msgpack.decode(data, type=tuple[int, bytes, bytes, bytes])
+        return SnapshotDelta(frozenset(_unpack(unchanged)), frozenset(_unpack(partial)), changes)
     except (msgspec.MsgspecError, ValueError) as error:
         raise Corruption(
             f"cannot decode the delta of the Raft snapshot: {error}", where=where, todo="Send the snapshot again"

@@ -17,10 +17,10 @@ from curve_storage.block.chunkserver.disk.chunk_file import (
     DATA_START,
     HEADER_SIZE,
     ChunkFile,
-    Handle,
+    FileHandle,
     write_all,
 )
-from curve_storage.block.chunkserver.disk.crc_combine import joined
+from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
 from curve_storage.errors import Aborted
 from curve_storage.replica_server.disk.errors import disk_failed
 from curve_storage.units import BLOCK_SIZE, MiB
@@ -28,10 +28,10 @@ from curve_storage.units import BLOCK_SIZE, MiB
 if TYPE_CHECKING:
     from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 
-_RUN = MiB // BLOCK_SIZE
+_MAX_RUN_BLOCKS = MiB // BLOCK_SIZE
 
 
-class KeptBlocks:
+class ChunkMerger:
     """Tracks which blocks of a chunk have arrived, and copies the others from the old file.
 
     Args:
@@ -41,26 +41,31 @@ class KeptBlocks:
     """
 
     def __init__(
-        self, copyset: Copyset, number: int, handle: Handle, head: bytearray, refuse_overtaken: Callable[[], None]
+        self,
+        copyset: Copyset,
+        chunk_id: int,
+        handle: FileHandle,
+        head: bytearray,
+        check_not_overtaken: Callable[[], None],
     ) -> None:
         self._copyset = copyset
-        self._number = number
+        self._chunk_id = chunk_id
         self._handle = handle
         self._head = head
-        self._refuse_overtaken = refuse_overtaken
-        self._came = 0
+        self._check_not_overtaken = check_not_overtaken
+        self._received = 0
 
-    def came(self, offset: int, length: int) -> None:
+    def mark_received(self, offset: int, length: int) -> None:
         """Record that the given byte range of the file has arrived."""
         first, end = (offset - DATA_START) // BLOCK_SIZE, -(-(offset + length - DATA_START) // BLOCK_SIZE)
-        self._came |= (1 << end) - (1 << first)
+        self._received |= (1 << end) - (1 << first)
 
     def _missing(self) -> list[tuple[int, int]]:
         """Return the (first block, count) runs of blocks that have a checksum but were not sent."""
         table, runs = memoryview(self._head)[HEADER_SIZE:].cast("I"), list[tuple[int, int]]()
         for block in range(BLOCKS):
-            if table[block] and not self._came >> block & 1:
-                if runs and sum(runs[-1]) == block and runs[-1][1] < _RUN:
+            if table[block] and not self._received >> block & 1:
+                if runs and sum(runs[-1]) == block and runs[-1][1] < _MAX_RUN_BLOCKS:
                     runs[-1] = (runs[-1][0], runs[-1][1] + 1)
                 else:
                     runs.append((block, 1))
@@ -73,42 +78,42 @@ class KeptBlocks:
             Aborted: A block is missing from the old file or is corrupt.
             DiskFailed: A read or write failed.
         """
-        missing, chunks, io = self._missing(), self._copyset.chunks, self._copyset.around.io
+        missing, chunks, io = self._missing(), self._copyset.chunks, self._copyset.context.io
         if not missing:
             return
-        await chunks.ready(self._number, io)
-        own, loop = chunks.get(self._number), asyncio.get_running_loop()
+        await chunks.prefetch(self._chunk_id, io)
+        old_file, loop = chunks.get(self._chunk_id), asyncio.get_running_loop()
         table = memoryview(bytes(self._head))[HEADER_SIZE:].cast("I")
         for first, count in missing:
             bad = [first]
-            if own is not None:
-                bad = await loop.run_in_executor(io, _copy, own, self._handle, first, table[first : first + count])
+            if old_file is not None:
+                bad = await loop.run_in_executor(io, _copy, old_file, self._handle, first, table[first : first + count])
             if bad:
-                self._refuse_overtaken()
+                self._check_not_overtaken()
                 # Marking the blocks as bad makes the next snapshot send the whole chunk.
-                if own is not None:
-                    own.mark_bad(bad)
-                    chunks.changed(own)
+                if old_file is not None:
+                    old_file.mark_bad(bad)
+                    chunks.mark_dirty(old_file)
                 raise Aborted(
-                    f"cannot complete the Raft snapshot: local blocks {bad[:8]} of chunk {self._number} have gone bad",
+                    f"cannot complete the Raft snapshot: local blocks {bad[:8]} of chunk {self._chunk_id} have gone bad",
                     where=self._copyset.path.name,
                     todo="The snapshot is retried automatically",
                 )
 
 
-def _copy(own: ChunkFile, handle: Handle, first: int, table: memoryview) -> list[int]:
+def _copy(old_file: ChunkFile, handle: FileHandle, first: int, table: memoryview) -> list[int]:
     """Copy one block per checksum in `table`, starting at `first`. If any fail to verify, return them instead.
 
     Raises:
         DiskFailed: A read or write failed.
     """
-    data = memoryview(own.read_blocking(first * BLOCK_SIZE, len(table) * BLOCK_SIZE))
-    if crc32c(data) != joined(table):
+    data = memoryview(old_file.read_blocking(first * BLOCK_SIZE, len(table) * BLOCK_SIZE))
+    if crc32c(data) != combine_checksums(table):
         blocks = [data[start : start + BLOCK_SIZE] for start in range(0, len(data), BLOCK_SIZE)]
         if bad := [first + at for at, entry in enumerate(table) if (crc32c(blocks[at]) or 1) != entry]:
             return bad
     try:
         write_all(handle, data, DATA_START + first * BLOCK_SIZE)
     except OSError as error:
-        raise disk_failed(error, own.path) from error
+        raise disk_failed(error, old_file.path) from error
     return []

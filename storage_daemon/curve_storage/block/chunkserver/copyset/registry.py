@@ -9,7 +9,7 @@ from pathlib import Path
 from curve_storage.block.chunkserver.copyset import checkpoint
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.chunk_directory import PREFIX
-from curve_storage.block.chunkserver.copyset.state_machine import Copyset, Surroundings
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, CopysetContext
 from curve_storage.replica_server.copysets import Copysets
 from curve_storage.system.atomic_file import fsync_directory, write_atomic
 
@@ -27,37 +27,37 @@ class ChunkReplicas:
     The file pool must be scanned before any copyset is loaded.
     """
 
-    def __init__(self, around: Surroundings) -> None:
-        self._around = around
+    def __init__(self, context: CopysetContext) -> None:
+        self._context = context
 
     def create(self, path: Path, group: int) -> None:
         create_directory(path, group)
 
     def load(self, path: Path, group: int) -> Copyset:
-        return Copyset(path, group, self._around)
+        return Copyset(path, group, self._context)
 
-    async def end(self, machine: Copyset, take_away: Callable[[], None]) -> None:
+    async def end(self, machine: Copyset, move_directory: Callable[[], None]) -> None:
         """Close a replica and move its directory away, after any running checkpoint has finished."""
-        async with machine.exchange:
+        async with machine.checkpoint_lock:
             machine.chunks.remove()
-            self._around.crowded.discard(machine)
-            take_away()
+            self._context.with_deferred_writes.discard(machine)
+            move_directory()
 
     def discard(self, path: Path) -> None:
         """Schedule the chunk files in a directory for return to the pool."""
-        self._around.pool.left.discard(path)
+        self._context.pool.released.discard(path)
 
 
 class BlockCopysets(Copysets[Copyset]):
     """The registry of all copyset replicas on this chunkserver's disk."""
 
-    def __init__(self, data: Path, around: Surroundings, *, trash_retention: float) -> None:
-        super().__init__(data, ChunkReplicas(around), trash_retention=trash_retention)
-        self._around = around
-        self.crowded = around.crowded
+    def __init__(self, data: Path, context: CopysetContext, *, trash_retention: float) -> None:
+        super().__init__(data, ChunkReplicas(context), trash_retention=trash_retention)
+        self._context = context
+        self.with_deferred_writes = context.with_deferred_writes
 
-    def _make_room(self) -> None:
-        self._around.pool.give_up_one()
+    def _free_spare_space(self) -> None:
+        self._context.pool.delete_free_file()
 
     def count_chunk_files(self) -> int:
         """Count the chunk files in copysets and in the trash. Raise OSError on failure."""
@@ -69,7 +69,7 @@ class BlockCopysets(Copysets[Copyset]):
             for name in os.listdir(directory)
         )
 
-    def suspect(self) -> set[int]:
+    def groups_with_bad_blocks(self) -> set[int]:
         """Return the IDs of the Raft groups that have a chunk with known bad blocks."""
-        closed = {group for group, copyset in self.by_group.items() if copyset.chunks.missing}
-        return self._around.files.suspect() | closed
+        closed = {group for group, copyset in self.by_group.items() if copyset.chunks.missing_blocks}
+        return self._context.files.groups_with_bad_blocks() | closed

@@ -22,13 +22,13 @@ from curve_storage.block.chunkserver.copyset import checkpoint as copyset_meta
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory, OpenFiles
-from curve_storage.block.chunkserver.copyset.deferred_writes import Change, Deferred
+from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange, DeferredWrites
 from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
-from curve_storage.block.chunkserver.copyset.writer_table import DELETED, Verdict, WriterTable
-from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, Handle
+from curve_storage.block.chunkserver.copyset.writer_table import DELETED, WriteAdmission, WriterTable
+from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, FileHandle
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.writeback import write_back
-from curve_storage.consensus.api import Buffer, CheckpointPace, Membership, SnapshotSink, SnapshotSource
+from curve_storage.consensus.api import Buffer, CheckpointPolicy, Membership, SnapshotSink, SnapshotSource
 from curve_storage.errors import (
     Corruption,
     CurveError,
@@ -43,7 +43,7 @@ from curve_storage.system.atomic_file import fsync_directory, write_atomic
 from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
-_FLUSH_PER_TURN: Final = 16
+_FLUSHES_PER_YIELD: Final = 16
 """How many chunk headers a checkpoint writes before it yields to the event loop."""
 log: Final = logs.get("copyset")
 
@@ -51,21 +51,23 @@ log: Final = logs.get("copyset")
 class DiskSpace(Protocol):
     """The interface through which a copyset reports that the file system is full."""
 
-    def exhausted(self, what: str) -> StoreReadOnly:
+    def exhausted(self, reason: str) -> StoreReadOnly:
         """Make the store read-only because even small files cannot be written, and return the error to raise."""
         ...
 
 
-class OtherReplicas(Protocol):
+class PeerReplicas(Protocol):
     """The interface for fetching blocks from other replicas, which `Repairer` implements."""
 
-    async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, patient: bool = True) -> None: ...
+    async def repair(
+        self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, wait_for_peers: bool = True
+    ) -> None: ...
     async def fetch(
-        self, copyset: Copyset, chunk: int, first: int, count: int, *, patient: bool = True
+        self, copyset: Copyset, chunk: int, first: int, count: int, *, wait_for_peers: bool = True
     ) -> tuple[Sequence[int], Buffer]: ...
 
 
-class Surroundings:
+class CopysetContext:
     """The resources that all copysets of a chunkserver share. `io` runs syncs and blocking reads in threads."""
 
     def __init__(
@@ -81,23 +83,23 @@ class Surroundings:
         self.io = io
         self.space = space
         self.on_failed = on_failed
-        self.crowded: set[Copyset] = set()
+        self.with_deferred_writes: set[Copyset] = set()
         """The copysets that have deferred writes."""
-        self.deferring: Callable[[Copyset], None] = lambda _: None
+        self.on_deferred: Callable[[Copyset], None] = lambda _: None
         """Called whenever a copyset defers a write. See `DeferredWriteDrainer`."""
-        self.others: OtherReplicas | None = None
+        self.peers: PeerReplicas | None = None
         """The source of blocks from other replicas. It is None until the network has been set up."""
 
 
 class Copyset:
     """One replica of a copyset. It implements `consensus.api.StateMachine`."""
 
-    def __init__(self, path: Path, group: int, around: Surroundings) -> None:
+    def __init__(self, path: Path, group: int, context: CopysetContext) -> None:
         """Load the last checkpoint from the existing directory `path`. May raise Corruption or OSError."""
         self.group = group
         self.path = path
-        self.around = around
-        self.chunks = ChunkDirectory(path, group, around.pool, around.files)
+        self.context = context
+        self.chunks = ChunkDirectory(path, group, context.pool, context.files)
         self.writers = WriterTable()
         self.allocations = AllocationTable()
         self.membership = Membership(voters=())
@@ -105,13 +107,13 @@ class Copyset:
         self.term = 0
         self.applied = self.applied_term = 0
         self._durable = 0
-        self._meta_rotten = False
+        self._meta_corrupt = False
         self._emptied: set[int] = set()
         # Writes that `apply` accepted but has not yet written to their chunks: (chunk, volume, sn, offset, data).
-        self._later: list[tuple[int, int, int, int, Buffer]] = []
+        self._unwritten: list[tuple[int, int, int, int, Buffer]] = []
         self.changes = change_index.ChangeIndex()
-        self.deferred = Deferred()
-        self.crowded = False
+        self.deferred = DeferredWrites()
+        self.has_deferred_writes = False
         """Whether this replica has deferred writes."""
         self._checkpointing = asyncio.Lock()
         self.load()
@@ -128,9 +130,9 @@ class Copyset:
         self.chunks.close_all()
         self.chunks.load(meta)
         self._emptied.clear()
-        self._later.clear()
+        self._unwritten.clear()
         self.deferred.restore(meta.deferred)
-        self._count_deferred()
+        self._update_deferred_state()
         self.writers.restore(meta.writers)
         self.allocations.restore(meta.allocations)
         self.changes = change_index.load(self.path, self.group, meta.index, meta.term)
@@ -148,7 +150,7 @@ class Copyset:
         self.applied_term = term
         return result
 
-    def settle(self) -> None:
+    def flush_applied(self) -> None:
         """Write the data of the applied commands to their chunk files.
 
         Clients do not wait for this step, because the data is already durable in the WAL.
@@ -157,36 +159,36 @@ class Copyset:
             DiskFailed: A write failed.
             Unavailable: The replica was removed.
         """
-        later, self._later = self._later, []
-        if self.crowded:
-            return self._settle_crowded(later)
+        unwritten, self._unwritten = self._unwritten, []
+        if self.has_deferred_writes:
+            return self._write_or_defer_all(unwritten)
         for_write, applied = self.chunks.for_write, self.applied
         changed, recent = self.changes.last, self.changes.recent
-        for position, (number, volume, sn, offset, data) in enumerate(later):
-            changed[number] = applied
+        for position, (chunk_id, volume, sn, offset, data) in enumerate(unwritten):
+            changed[chunk_id] = applied
             if recent is not None:
-                recent.note(number, offset, len(data))
-            chunk = for_write(number, volume, sn)
+                recent.record(chunk_id, offset, len(data))
+            chunk = for_write(chunk_id, volume, sn)
             if chunk is None or not chunk.write(offset, data):
-                return self._settle_crowded(later[position:])
+                return self._write_or_defer_all(unwritten[position:])
 
     # ---- Deferred writes, when the disk is full
 
-    def _settle_crowded(self, later: list[tuple[int, int, int, int, Buffer]]) -> None:
-        for number, volume, sn, offset, data in later:
-            self._change(number, Change(volume, sn, offset, len(data), data))
+    def _write_or_defer_all(self, unwritten: list[tuple[int, int, int, int, Buffer]]) -> None:
+        for chunk_id, volume, sn, offset, data in unwritten:
+            self._write_or_defer(chunk_id, ChunkChange(volume, sn, offset, len(data), data))
 
-    def _change(self, number: int, change: Change) -> None:
+    def _write_or_defer(self, chunk_id: int, change: ChunkChange) -> None:
         """Apply a change to its chunk, or defer it if there is no space or the chunk has deferred changes."""
-        self.changes.changed(number, self.applied + 1, change.offset, change.length)
-        if number in self.deferred or not self._put(number, change):
+        self.changes.record(chunk_id, self.applied + 1, change.offset, change.length)
+        if chunk_id in self.deferred or not self._try_write(chunk_id, change):
             # Copy the data, because it may be a view that keeps a larger buffer alive.
-            self.deferred.add(number, change._replace(data=change.data and bytes(change.data)))
-            self._hide(number, change)
-            self._count_deferred()
-            self.around.deferring(self)
+            self.deferred.add(chunk_id, change._replace(data=change.data and bytes(change.data)))
+            self._mark_outdated(chunk_id, change)
+            self._update_deferred_state()
+            self.context.on_deferred(self)
 
-    def retry(self) -> bool:
+    def retry_deferred(self) -> bool:
         """Write deferred changes for which there is now space, oldest first. Return whether none remain.
 
         Raises:
@@ -194,94 +196,94 @@ class Copyset:
             Unavailable: The replica was removed.
         """
         no_files = False
-        for number in self.deferred.chunks():
-            new = self.chunks.lacks_file(number)
-            if not (new and no_files) and not self._retry(number):
+        for chunk_id in self.deferred.chunks():
+            new = self.chunks.lacks_file(chunk_id)
+            if not (new and no_files) and not self._retry_chunk(chunk_id):
                 no_files = no_files or new
-        self._count_deferred()
-        return not self.crowded
+        self._update_deferred_state()
+        return not self.has_deferred_writes
 
-    def _retry(self, number: int) -> bool:
-        changes = self.deferred.of(number)
+    def _retry_chunk(self, chunk_id: int) -> bool:
+        changes = self.deferred.changes_of(chunk_id)
         for done, change in enumerate(changes):
-            if not self._put(number, change):
-                self.deferred.drop(number, done)
+            if not self._try_write(chunk_id, change):
+                self.deferred.drop(chunk_id, done)
                 for waiting in changes[done:]:
-                    self._hide(number, waiting)
+                    self._mark_outdated(chunk_id, waiting)
                 return False
-        self.deferred.drop(number)
+        self.deferred.drop(chunk_id)
         return True
 
-    def _put(self, number: int, change: Change) -> bool:
+    def _try_write(self, chunk_id: int, change: ChunkChange) -> bool:
         """Apply a change to its chunk file, and return False if there is no space.
 
         This also fails for a missing chunk that cannot get a file. The change cannot simply be dropped then, because
         the other replicas may lack it too.
         """
-        chunk = self.chunks.for_write(number, change.volume, change.sn)
+        chunk = self.chunks.for_write(chunk_id, change.volume, change.sn)
         if chunk is None:
             return False
         if change.data is not None:
             return chunk.write(change.offset, change.data)
         chunk.discard(change.offset, change.length)
-        if chunk.blank:
+        if chunk.is_blank:
             # The next checkpoint frees the file. If it were freed here and the chunk recreated before that checkpoint,
             # the two files could not be told apart after a crash.
-            self._emptied.add(number)
+            self._emptied.add(chunk_id)
         return True
 
-    def _hide(self, number: int, change: Change) -> None:
+    def _mark_outdated(self, chunk_id: int, change: ChunkChange) -> None:
         """Mark the blocks of a deferred change as bad, because the chunk file's contents there are outdated."""
-        chunk = self.chunks.get(number)
+        chunk = self.chunks.get(chunk_id)
         if chunk is not None:
             chunk.mark_bad(change.blocks)
-            self.chunks.changed(chunk)
+            self.chunks.mark_dirty(chunk)
 
-    def forgo(self, number: int, changes: Sequence[Change], shown: int) -> None:
+    def drop_deferred(self, chunk_id: int, changes: Sequence[ChunkChange], peer_index: int) -> None:
         """Drop deferred changes that every other replica holds. They are fetched back when there is space.
 
         This does nothing unless `changes` are exactly the chunk's deferred changes. `peer_index` is the log index that
         the other replicas had reached.
         """
-        if self.deferred.of(number) != tuple(changes):
+        if self.deferred.changes_of(chunk_id) != tuple(changes):
             # In the meantime more changes were deferred, these were written, or the chunk was deleted.
             return
-        self.deferred.drop(number)
-        self.chunks.leave_to_others(number, shown, changes[0].volume)
-        self._count_deferred()
+        self.deferred.drop(chunk_id)
+        self.chunks.mark_held_by_peers(chunk_id, peer_index, changes[0].volume)
+        self._update_deferred_state()
 
-    def needed(self, number: int, blocks: Collection[int]) -> int:
+    def required_peer_index(self, chunk_id: int, blocks: Collection[int]) -> int:
         """Return the log index that another replica must have applied for its copy of these blocks to be current.
 
         Deferred changes are not taken into account.
         """
-        return self.chunks.unchanged_since(number, blocks, self.applied)
+        return self.chunks.unchanged_since(chunk_id, blocks, self.applied)
 
-    def owner(self, number: int, wait: bool = True) -> int:
+    def owner(self, chunk_id: int, wait: bool = True) -> int:
         """Return the ID of the volume that first wrote the chunk, or 0 if unknown.
 
         See `ChunkDirectory.get` for errors.
         """
-        owner = self.chunks.owner(number, wait)
-        if not owner and self.crowded and number in self.deferred:
-            return self.deferred.of(number)[0].volume
+        owner = self.chunks.owner(chunk_id, wait)
+        if not owner and self.has_deferred_writes and chunk_id in self.deferred:
+            return self.deferred.changes_of(chunk_id)[0].volume
         return owner
 
-    def _forget(self, numbers: Sequence[int]) -> None:
+    def _delete_chunks(self, numbers: Sequence[int]) -> None:
         """Delete chunks together with their deferred changes."""
-        if self.crowded:
-            for number in numbers:
-                self.deferred.drop(number)
-            self._count_deferred()
+        if self.has_deferred_writes:
+            for chunk_id in numbers:
+                self.deferred.drop(chunk_id)
+            self._update_deferred_state()
         self.chunks.delete(numbers)
-        self.changes.forget(numbers)
+        self.changes.remove(numbers)
 
-    def _count_deferred(self) -> None:
-        self.crowded = len(self.deferred) > 0
-        if self.crowded:
-            self.around.crowded.add(self)
+    def _update_deferred_state(self) -> None:
+        self.has_deferred_writes = len(self.deferred) > 0
+        if self.has_deferred_writes:
+            self.context.with_deferred_writes.add(self)
         else:
-            self.around.crowded.discard(self)
+            self.context.with_deferred_writes.discard(self)
 
     # ---- Commands
 
@@ -291,18 +293,18 @@ class Copyset:
             return self._write(header, payload)
         if op == commands.WRITEV:
             return self._write_vector(header, payload)
-        self.settle()
+        self.flush_applied()
         if op == commands.DISCARD or op == commands.DELETE:
             return self._discard(header, op)
         if op == commands.FENCE:
             volume, epoch = commands.parse_fence(header)
             known = self.writers.epoch(volume)
             self.writers.fence(volume, epoch)
-            return fenced(volume, known) if epoch < known else None
+            return fenced_error(volume, known) if epoch < known else None
         if op == commands.DELETE_VOLUME:
-            volume, doomed, forgotten = commands.parse_delete_volume(header, payload)
-            self._forget([chunk for chunk in doomed if not self.allocations.is_foreign(chunk, volume)])
-            self.writers.delete(volume, forgotten)
+            volume, chunk_ids, expired = commands.parse_delete_volume(header, payload)
+            self._delete_chunks([chunk for chunk in chunk_ids if not self.allocations.is_foreign(chunk, volume)])
+            self.writers.delete(volume, expired)
             self.allocations.remove_volume(volume)
             return None
         if op == commands.ALLOCATE:
@@ -310,7 +312,7 @@ class Copyset:
             # A request that was delayed past the deletion of its volume must not leave entries behind.
             self.allocations.add([pair for pair in pairs if self.writers.epoch(pair[1]) != DELETED], complete)
             return None
-        error = commands.not_known(header)
+        error = commands.unknown_command_error(header)
         log.error(
             "unknown Raft command; this replica stops applying entries until it is upgraded",
             group=self.group,
@@ -320,18 +322,18 @@ class Copyset:
         raise error
 
     def _not_allocated(self, chunk: int, volume: int, epoch: int, generation: int) -> CurveError:
-        if self.writers.fenced(volume, epoch, generation):  # This includes the writer of a deleted volume.
-            return fenced(volume, self.writers.epoch(volume))
-        return not_allocated(chunk, volume)
+        if self.writers.is_fenced(volume, epoch, generation):  # This includes the writer of a deleted volume.
+            return fenced_error(volume, self.writers.epoch(volume))
+        return not_allocated_error(chunk, volume)
 
     def _write(self, header: bytes, payload: memoryview) -> CurveError | None:
-        meta = commands.chunk_meta(header)
+        meta = commands.parse_chunk_meta(header)
         if not self.allocations.permits(meta.chunk, meta.volume):
             return self._not_allocated(meta.chunk, meta.volume, meta.epoch, meta.generation)
-        verdict = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
-        if verdict is not Verdict.APPLY:
-            return self._refusal(verdict, meta.volume)
-        self._later.append((meta.chunk, meta.volume, meta.sn, meta.offset, payload))
+        admission = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
+        if admission is not WriteAdmission.APPLY:
+            return self._rejection_error(admission, meta.volume)
+        self._unwritten.append((meta.chunk, meta.volume, meta.sn, meta.offset, payload))
         return None
 
     def _write_vector(self, header: bytes, payload: memoryview) -> CurveError | None:
@@ -340,51 +342,51 @@ class Copyset:
         If any write is rejected, the first error is returned for the whole batch, and the client retries the writes
         individually.
         """
-        meta, extents = commands.vector(header)
+        meta, extents = commands.parse_vector(header)
         volume, epoch, generation, sn, low = meta.volume, meta.epoch, meta.generation, meta.sn, meta.low
-        admit, later = self.writers.admit, self._later
+        admit, unwritten = self.writers.admit, self._unwritten
         refusal: CurveError | None = None
         start = 0
-        for number, seq, offset, length in extents:
+        for chunk_id, seq, offset, length in extents:
             end = start + length
-            if not self.allocations.permits(number, volume):
-                refusal = refusal or self._not_allocated(number, volume, epoch, generation)
-            elif (verdict := admit(volume, epoch, generation, seq, low)) is Verdict.APPLY:
-                later.append((number, volume, sn, offset, payload[start:end]))
+            if not self.allocations.permits(chunk_id, volume):
+                refusal = refusal or self._not_allocated(chunk_id, volume, epoch, generation)
+            elif (admission := admit(volume, epoch, generation, seq, low)) is WriteAdmission.APPLY:
+                unwritten.append((chunk_id, volume, sn, offset, payload[start:end]))
             elif refusal is None:
-                refusal = self._refusal(verdict, volume)
+                refusal = self._rejection_error(admission, volume)
             start = end
         return refusal
 
     def _discard(self, header: bytes, op: int) -> CurveError | None:
-        meta = commands.chunk_meta(header)
+        meta = commands.parse_chunk_meta(header)
         if not self.allocations.permits(meta.chunk, meta.volume):
             return self._not_allocated(meta.chunk, meta.volume, meta.epoch, meta.generation)
-        verdict = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
-        if verdict is not Verdict.APPLY:
-            return self._refusal(verdict, meta.volume)
+        admission = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
+        if admission is not WriteAdmission.APPLY:
+            return self._rejection_error(admission, meta.volume)
         whole = op == commands.DELETE or (meta.offset == 0 and meta.length == CHUNK_SIZE)
         if whole:
-            self._forget((meta.chunk,))
+            self._delete_chunks((meta.chunk,))
         elif self.chunks.exists(meta.chunk) or meta.chunk in self.deferred:
-            self._change(meta.chunk, Change(meta.volume, meta.sn, meta.offset, meta.length, None))
+            self._write_or_defer(meta.chunk, ChunkChange(meta.volume, meta.sn, meta.offset, meta.length, None))
         return None
 
     def _still_empty(self) -> set[int]:
         """Return the chunks that were emptied by discards and have not been written since."""
-        found = set()
-        for number in self._emptied:
-            chunk = self.chunks.get(number)
-            if chunk is not None and chunk.blank:
-                found.add(number)
-        return found
+        empty = set()
+        for chunk_id in self._emptied:
+            chunk = self.chunks.get(chunk_id)
+            if chunk is not None and chunk.is_blank:
+                empty.add(chunk_id)
+        return empty
 
-    def _refusal(self, verdict: Verdict, volume: int) -> CurveError | None:
+    def _rejection_error(self, admission: WriteAdmission, volume: int) -> CurveError | None:
         """Return the error for a command that was not admitted, or None for a duplicate of an applied command."""
-        if verdict is Verdict.ALREADY_APPLIED:
+        if admission is WriteAdmission.ALREADY_APPLIED:
             return None
-        if verdict is Verdict.FENCED:
-            return fenced(volume, self.writers.epoch(volume))
+        if admission is WriteAdmission.FENCED:
+            return fenced_error(volume, self.writers.epoch(volume))
         return FailedPrecondition(
             "the request's sequence number is below the writer's low-water mark",
             where=f"volume {volume}",
@@ -403,7 +405,7 @@ class Copyset:
     def is_bad(self, chunk: ChunkFile, block: int) -> bool:
         """Reread a block and return whether it is bad. This blocks, so it is only for repairs. May raise DiskFailed."""
         offset = block * BLOCK_SIZE
-        return block in chunk.bad or bool(chunk.check(offset, chunk.read_blocking(offset, BLOCK_SIZE)))
+        return block in chunk.bad or bool(chunk.verify(offset, chunk.read_blocking(offset, BLOCK_SIZE)))
 
     def install(self, chunk_id: int, first: int, entries: Sequence[int], data: Buffer) -> int:
         """Replace bad blocks with another replica's copies, and return how many were replaced.
@@ -415,7 +417,7 @@ class Copyset:
             DiskFailed: A read or write failed.
             StoreReadOnly: There is no space for the blocks.
         """
-        if chunk_id in self.chunks.hollow and not self.chunks.materialize(chunk_id):
+        if chunk_id in self.chunks.missing_chunks and not self.chunks.materialize(chunk_id):
             return 0
         chunk = self.chunks.get(chunk_id)
         if chunk is None:
@@ -424,7 +426,7 @@ class Copyset:
         repaired = 0
         for position, entry in enumerate(entries):
             block = first + position
-            if self.is_bad(chunk, block) and not (self.crowded and self.deferred.covers(chunk_id, block)):
+            if self.is_bad(chunk, block) and not (self.has_deferred_writes and self.deferred.covers(chunk_id, block)):
                 if not chunk.install(block, entry, view[position * BLOCK_SIZE : (position + 1) * BLOCK_SIZE]):
                     raise StoreReadOnly(
                         "cannot repair a bad block: there is no space for the good copy",
@@ -433,7 +435,7 @@ class Copyset:
                     )
                 repaired += 1
         if repaired:
-            self.chunks.has_fetched(chunk)
+            self.chunks.mark_fetched(chunk)
         return repaired
 
     # ---- Checkpoints
@@ -445,17 +447,17 @@ class Copyset:
             group=self.group,
             index=self.applied,
             term=self.applied_term,
-            chunks=[number for number in self.chunks.with_files() if number not in empty],
-            hollow=sorted(self.chunks.hollow),
-            since=self.chunks.since_of(sorted(self.chunks.hollow)),
-            owners=[self.chunks.owner(number) for number in sorted(self.chunks.hollow)],
-            unfilled=[each for each in self.chunks.unfilled() if each[0] not in empty],
+            chunks=[chunk_id for chunk_id in self.chunks.with_files() if chunk_id not in empty],
+            missing_chunks=sorted(self.chunks.missing_chunks),
+            since=self.chunks.unchanged_since_indexes(sorted(self.chunks.missing_chunks)),
+            owners=[self.chunks.owner(chunk_id) for chunk_id in sorted(self.chunks.missing_chunks)],
+            incomplete_chunks=[each for each in self.chunks.incomplete_chunks() if each[0] not in empty],
             deferred=self.deferred.dump(),
             writers=self.writers.dump(),
             allocations=self.allocations.dump(),
         )
 
-    def pace(self) -> CheckpointPace | None:
+    def checkpoint_policy(self) -> CheckpointPolicy | None:
         return None
 
     async def checkpoint(self) -> int:
@@ -469,39 +471,39 @@ class Copyset:
             if self.chunks.removed:
                 # The replica was removed while this call waited for the lock.
                 return self._durable
-            if self.crowded:
-                self.retry()
+            if self.has_deferred_writes:
+                self.retry_deferred()
             meta = self.describe()
-            if meta.index == self._durable and not self.chunks.has_dirty and not self._meta_rotten:
+            if meta.index == self._durable and not self.chunks.has_dirty and not self._meta_corrupt:
                 return self._durable
             dirty = self.chunks.take_dirty()
             changes = self.changes.encode(self.group, meta.index, meta.term)
             try:
                 await self._save(meta, changes, dirty)
             except DiskFailed as lost:
-                self.around.on_failed(lost)
+                self.context.on_failed(lost)
                 raise
             except OSError as error:
                 self.chunks.put_back_dirty(dirty)
                 if error.errno in NO_SPACE:
-                    raise self.around.space.exhausted(
+                    raise self.context.space.exhausted(
                         f"the checkpoint of {self.path.name} cannot be written"
                     ) from error
                 failure = disk_failed(error, self.path)
-                self.around.on_failed(failure)
+                self.context.on_failed(failure)
                 raise failure from error
             self._durable = max(self._durable, meta.index)
-            self._meta_rotten = False
-            self.chunks.checkpointed()
+            self._meta_corrupt = False
+            self.chunks.on_checkpoint()
             emptied = self._still_empty() - set(meta.chunks)
             self.chunks.delete(emptied)
-            self.changes.forget(emptied)
-            self.changes.checkpointed(learners=bool(self.membership.learners))
+            self.changes.remove(emptied)
+            self.changes.on_checkpoint(learners=bool(self.membership.learners))
             self._emptied = self._still_empty()
-            self.around.files.trim()
+            self.context.files.trim()
             return meta.index
 
-    async def renew_meta(self) -> bool:
+    async def repair_meta(self) -> bool:
         """Rewrite the `meta` file if it is corrupt, and return whether it was. Errors are as for `checkpoint`."""
         if self.chunks.removed:
             return False
@@ -509,7 +511,7 @@ class Copyset:
             copyset_meta.load(self.path)
             return False
         except Corruption:
-            self._meta_rotten = True
+            self._meta_corrupt = True
         except OSError as error:
             raise disk_failed(error, self.path) from error
         await self.checkpoint()
@@ -518,7 +520,7 @@ class Copyset:
     async def _save(self, meta: CopysetMeta, changes: bytes, dirty: list[ChunkFile]) -> None:
         handles = await self._flush(dirty)
         encoded = copyset_meta.encode(meta)
-        await asyncio.get_running_loop().run_in_executor(self.around.io, _sync, self.path, handles, changes, encoded)
+        await asyncio.get_running_loop().run_in_executor(self.context.io, _sync, self.path, handles, changes, encoded)
 
     async def save_chunks(self) -> None:
         """Sync the dirty chunk files without writing `meta`. The caller must hold `checkpoint_lock`.
@@ -528,36 +530,36 @@ class Copyset:
         """
         while self.chunks.has_dirty:
             handles = await self._flush(self.chunks.take_dirty())
-            await asyncio.get_running_loop().run_in_executor(self.around.io, _sync_chunks, self.path, handles)
+            await asyncio.get_running_loop().run_in_executor(self.context.io, _sync_chunks, self.path, handles)
 
-    async def _flush(self, dirty: list[ChunkFile]) -> list[Handle]:
+    async def _flush(self, dirty: list[ChunkFile]) -> list[FileHandle]:
         """Write the headers of the dirty chunks that still exist to the page cache, and return the files to sync."""
         handles = []
         for count, chunk in enumerate(dirty, 1):
             handle = chunk.handle
             if self.chunks.flush(chunk):
                 handles.append(handle)
-            if count % _FLUSH_PER_TURN == 0:
+            if count % _FLUSHES_PER_YIELD == 0:
                 await asyncio.sleep(0)
         return handles
 
     # ---- Raft snapshots
 
     async def snapshot(self) -> SnapshotSource:
-        if self.crowded:
-            self.retry()
+        if self.has_deferred_writes:
+            self.retry_deferred()
         return CopysetSource(self, self.describe())
 
     async def restore(self) -> SnapshotSink:
         return CopysetSink(self)
 
     @property
-    def exchange(self) -> asyncio.Lock:
+    def checkpoint_lock(self) -> asyncio.Lock:
         """The lock that excludes checkpoints. It is held while the directory is replaced or removed."""
         return self._checkpointing
 
 
-def _sync_chunks(path: Path, handles: list[Handle]) -> None:
+def _sync_chunks(path: Path, handles: list[FileHandle]) -> None:
     """Sync chunk files. Raise DiskFailed if the kernel accepted data and then failed to write it."""
     try:
         for handle in handles:
@@ -568,18 +570,18 @@ def _sync_chunks(path: Path, handles: list[Handle]) -> None:
         raise data_lost(error, path) from error
 
 
-def _sync(path: Path, handles: list[Handle], changes: bytes, meta: bytes) -> None:
+def _sync(path: Path, handles: list[FileHandle], changes: bytes, meta: bytes) -> None:
     """Make a checkpoint durable. Raise DiskFailed if chunk data was lost, and OSError for other failures."""
     _sync_chunks(path, handles)
-    known = change_index.prepare(path, changes)
+    has_change_index = change_index.prepare(path, changes)
     # New chunk files must have durable names before `meta` lists them.
     fsync_directory(path)
     write_atomic(path / copyset_meta.FILE, meta)
-    if known:
-        change_index.settle(path)
+    if has_change_index:
+        change_index.commit(path)
 
 
-def not_allocated(chunk: int, volume: int) -> PermissionDenied:
+def not_allocated_error(chunk: int, volume: int) -> PermissionDenied:
     """Build the error for a request that addresses a chunk which is not allocated to its volume."""
     return PermissionDenied(
         f"chunk {chunk} is not allocated to volume {volume} in this copyset",
@@ -587,7 +589,7 @@ def not_allocated(chunk: int, volume: int) -> PermissionDenied:
     )
 
 
-def fenced(volume: int, epoch: int) -> Fenced:
+def fenced_error(volume: int, epoch: int) -> Fenced:
     """Build the error for a request from a writer that has been superseded."""
     return Fenced(
         f"a newer writer has the volume (epoch {epoch})" if epoch else "a newer writer has the volume",

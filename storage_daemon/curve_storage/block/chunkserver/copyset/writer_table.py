@@ -14,15 +14,15 @@ from typing import Any, Final
 DELETED: Final = (1 << 64) - 1
 """The fence epoch that serves as a deleted volume's tombstone. No writer can reach it, and volume IDs are not reused.
 """
-REMEMBERED: Final = 4096
+MAX_TOMBSTONES: Final = 4096
 """How many tombstones are kept. After this many further deletions, a volume's writers are long gone."""
-_FORGOTTEN_AT_ONCE: Final = 64
+_MAX_EXPIRED_PER_COMMAND: Final = 64
 MAX_WINDOW: Final = 1 << 18
 """How many unacknowledged requests a writer may have. The service rejects requests beyond that."""
 _PRUNE_FROM: Final = 128
 
 
-class Verdict(Enum):
+class WriteAdmission(Enum):
     """The decision on a mutation. STALE means that its sequence number is below the writer's low-water mark."""
 
     APPLY = "apply"
@@ -67,12 +67,12 @@ class WriterTable:
         if epoch > self._fences.get(volume, 0):
             self._fences[volume] = epoch
 
-    def too_old(self) -> list[int]:
+    def expired_tombstones(self) -> list[int]:
         """Return a limited number of the oldest deleted volumes whose tombstones are no longer needed."""
-        surplus = min(len(self._deleted) - REMEMBERED, _FORGOTTEN_AT_ONCE)
+        surplus = min(len(self._deleted) - MAX_TOMBSTONES, _MAX_EXPIRED_PER_COMMAND)
         return list(islice(self._deleted, surplus)) if surplus > 0 else []
 
-    def delete(self, volume: int, forgotten: Iterable[int] = ()) -> None:
+    def delete(self, volume: int, expired: Iterable[int] = ()) -> None:
         """Reject all further requests for a volume, and drop the tombstones of the `expired` volumes.
 
         The command lists the expired volumes explicitly, because replicas that ran an older version may have recorded
@@ -84,40 +84,40 @@ class WriterTable:
             self._fences.pop(volume, None)
             self._fences[volume] = DELETED
             self._deleted[volume] = None
-        for old in forgotten:
+        for old in expired:
             if old in self._deleted and old != volume:
                 del self._deleted[old], self._fences[old]
 
-    def fenced(self, volume: int, epoch: int, generation: int) -> bool:
+    def is_fenced(self, volume: int, epoch: int, generation: int) -> bool:
         """Return whether this writer would be rejected now, so that the leader can reject it without proposing."""
         if epoch < self._fences.get(volume, 0):
             return True
         writer = self._writers.get(volume)
         return writer is not None and (epoch, generation) < (writer.epoch, writer.generation)
 
-    def admit(self, volume: int, epoch: int, generation: int, seq: int, low: int) -> Verdict:
+    def admit(self, volume: int, epoch: int, generation: int, seq: int, low: int) -> WriteAdmission:
         """Decide whether to apply a mutation and, if so, record its sequence number as applied."""
         if epoch < self._fences.get(volume, 0):
-            return Verdict.FENCED
+            return WriteAdmission.FENCED
         writer = self._writers.get(volume)
         if writer is None or epoch > writer.epoch or (epoch == writer.epoch and generation > writer.generation):
             writer = self._writers[volume] = Writer(epoch, generation, low)
             self._fences[volume] = epoch
         elif epoch < writer.epoch or generation < writer.generation:
-            return Verdict.FENCED
+            return WriteAdmission.FENCED
         if low > writer.low:
             writer.low = low
         if seq < writer.low:
-            return Verdict.STALE
+            return WriteAdmission.STALE
         applied = writer.applied
         if seq in applied:
-            return Verdict.ALREADY_APPLIED
+            return WriteAdmission.ALREADY_APPLIED
         applied.add(seq)
         if len(applied) > writer.prune_at:
             low = writer.low
             writer.applied = {number for number in applied if number >= low}
             writer.prune_at = max(_PRUNE_FROM, 2 * len(writer.applied))
-        return Verdict.APPLY
+        return WriteAdmission.APPLY
 
     def dump(self) -> dict[str, Any]:
         """Return the table in a form that MessagePack can encode and `restore` accepts."""

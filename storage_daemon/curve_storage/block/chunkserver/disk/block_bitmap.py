@@ -17,9 +17,9 @@ _ALL: Final = frozenset(range(_BLOCKS))
 
 def pack(blocks: Set[int]) -> bytes:
     """Return a bitmap in which block `b` is bit `b & 7` of byte `b >> 3`."""
-    few = 2 * len(blocks) <= _BLOCKS
-    bitmap = bytearray(_BLOCKS // 8) if few else bytearray(b"\xff" * (_BLOCKS // 8))
-    for block in blocks if few else _ALL - blocks:
+    is_sparse = 2 * len(blocks) <= _BLOCKS
+    bitmap = bytearray(_BLOCKS // 8) if is_sparse else bytearray(b"\xff" * (_BLOCKS // 8))
+    for block in blocks if is_sparse else _ALL - blocks:
         bitmap[block >> 3] ^= 1 << (block & 7)
     return bytes(bitmap)
 

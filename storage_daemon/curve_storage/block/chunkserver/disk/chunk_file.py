@@ -29,7 +29,7 @@ from typing import Final
 
 from crc32c import crc32c
 
-from curve_storage.block.chunkserver.disk.crc_combine import joined
+from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import NewerVersion
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
@@ -58,20 +58,20 @@ _FULL: Final = b"\1" * BLOCKS
 _FULL_BITMAP: Final = b"\xff" * _BITMAP_SIZE
 ZERO_BLOCK: Final = bytes(BLOCK_SIZE)
 _SHIFT: Final = BLOCK_SIZE.bit_length() - 1
-PIECE: Final = 128 * KiB
+MAX_WRITE_PIECE: Final = 128 * KiB
 """The maximum length of one write to the page cache, in bytes.
 
 Larger writes create large folios, which make later small writes to the same range slower.
 `python -m bench.micro.folios` measures this.
 """
 # Reads of at least this many bytes use recycled buffers.
-_POOLED: Final = 64 * KiB
+_MIN_POOLED_LENGTH: Final = 64 * KiB
 
 _buffers: Final = BufferPool()
 _nowait = os.RWF_NOWAIT
 
 
-class Handle:
+class FileHandle:
     """A file descriptor that is closed with its last reference, so a read or fsync in a thread keeps it open."""
 
     __slots__ = ("fd",)
@@ -85,7 +85,7 @@ class Handle:
             os.close(fd)
 
 
-def write_all(handle: Handle, data: Buffer, offset: int) -> None:
+def write_all(handle: FileHandle, data: Buffer, offset: int) -> None:
     """Write all of `data` at `offset` and start its writeback. Raise OSError on failure."""
     view, start = memoryview(data), offset
     while view:
@@ -111,13 +111,13 @@ class ChunkFile:
     """
 
     __slots__ = (
-        "_bitmap", "_raw_table", "bad", "damaged", "dirty", "fd", "group", "handle", "id", "path", "sn", "stale",
+        "_bitmap", "_raw_table", "bad", "corrupted", "dirty", "fd", "group", "handle", "id", "path", "sn", "stale",
         "table", "used", "volume",
     )  # fmt: skip
 
     def __init__(self, path: Path, group: int, chunk: int, volume: int = 0, sn: int = 0) -> None:
         self.path = path
-        self.handle = Handle(path)
+        self.handle = FileHandle(path)
         self.fd = self.handle.fd
         self.group = group
         self.id = chunk
@@ -127,7 +127,7 @@ class ChunkFile:
         self.table = memoryview(self._raw_table).cast("I")
         self._bitmap = bytearray(_BITMAP_SIZE)
         self.bad: set[int] = set()
-        self.damaged: set[int] = set()
+        self.corrupted: set[int] = set()
         """The bad blocks that were corrupted on this disk, as opposed to never having been stored on it."""
         self.dirty = False
         # Set when the chunk is deleted or closed. Another object may then represent the same file.
@@ -149,15 +149,15 @@ class ChunkFile:
             OSError: The file cannot be read.
         """
         self = cls(path, group, chunk)
-        if not wait and not self._cached(0, bytearray(DATA_START)):
+        if not wait and not self._read_nowait(0, bytearray(DATA_START)):
             raise BlockingIOError
         raw = os.pread(self.fd, DATA_START, 0)
         raw += bytes(DATA_START - len(raw))
         self._raw_table[:] = raw[HEADER_SIZE:]
-        if _header_intact(raw, group, chunk):
+        if _is_header_intact(raw, group, chunk):
             self.volume, self.sn = _HEADER.unpack_from(raw)[6:8]
             self._bitmap[:] = raw[_HEADER.size : _CRC_AT]
-            self.bad.update(self._contradictions())
+            self.bad.update(self._inconsistent_blocks())
         elif self._raw_table != _BLANK_TABLE or raw.count(0, 0, HEADER_SIZE) < HEADER_SIZE - 1:
             # The header is corrupt. Checksums still verify their blocks, but nothing proves that the other blocks are
             # unwritten. A blank header, even with one flipped bit, belongs to an emptied chunk and is not handled here.
@@ -175,7 +175,7 @@ class ChunkFile:
             found |= int.from_bytes(raw[part::4], "little")
         return found.to_bytes(BLOCKS, "little").translate(_IS_SET)
 
-    def _contradictions(self) -> list[int]:
+    def _inconsistent_blocks(self) -> list[int]:
         """Return the blocks for which the bitmap and the table disagree.
 
         The comparison is done in bulk, because random reads open many chunks in quick succession.
@@ -195,7 +195,7 @@ class ChunkFile:
         return int.from_bytes(self._bitmap, "little").bit_count()
 
     @property
-    def blank(self) -> bool:
+    def is_blank(self) -> bool:
         return self._bitmap == _BLANK_BITMAP
 
     # ---- Mutations
@@ -212,9 +212,11 @@ class ChunkFile:
         length = len(payload)
         block = offset >> _SHIFT
         try:
-            done = os.pwrite(self.fd, payload, DATA_START + offset) if length <= PIECE else 0
+            done = os.pwrite(self.fd, payload, DATA_START + offset) if length <= MAX_WRITE_PIECE else 0
             while done < length:
-                done += os.pwrite(self.fd, memoryview(payload)[done : done + PIECE], DATA_START + offset + done)
+                done += os.pwrite(
+                    self.fd, memoryview(payload)[done : done + MAX_WRITE_PIECE], DATA_START + offset + done
+                )
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise disk_failed(error, self.path) from error
@@ -263,7 +265,7 @@ class ChunkFile:
     def mark_bad(self, blocks: Sequence[int]) -> None:
         """Mark blocks as having unknown contents, so that reads fetch them from another replica."""
         self.bad.update(blocks)
-        self.damaged.difference_update(blocks)
+        self.corrupted.difference_update(blocks)
         for block in blocks:
             self._set_bad(block)
 
@@ -289,7 +291,7 @@ class ChunkFile:
 
     # ---- Reads
 
-    def read_now(self, offset: int, length: int) -> Buffer | None:
+    def read_cached(self, offset: int, length: int) -> Buffer | None:
         """Return unverified data from the page cache, or None if the read would block. May raise DiskFailed."""
         if length == BLOCK_SIZE and not self.table[offset >> _SHIFT] and not self.bad:
             return ZERO_BLOCK
@@ -298,9 +300,9 @@ class ChunkFile:
 
     def read_into(self, offset: int, target: Buffer) -> bool:
         """Fill `target` with unverified data from the page cache. Return False if the read would block."""
-        return self._cached(DATA_START + offset, target)
+        return self._read_nowait(DATA_START + offset, target)
 
-    def _cached(self, position: int, target: Buffer) -> bool:
+    def _read_nowait(self, position: int, target: Buffer) -> bool:
         global _nowait
         try:
             return os.preadv(self.fd, [target], position, _nowait) == len(target)
@@ -310,14 +312,14 @@ class ChunkFile:
             if error.errno == errno.EOPNOTSUPP and _nowait:
                 # This file system does not support RWF_NOWAIT, so use blocking reads from now on.
                 _nowait = 0
-                return self._cached(position, target)
+                return self._read_nowait(position, target)
             raise disk_failed(error, self.path) from error
 
     def read_blocking(self, offset: int, length: int) -> bytearray:
         """Return unverified data, waiting for the disk if necessary. Safe in a thread. May raise DiskFailed."""
         return read_blocking(self.handle, self.path, DATA_START + offset, length)
 
-    def check(self, offset: int, data: Buffer) -> list[int]:
+    def verify(self, offset: int, data: Buffer) -> list[int]:
         """Verify data that was read at `offset`, zero its unwritten blocks in place, and return its bad blocks."""
         block = offset >> _SHIFT
         table, bad = self.table, self.bad
@@ -327,26 +329,26 @@ class ChunkFile:
                 return []
             if not entry and data is ZERO_BLOCK:
                 return []
-        elif (whole := joined(table[block : block + (len(data) >> _SHIFT)])) >= 0 and whole == crc32c(data):
+        elif (whole := combine_checksums(table[block : block + (len(data) >> _SHIFT)])) >= 0 and whole == crc32c(data):
             return []
-        found = []
+        failed = []
         view = memoryview(data)
         for number, position in enumerate(range(0, len(data), BLOCK_SIZE), block):
             entry = table[number]
             if entry:
                 if (crc32c(view[position : position + BLOCK_SIZE]) or 1) != entry:
-                    found.append(number)
+                    failed.append(number)
             elif number in bad:
-                found.append(number)
+                failed.append(number)
             else:
                 view[position : position + BLOCK_SIZE] = ZERO_BLOCK
-        return found
+        return failed
 
     def entries(self, block: int, count: int) -> bytes:
         """Return `count` raw table entries from `block` on: 4 bytes each, and 0 for unwritten or bad blocks."""
         return bytes(self._raw_table[4 * block : 4 * (block + count)])
 
-    def head(self) -> bytes:
+    def encode_head(self) -> bytes:
         """Return the header page and the table as `flush` would write them."""
         return _head(self.group, self.id, self.volume, self.sn, self._bitmap, self._raw_table)
 
@@ -355,24 +357,24 @@ class ChunkFile:
 
         This call blocks and may raise DiskFailed.
         """
-        return bytes(read_blocking(self.handle, self.path, 0, DATA_START)) != self.head()
+        return bytes(read_blocking(self.handle, self.path, 0, DATA_START)) != self.encode_head()
 
-    def forget_cached(self) -> None:
+    def drop_page_cache(self) -> None:
         """Drop the file from the page cache, so that the next reads come from the disk."""
         os.posix_fadvise(self.fd, 0, FILE_SIZE, os.POSIX_FADV_DONTNEED)
 
-    def written_runs(self, longest: int) -> list[tuple[int, int]]:
+    def written_runs(self, max_blocks: int) -> list[tuple[int, int]]:
         """Return the (first block, count) runs of blocks that have a checksum, each at most `max_blocks` long."""
         runs = []
         entries = self._with_checksum() + b"\0"
         end = 0
         while (first := entries.find(1, end)) >= 0:
-            end = min(entries.find(0, first), first + longest)
+            end = min(entries.find(0, first), first + max_blocks)
             runs.append((first, end - first))
         return runs
 
 
-def head_of_copy(group: int, chunk: int, volume: int, table: Sequence[int], bad: Collection[int] = ()) -> bytes:
+def head_from_checksums(group: int, chunk: int, volume: int, table: Sequence[int], bad: Collection[int] = ()) -> bytes:
     """Build the header page and the table of a chunk from its checksums, which are 0 for unwritten and bad blocks."""
     written = sum(1 << block for block, entry in enumerate(table) if entry or block in bad)
     return _head(group, chunk, volume, 0, written.to_bytes(_BITMAP_SIZE, "little"), array("I", table).tobytes())
@@ -383,19 +385,19 @@ def _head(group: int, chunk: int, volume: int, sn: int, bitmap: Buffer, table: B
     return header + _CRC.pack(crc32c(header)) + _PADDING + bytes(table)
 
 
-def fetch_head(path: Path) -> None:
+def prefetch_head(path: Path) -> None:
     """Read a chunk's header and table into the page cache, ignoring errors. Call this in a thread."""
     with suppress(OSError):
-        handle = Handle(path)
+        handle = FileHandle(path)
         os.pread(handle.fd, DATA_START, 0)
 
 
 def read_buffer(length: int) -> bytearray | memoryview:
     """Return a buffer of `length` bytes with unspecified contents."""
-    return bytearray(length) if length < _POOLED else _buffers.take(length)
+    return bytearray(length) if length < _MIN_POOLED_LENGTH else _buffers.take(length)
 
 
-def read_blocking(handle: Handle, path: Path, position: int, length: int) -> bytearray:
+def read_blocking(handle: FileHandle, path: Path, position: int, length: int) -> bytearray:
     """Read `length` bytes at the file offset `position`, padding with zeros at the end. May raise DiskFailed."""
     buffer = bytearray(length)
     view = memoryview(buffer)
@@ -411,7 +413,7 @@ def read_blocking(handle: Handle, path: Path, position: int, length: int) -> byt
     return buffer
 
 
-def _header_intact(raw: bytes, group: int, chunk: int) -> bool:
+def _is_header_intact(raw: bytes, group: int, chunk: int) -> bool:
     """Return whether `raw` starts with a valid header for this chunk. Raise NewerVersion for a newer format."""
     (checksum,) = _CRC.unpack_from(raw, _CRC_AT)
     if checksum != crc32c(raw[:_CRC_AT]):

@@ -34,20 +34,20 @@ _THIRD: Final = _TABLES[2]
 _FOURTH: Final = _TABLES[3]
 
 
-def joined(entries: memoryview) -> int:
+def combine_checksums(entries: memoryview) -> int:
     """Return the CRC32C of consecutive 4 KiB blocks from their checksums, given as a view of format "I".
 
     Return -1 if any entry is 0, because that block has no checksum.
     """
-    whole = 0
+    combined = 0
     for entry in entries:
         if not entry:
             return -1
-        whole = (
-            _FIRST[whole & 0xFF]
-            ^ _SECOND[whole >> 8 & 0xFF]
-            ^ _THIRD[whole >> 16 & 0xFF]
-            ^ _FOURTH[whole >> 24]
+        combined = (
+            _FIRST[combined & 0xFF]
+            ^ _SECOND[combined >> 8 & 0xFF]
+            ^ _THIRD[combined >> 16 & 0xFF]
+            ^ _FOURTH[combined >> 24]
             ^ entry
         )
-    return whole
+    return combined

@@ -33,17 +33,17 @@ from pathlib import Path
 
 from curve_storage.block.chunkserver.config import PoolConfig
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
-from curve_storage.block.chunkserver.disk.released_files import LeftFiles
+from curve_storage.block.chunkserver.disk.released_files import ReleasedFiles
 from curve_storage.errors import ConfigError, CurveError, NoSpace
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import MiB, format_size
 
 _FORMAT_BATCH = 8
-_STAGE_NOW = 8
+_INLINE_STAGE_BATCH = 8
 # Seconds between attempts to preallocate files while the file system is full.
 """How many files the event loop stages itself when `ready` is empty."""
-_RETRY = 10.0
+_FORMAT_RETRY_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +107,7 @@ class ChunkPool:
         self._message = ""
         self._retry_at = 0.0
         self._wake = threading.Event()
-        self.left = LeftFiles(root.parent / "trash", self.give_back, self._wake.set)
+        self.released = ReleasedFiles(root.parent / "trash", self.recycle, self._wake.set)
         """The files that copysets no longer need and that the worker will recycle."""
         self._stopping = False
         self._worker: threading.Thread | None = None
@@ -184,7 +184,7 @@ class ChunkPool:
         return self._total >= min(self._config.first_batch, self._target) or bool(self._message)
 
     @property
-    def room(self) -> int:
+    def available(self) -> int:
         """How many chunks clients may create now. It is negative while followers or the log replay use the reserve."""
         return self.free - self._reserve
 
@@ -194,14 +194,14 @@ class ChunkPool:
         return self._total < self._target and not self._message
 
     def accepts_new_chunk(self, count: int = 1) -> bool:
-        return self.room >= count
+        return self.available >= count
 
     # ---- Taking and recycling files
 
     def take(self, destination: Path) -> None:
         """Move a blank file to `destination`, or raise NoSpace. The next checkpoint syncs the directory."""
-        if self.left:
-            self.left.free_name(destination)
+        if self.released:
+            self.released.free_name(destination)
         if not self._ready:
             self._stage_now()
         os.rename(self._directories["ready"] / self._ready[0], destination)
@@ -211,7 +211,7 @@ class ChunkPool:
         if len(self._ready) < self._config.ready:
             self._wake.set()
 
-    def take_beyond(self, destination: Path, share: int = 2) -> None:
+    def take_or_allocate(self, destination: Path, share: int = 2) -> None:
         """Like `take`, but allocate a file beyond `pool.size` if the pool is empty. Use this for committed data.
 
         The space comes from the margin that preallocation leaves for checkpoints.
@@ -225,7 +225,7 @@ class ChunkPool:
         except NoSpace:
             path = self._directories["new"] / self._new_name()
             try:
-                self._keep_margin(share, self._log_growth())
+                self._check_margin(share, self._log_growth())
                 # The next checkpoint syncs the file.
                 self._allocate(path, sync=False)
                 try:
@@ -236,7 +236,7 @@ class ChunkPool:
             except OSError as error:
                 if error.errno not in NO_SPACE:
                     raise
-                raise self._empty() from error
+                raise self._no_space_error() from error
         self._used += 1
         self._total += 1
 
@@ -250,14 +250,14 @@ class ChunkPool:
         source, queue = ("clean", self._clean) if self._clean else ("new", self._new)
         names: list[str] = []
         with suppress(IndexError):
-            while len(names) < _STAGE_NOW:
+            while len(names) < _INLINE_STAGE_BATCH:
                 names.append(queue.popleft())
         if names:
             self._move_to_ready(source, queue, names)
         if not self._ready:
             # Waking the worker interrupts its zero-filling, so that it stages its file sooner.
             self._wake.set()
-            raise self._empty()
+            raise self._no_space_error()
 
     def _new_name(self) -> str:
         return f"{next(self._numbers):08d}"
@@ -275,14 +275,14 @@ class ChunkPool:
                 fsync_directory(self._directories["ready"])
                 self._ready.extend(moved)
 
-    def _empty(self) -> NoSpace:
+    def _no_space_error(self) -> NoSpace:
         return NoSpace(
             f"no free chunk: {self._message}" if self._message else "no free chunk is left in the pool",
             where=str(self._root),
             todo="Delete volumes, enlarge pool.size, or add chunkservers",
         )
 
-    def give_back(self, path: Path) -> None:
+    def recycle(self, path: Path) -> None:
         """Return a chunk file to the pool for cleaning, or delete it if the pool exceeds `pool.size`.
 
         Raises:
@@ -314,7 +314,7 @@ class ChunkPool:
             return False
         return True
 
-    def give_up_one(self) -> None:
+    def delete_free_file(self) -> None:
         """Delete one free file, if there is any, to make space. It is reallocated later. May raise OSError."""
         for name, queue in (("new", self._new), ("dirty", self._dirty), ("clean", self._clean), ("ready", self._ready)):
             with suppress(IndexError):
@@ -347,26 +347,26 @@ class ChunkPool:
     def step(self) -> bool:
         """Do the most urgent piece of background work, and return False if there is none. May raise OSError."""
         return (
-            (self.returning and self._stage_some(self._config.ready // 2))
-            or self._clean_some()
-            or self.left.move_some()
-            or self._format_some(first=True)
-            or self._stage_some(self._config.ready)
-            or self._format_some()
+            (self.is_recycling and self._stage_one(self._config.ready // 2))
+            or self._clean_batch()
+            or self.released.recycle_batch()
+            or self._format_batch(first=True)
+            or self._stage_one(self._config.ready)
+            or self._format_batch()
         )
 
     @property
-    def returning(self) -> bool:
+    def is_recycling(self) -> bool:
         """Whether released files are waiting to be recycled.
 
         This can last minutes after a volume is deleted, so `step` stages files first to keep writes going.
         """
-        return bool(self._dirty or self.left)
+        return bool(self._dirty or self.released)
 
-    def _clean_some(self, most: int = 32) -> bool:
+    def _clean_batch(self, limit: int = 32) -> bool:
         batch: list[str] = []
         with suppress(IndexError):
-            while len(batch) < most:
+            while len(batch) < limit:
                 batch.append(self._dirty.popleft())
         if not batch:
             return False
@@ -379,7 +379,7 @@ class ChunkPool:
             with ExitStack() as opened:
                 blanked = []
                 for name in list(batch):
-                    if self._is_of_use(dirty / name):
+                    if self._keep_or_delete(dirty / name):
                         descriptor = os.open(dirty / name, os.O_WRONLY | os.O_CLOEXEC)
                         opened.callback(os.close, descriptor)
                         _blank(descriptor, dirty / name)
@@ -398,7 +398,7 @@ class ChunkPool:
             self._clean.extend(cleaned)
         return True
 
-    def _is_of_use(self, path: Path) -> bool:
+    def _keep_or_delete(self, path: Path) -> bool:
         """Return whether a dirty file can be reused. Delete it if it is truncated or exceeds the pool's size.
 
         Raises:
@@ -410,7 +410,7 @@ class ChunkPool:
         self._total -= 1
         return False
 
-    def _format_some(self, *, first: bool = False) -> bool:
+    def _format_batch(self, *, first: bool = False) -> bool:
         """Preallocate one batch of files, up to `first_batch` if `first` is set. Return whether any were created."""
         total = self._total
         goal = min(self._config.first_batch, self._target) if first else self._target
@@ -421,27 +421,27 @@ class ChunkPool:
             return False
         if time.monotonic() < self._retry_at:
             return False
-        made = []
+        created = []
         try:
             for _ in range(missing):
-                self._keep_margin()
+                self._check_margin()
                 name = self._new_name()
                 self._allocate(self._directories["new"] / name)
-                made.append(name)
+                created.append(name)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
             self._message = (
-                f"the file system is full after {total + len(made)} of {self._target} chunks of pool.size; "
+                f"the file system is full after {total + len(created)} of {self._target} chunks of pool.size; "
                 "free space or set a smaller pool.size"
             )
-            self._retry_at = time.monotonic() + _RETRY
-        if count := len(made):
+            self._retry_at = time.monotonic() + _FORMAT_RETRY_SECONDS
+        if count := len(created):
             fsync_directory(self._directories["new"])
             # Keep this a single statement without calls, because the event loop's thread updates the counter too.
             self._total += count
-            self._new.extend(made)
-        return bool(made)
+            self._new.extend(created)
+        return bool(created)
 
     def _log_growth(self) -> int:
         """Return the bytes by which the WAL may still grow. Its segments are created on demand."""
@@ -453,14 +453,14 @@ class ChunkPool:
                     size += file.stat().st_size
         return max(0, self._log_size - size)
 
-    def _keep_margin(self, share: int = 1, more: int = 0) -> None:
+    def _check_margin(self, share: int = 1, extra: int = 0) -> None:
         """Raise OSError (ENOSPC) if another chunk file would use up the space that checkpoints need.
 
         The margin is 2% of the file system, up to 1 GiB. At least 1 / `share` of it must stay free, plus `extra` bytes.
         """
         fs = os.statvfs(self._root)
         margin = min(1024 * MiB, fs.f_blocks * fs.f_frsize // 50) // share
-        if fs.f_bavail * fs.f_frsize < FILE_SIZE + margin + more:
+        if fs.f_bavail * fs.f_frsize < FILE_SIZE + margin + extra:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._root))
 
     def _allocate(self, path: Path, *, sync: bool = True) -> None:
@@ -475,12 +475,12 @@ class ChunkPool:
         finally:
             os.close(descriptor)
 
-    def _stage_some(self, wanted: int) -> bool:
+    def _stage_one(self, minimum: int) -> bool:
         """Move one file to `ready` if it has fewer than `minimum`, and return whether one was moved.
 
         A file from `new` is zero-filled first, unless the pool is nearly empty.
         """
-        if len(self._ready) >= wanted:
+        if len(self._ready) >= minimum:
             return False
         self._staging = 1
         try:

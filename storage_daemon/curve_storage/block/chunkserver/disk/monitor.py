@@ -8,13 +8,13 @@ from pathlib import Path
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.errors import CurveError, NoSpace
 from curve_storage.proto import mds_pb2
-from curve_storage.replica_server.disk.health import DiskState
+from curve_storage.replica_server.disk.health import DiskHealth
 from curve_storage.telemetry import logs
 
 log = logs.get("disk")
 
 
-class DiskMonitor(DiskState):
+class DiskMonitor(DiskHealth):
     """Tracks whether the disk is preallocating, full or failed. It implements `DiskSpace`.
 
     An exhausted chunk pool only prevents new chunks, whereas a full file system prevents all writes.
@@ -24,10 +24,10 @@ class DiskMonitor(DiskState):
         super().__init__(directory, on_failed)
         self._pool = pool
         self._was_full = False
-        self.crowded = 0
+        self.copysets_with_deferred_writes = 0
         """The number of copysets with acknowledged writes that are waiting for space."""
 
-    def no_space(self) -> NoSpace:
+    def no_space_error(self) -> NoSpace:
         """Build the error for a write that needs a new chunk when the pool has none to spare."""
         status = self._pool.status()
         if status.formatting:
@@ -48,13 +48,16 @@ class DiskMonitor(DiskState):
             log.warning(
                 "the chunk pool is used up" if full else "the chunk pool has free chunks again", free=status.free
             )
-        found = super().state()
-        if found[0] != mds_pb2.DISK_STATE_NORMAL:
-            return found
+        base_state = super().state()
+        if base_state[0] != mds_pb2.DISK_STATE_NORMAL:
+            return base_state
         if full:
-            return mds_pb2.DISK_STATE_FULL, str(self.no_space())
-        if self.crowded:
-            return mds_pb2.DISK_STATE_FULL, f"acknowledged writes of {self.crowded} copysets wait for space"
+            return mds_pb2.DISK_STATE_FULL, str(self.no_space_error())
+        if self.copysets_with_deferred_writes:
+            return (
+                mds_pb2.DISK_STATE_FULL,
+                f"acknowledged writes of {self.copysets_with_deferred_writes} copysets wait for space",
+            )
         if status.formatting:
             return mds_pb2.DISK_STATE_FORMATTING, f"preallocating the chunk pool: {status.format_percent}% done"
         return mds_pb2.DISK_STATE_NORMAL, status.message

@@ -19,15 +19,15 @@ from typing import Final
 CHUNK_PREFIX: Final = "chunk_"
 
 
-class LeftFiles:
+class ReleasedFiles:
     """The files and directories that are waiting to be returned to the pool.
 
     `recycle` moves one chunk file into the pool (see `ChunkPool.recycle`), and `wake` signals the worker thread.
     """
 
-    def __init__(self, trash: Path, give_back: Callable[[Path], None], wake: Callable[[], None]) -> None:
+    def __init__(self, trash: Path, recycle: Callable[[Path], None], wake: Callable[[], None]) -> None:
         self._trash = trash
-        self._give_back = give_back
+        self._recycle = recycle
         self._wake = wake
         # The worker holds the lock for only one rename at a time, so the event loop never waits long.
         self._lock = threading.Lock()
@@ -39,13 +39,13 @@ class LeftFiles:
     def __bool__(self) -> bool:
         return bool(self._files or self._directories)
 
-    def leave(self, directory: Path, names: Iterable[str]) -> None:
+    def release(self, directory: Path, names: Iterable[str]) -> None:
         """Queue files of a directory that is still in use."""
         with self._lock:
             self._files.setdefault(directory, {}).update(dict.fromkeys(names))
         self._wake()
 
-    def replaced(self, directory: Path) -> None:
+    def cancel(self, directory: Path) -> None:
         """Drop a directory's queued files, because the directory is about to be moved or replaced."""
         with self._lock:
             self._files.pop(directory, None)
@@ -59,24 +59,24 @@ class LeftFiles:
 
     def discard(self, directory: Path) -> None:
         """Move a directory to the trash, if it exists, and queue all of its contents. May raise OSError."""
-        self.replaced(directory)
+        self.cancel(directory)
         if directory.parent != self._trash:
             if not directory.exists():
                 return
             # The suffix of a trash entry is its time of removal. A small number makes it count as expired.
             group, number = directory.name.partition(".")[0], 0
-            while (place := self._trash / f"{group}.{number}").exists():
+            while (destination := self._trash / f"{group}.{number}").exists():
                 number += 1
-            os.rename(directory, place)
-            directory = place
+            os.rename(directory, destination)
+            directory = destination
         self._directories.setdefault(directory)
         self._wake()
 
-    def move_some(self, most: int = 32) -> bool:
+    def recycle_batch(self, limit: int = 32) -> bool:
         """Recycle a batch of about `limit` files, and return False if the queue was empty. May raise OSError."""
         if not self:
             return False
-        for _ in range(most):
+        for _ in range(limit):
             with self._lock:
                 if not self._files:
                     break
@@ -85,23 +85,23 @@ class LeftFiles:
         else:
             return True
         if self._directories:
-            self._empty(next(iter(self._directories)), most)
+            self._empty(next(iter(self._directories)), limit)
         return True
 
     def _move(self, directory: Path, names: dict[str, None], name: str) -> None:
-        self._give_back(directory / name)
+        self._recycle(directory / name)
         # Dequeue the file only after the move, so that a move that failed on a full file system is retried.
         del names[name]
         if not names:
             del self._files[directory]
 
-    def _empty(self, directory: Path, most: int) -> None:
+    def _empty(self, directory: Path, limit: int) -> None:
         if self._listed is None:
             self._listed = os.listdir(directory) if directory.exists() else []
-        for _ in range(min(most, len(self._listed))):
+        for _ in range(min(limit, len(self._listed))):
             path = directory / self._listed[-1]
             if path.name.startswith(CHUNK_PREFIX):
-                self._give_back(path)
+                self._recycle(path)
             elif path.is_dir():
                 # Only a newer version can have created a subdirectory.
                 shutil.rmtree(path)

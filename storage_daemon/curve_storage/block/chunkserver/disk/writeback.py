@@ -16,12 +16,12 @@ from curve_storage.units import KiB
 
 PART = 256 * KiB
 _WAIT_AND_WRITE = 1 | 2 | 4  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE, _WAIT_AFTER
-_NOTHING = 0.0002
+_CLEAN_RANGE_SECONDS = 0.0002
 """A range that takes fewer seconds than this had no dirty pages."""
-_SLOW = 0.02
+_SLOW_RANGE_SECONDS = 0.02
 """If a range takes more seconds than this, the disk is slow, and a single sync is more efficient."""
 
-_NOT_TRIED = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.ESPIPE)
+_UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.ESPIPE)
 """Errors that mean the kernel, a sandbox or the file system lacks sync_file_range. The sync then does all the work."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -38,11 +38,11 @@ def write_back(descriptor: int) -> None:
         started = time.monotonic()
         if _libc.sync_file_range(descriptor, offset, PART, _WAIT_AND_WRITE):
             code = ctypes.get_errno()
-            if code in _NOT_TRIED:
+            if code in _UNSUPPORTED_ERRNOS:
                 return
             raise OSError(code, os.strerror(code))
         taken = time.monotonic() - started
-        if taken > _SLOW:
+        if taken > _SLOW_RANGE_SECONDS:
             return
-        if taken > _NOTHING:
+        if taken > _CLEAN_RANGE_SECONDS:
             time.sleep(taken)

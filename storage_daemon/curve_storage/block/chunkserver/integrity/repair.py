@@ -15,18 +15,18 @@ import msgspec
 from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.consensus.api import Addresses, Buffer
+from curve_storage.consensus.api import AddressResolver, Buffer
 from curve_storage.errors import Corruption, CurveError, Unavailable
 from curve_storage.telemetry import logs, metrics
 from curve_storage.units import BLOCK_SIZE, MiB
 from curve_storage.wire.channel import ChannelPool
 from curve_storage.wire.messages import MessageType
 
-LONGEST = MiB // BLOCK_SIZE
+MAX_FETCH_BLOCKS = MiB // BLOCK_SIZE
 """The maximum number of blocks in one fetch."""
 _TIMEOUT = 5.0
-_ROUNDS = 4
-_PAUSE = 0.25
+_MAX_ATTEMPTS = 4
+_RETRY_DELAY = 0.25
 
 log = logs.get("repair")
 _encode = msgspec.msgpack.Encoder().encode
@@ -56,26 +56,26 @@ class FetchRequest(msgspec.Struct):
     durable: bool = False
 
 
-class Replicas(Protocol):
+class BlockFetcher(Protocol):
     """The transport for fetching blocks from other replicas."""
 
-    async def fetch(self, node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
+    async def fetch(self, member_id: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
         """Send a CHUNK_FETCH request to a member, and return the checksums and the data. May raise CurveError."""
         ...
 
 
-class RemoteReplicas:
+class RemoteBlockFetcher:
     """Fetches blocks from other chunkservers over the data-plane protocol."""
 
-    def __init__(self, channels: ChannelPool, addresses: Addresses) -> None:
+    def __init__(self, channels: ChannelPool, addresses: AddressResolver) -> None:
         self._channels = channels
         self._addresses = addresses
 
-    async def fetch(self, node: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
-        address = self._addresses.address(node)
+    async def fetch(self, member_id: int, request: FetchRequest) -> tuple[Buffer, Buffer]:
+        address = self._addresses.address(member_id)
         if address is None:
             raise Unavailable(
-                "cannot fetch blocks: the chunkserver's address is not known", where=f"chunkserver {node}"
+                "cannot fetch blocks: the chunkserver's address is not known", where=f"chunkserver {member_id}"
             )
         reply = await self._channels.channel(address).call(MessageType.CHUNK_FETCH, _encode(request), timeout=_TIMEOUT)
         return reply.meta, reply.payload
@@ -85,19 +85,19 @@ class Repairer:
     """Fetches blocks from a copyset's other members, to repair the local replica or to check what they hold."""
 
     def __init__(
-        self, node: int, replicas: Replicas, sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
+        self, member_id: int, replicas: BlockFetcher, sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
     ) -> None:
-        self._node = node
+        self._member_id = member_id
         self._replicas = replicas
         self._sleep = sleep
         self._locks: dict[tuple[int, int], asyncio.Lock] = {}
-        self._failed: dict[int, int] = {}
+        self._failure_rank: dict[int, int] = {}
         """Ranks the members by their latest failure.
 
         Those that failed recently are tried last, as a timeout costs seconds.
         """
 
-    async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, patient: bool = True) -> None:
+    async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, wait_for_peers: bool = True) -> None:
         """Replace the given blocks of the local replica with good copies. See `fetch` for `wait_for_peers`.
 
         Raises:
@@ -108,34 +108,34 @@ class Repairer:
         lock = self._locks.setdefault(key, asyncio.Lock())
         try:
             async with lock:
-                for first, count in runs(blocks):
-                    await self._run(copyset, chunk, first, count, patient)
+                for first, count in block_runs(blocks):
+                    await self._repair_run(copyset, chunk, first, count, wait_for_peers)
         finally:
             if not lock.locked():
                 self._locks.pop(key, None)
 
-    async def _run(self, copyset: Copyset, chunk: int, first: int, count: int, patient: bool) -> None:
+    async def _repair_run(self, copyset: Copyset, chunk: int, first: int, count: int, wait_for_peers: bool) -> None:
         open_chunk = copyset.chunks.get(chunk)
-        if open_chunk is None and chunk not in copyset.chunks.hollow:
+        if open_chunk is None and chunk not in copyset.chunks.missing_chunks:
             # The chunk was deleted in the meantime.
             return
         if open_chunk is not None and not any(copyset.is_bad(open_chunk, b) for b in range(first, first + count)):
             # The blocks were repaired or overwritten in the meantime.
             return
-        (left,), renewals = copyset.chunks.since_of([chunk]), copyset.chunks.renewals
+        (since,), replacements = copyset.chunks.unchanged_since_indexes([chunk]), copyset.chunks.replacements
         try:
-            entries, data = await self.fetch(copyset, chunk, first, count, patient=patient)
+            entries, data = await self.fetch(copyset, chunk, first, count, wait_for_peers=wait_for_peers)
         except Corruption:
             if count == 1:
                 raise
             # No peer has the whole run intact, so fetch each block from any peer that has it.
             for block in range(first, first + count):
-                await self._run(copyset, chunk, block, 1, patient)
+                await self._repair_run(copyset, chunk, block, 1, wait_for_peers)
             return
-        if copyset.chunks.since_of([chunk]) != [left]:
+        if copyset.chunks.unchanged_since_indexes([chunk]) != [since]:
             # Newer deferred writes were dropped during the fetch, and the copy may not include them.
             return
-        if copyset.chunks.renewals != renewals:
+        if copyset.chunks.replacements != replacements:
             # A Raft snapshot replaced files during the fetch, and the copy may be older than they are.
             return
         repaired = copyset.install(chunk, first, entries, data)
@@ -149,7 +149,7 @@ class Repairer:
                 blocks=repaired,
             )
 
-    async def others_have(self, copyset: Copyset, chunk: int, blocks: Collection[int], applied: int) -> bool:
+    async def peers_hold(self, copyset: Copyset, chunk: int, blocks: Collection[int], applied: int) -> bool:
         """Return whether it is safe to drop these blocks locally because the other members hold them.
 
         Every other voter must return durable, verified copies as of the log index `applied` or later. Learners are
@@ -159,33 +159,35 @@ class Repairer:
         """
         windows: dict[int, list[int]] = {}
         for block in blocks:
-            windows.setdefault(block // LONGEST, []).append(block)
-        spans = [(min(found) * BLOCK_SIZE, (max(found) + 1 - min(found)) * BLOCK_SIZE) for found in windows.values()]
+            windows.setdefault(block // MAX_FETCH_BLOCKS, []).append(block)
+        spans = [
+            (min(window) * BLOCK_SIZE, (max(window) + 1 - min(window)) * BLOCK_SIZE) for window in windows.values()
+        ]
         membership = copyset.membership
-        voters = {*membership.voters, *membership.outgoing} - {self._node}
+        voters = {*membership.voters, *membership.outgoing} - {self._member_id}
 
-        async def shows(node: int) -> bool:
-            reached = applied if node in voters else 0
+        async def member_holds(member_id: int) -> bool:
+            reached = applied if member_id in voters else 0
             try:
                 for offset, length in spans:
                     request = FetchRequest(copyset.group, chunk, offset, length, reached, durable=True)
-                    reply = await self._replicas.fetch(node, request)
-                    verified(*reply, length // BLOCK_SIZE, f"chunk {chunk}")
+                    reply = await self._replicas.fetch(member_id, request)
+                    verify_reply(*reply, length // BLOCK_SIZE, f"chunk {chunk}")
             except CurveError:
                 return False
             return True
 
-        others = sorted(membership.members - {self._node})
-        return bool(voters) and len(others) > 1 and all(await asyncio.gather(*map(shows, others)))
+        others = sorted(membership.members - {self._member_id})
+        return bool(voters) and len(others) > 1 and all(await asyncio.gather(*map(member_holds, others)))
 
-    async def has_file(self, node: int, copyset: Copyset, chunk: int) -> bool:
+    async def has_file(self, member_id: int, copyset: Copyset, chunk: int) -> bool:
         """Return whether a member that has caught up with this replica has a file for the chunk."""
         request = FetchRequest(copyset.group, chunk, 0, BLOCK_SIZE, copyset.applied)
-        for attempt in range(_ROUNDS):
+        for attempt in range(_MAX_ATTEMPTS):
             if attempt:
-                await self._sleep(_PAUSE)
+                await self._sleep(_RETRY_DELAY)
             try:
-                _, data = await self._replicas.fetch(node, request)
+                _, data = await self._replicas.fetch(member_id, request)
             except Corruption:
                 return False
             except CurveError:
@@ -196,7 +198,7 @@ class Repairer:
         return False
 
     async def fetch(
-        self, copyset: Copyset, chunk: int, first: int, count: int, *, patient: bool = True
+        self, copyset: Copyset, chunk: int, first: int, count: int, *, wait_for_peers: bool = True
     ) -> tuple[Sequence[int], Buffer]:
         """Fetch and verify `count` blocks from any other member. Return one checksum per block, and the data.
 
@@ -208,29 +210,32 @@ class Repairer:
             Corruption: No member has a good copy.
             Unavailable: A member that may have a good copy is unreachable or lagging.
         """
-        needed = copyset.needed(chunk, range(first, first + count))
+        needed = copyset.required_peer_index(chunk, range(first, first + count))
         request = FetchRequest(copyset.group, chunk, first * BLOCK_SIZE, count * BLOCK_SIZE, needed, deferred=True)
-        others = sorted(copyset.membership.members - {self._node}, key=lambda node: (self._failed.get(node, 0), node))
+        others = sorted(
+            copyset.membership.members - {self._member_id},
+            key=lambda member_id: (self._failure_rank.get(member_id, 0), member_id),
+        )
         where = f"copyset {copyset.group >> 32}/{copyset.group & 0xFFFFFFFF} chunk {chunk} block {first}"
         reasons: dict[int, str] = {}
-        for attempt in range(_ROUNDS):
-            unsure = rotten = False
-            for node in others:
+        for attempt in range(_MAX_ATTEMPTS):
+            any_unavailable = any_corrupt = False
+            for member_id in others:
                 try:
-                    return verified(*await self._replicas.fetch(node, request), count, where)
+                    return verify_reply(*await self._replicas.fetch(member_id, request), count, where)
                 except Corruption as error:
-                    reasons[node] = error.what
-                    rotten = True
+                    reasons[member_id] = error.what
+                    any_corrupt = True
                 except CurveError as error:
-                    reasons[node] = error.what
-                    unsure = True
-                    self._failed[node] = 1 + max(self._failed.values(), default=0)
-            if not unsure or (rotten and attempt and not patient):
+                    reasons[member_id] = error.what
+                    any_unavailable = True
+                    self._failure_rank[member_id] = 1 + max(self._failure_rank.values(), default=0)
+            if not any_unavailable or (any_corrupt and attempt and not wait_for_peers):
                 break
-            if attempt < _ROUNDS - 1:
-                await self._sleep(_PAUSE)
-        detail = "; ".join(f"chunkserver {node}: {reason}" for node, reason in reasons.items())
-        if unsure and (patient or not rotten):
+            if attempt < _MAX_ATTEMPTS - 1:
+                await self._sleep(_RETRY_DELAY)
+        detail = "; ".join(f"chunkserver {member_id}: {reason}" for member_id, reason in reasons.items())
+        if any_unavailable and (wait_for_peers or not any_corrupt):
             raise Unavailable(
                 f"{count} block(s) are bad on this replica and no other replica could be asked for a copy ({detail})",
                 where=where,
@@ -245,18 +250,18 @@ class Repairer:
         )
 
 
-def runs(blocks: Sequence[int]) -> list[tuple[int, int]]:
+def block_runs(blocks: Sequence[int]) -> list[tuple[int, int]]:
     """Group block numbers into (first block, count) runs of at most 1 MiB."""
-    found: list[tuple[int, int]] = []
+    result: list[tuple[int, int]] = []
     for block in sorted(set(blocks)):
-        if found and found[-1][0] + found[-1][1] == block and found[-1][1] < LONGEST:
-            found[-1] = (found[-1][0], found[-1][1] + 1)
+        if result and result[-1][0] + result[-1][1] == block and result[-1][1] < MAX_FETCH_BLOCKS:
+            result[-1] = (result[-1][0], result[-1][1] + 1)
         else:
-            found.append((block, 1))
-    return found
+            result.append((block, 1))
+    return result
 
 
-def verified(entries: Buffer, data: Buffer, count: int, where: str) -> tuple[Sequence[int], Buffer]:
+def verify_reply(entries: Buffer, data: Buffer, count: int, where: str) -> tuple[Sequence[int], Buffer]:
     """Verify a CHUNK_FETCH reply and return its checksums and data. Raise Corruption if they do not match."""
     numbers = array("I")
     numbers.frombytes(bytes(entries))

@@ -20,17 +20,17 @@ from curve_storage.consensus.api import Buffer
 from curve_storage.errors import ChunkNotExist, Corruption, Unavailable
 from curve_storage.units import BLOCK_SIZE
 
-_ATTEMPTS: Final = 5
+_MAX_ATTEMPTS: Final = 5
 
 
-def read_now(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Buffer | None:
+def read_cached(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Buffer | None:
     """Return verified data if it is available without blocking, or None if the caller must use `read`.
 
     Raises:
         ChunkNotExist: The chunk was never written.
         DiskFailed: The read failed.
     """
-    if copyset.crowded and chunk_id in copyset.deferred:
+    if copyset.has_deferred_writes and chunk_id in copyset.deferred:
         # A file from a Raft snapshot does not mark the blocks that deferred writes have made outdated.
         return None
     try:
@@ -38,11 +38,11 @@ def read_now(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Buffe
     except BlockingIOError:
         return None
     if chunk is None:
-        if chunk_id in copyset.chunks.hollow or copyset.crowded:
+        if chunk_id in copyset.chunks.missing_chunks or copyset.has_deferred_writes:
             return None
         raise ChunkNotExist("the chunk was never written", where=f"chunk {chunk_id}")
-    data = chunk.read_now(offset, length)
-    if data is None or chunk.check(offset, data):
+    data = chunk.read_cached(offset, length)
+    if data is None or chunk.verify(offset, data):
         return None
     return data
 
@@ -52,7 +52,7 @@ def read_into(copyset: Copyset, chunk_id: int, offset: int, target: memoryview) 
 
     A chunk that was never written reads as zeros. May raise DiskFailed.
     """
-    if copyset.crowded and chunk_id in copyset.deferred:
+    if copyset.has_deferred_writes and chunk_id in copyset.deferred:
         return False
     chunks = copyset.chunks
     try:
@@ -60,11 +60,11 @@ def read_into(copyset: Copyset, chunk_id: int, offset: int, target: memoryview) 
     except BlockingIOError:
         return False
     if chunk is None:
-        if chunk_id in chunks.hollow or copyset.crowded:
+        if chunk_id in chunks.missing_chunks or copyset.has_deferred_writes:
             return False
         target[:] = bytes(len(target))
         return True
-    return chunk.read_into(offset, target) and not chunk.check(offset, target)
+    return chunk.read_into(offset, target) and not chunk.verify(offset, target)
 
 
 async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer) -> Buffer:
@@ -76,15 +76,15 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
         Unavailable: The replicas that may have a good copy cannot be reached.
         DiskFailed: The read failed.
     """
-    await copyset.chunks.ready(chunk_id, copyset.around.io)
-    for _ in range(_ATTEMPTS):
-        if copyset.crowded and chunk_id in copyset.deferred:
-            found, bad = await _read_deferred(copyset, chunk_id, offset, length, repairer)
+    await copyset.chunks.prefetch(chunk_id, copyset.context.io)
+    for _ in range(_MAX_ATTEMPTS):
+        if copyset.has_deferred_writes and chunk_id in copyset.deferred:
+            overlaid, bad = await _read_deferred(copyset, chunk_id, offset, length, repairer)
             if not bad:
-                return found
+                return overlaid
             await repairer.repair(copyset, chunk_id, bad)
             continue
-        chunk = await present(copyset, chunk_id, repairer, offset, length)
+        chunk = await _open_or_fetch(copyset, chunk_id, repairer, offset, length)
         if not isinstance(chunk, ChunkFile):
             return chunk
         data, bad = await read_checked(copyset, chunk, offset, length)
@@ -106,37 +106,37 @@ async def _read_deferred(
     """Return the data and the bad blocks of a chunk that has deferred writes, whether or not it has a file."""
     data: Buffer | None = None
     bad: list[int] = []
-    changes = copyset.deferred.of(chunk_id)
+    changes = copyset.deferred.changes_of(chunk_id)
     while data is None:
         chunk = copyset.chunks.get(chunk_id)
         if chunk is not None:
             data, bad = await read_checked(copyset, chunk, offset, length)
-        elif chunk_id in copyset.chunks.hollow:
+        elif chunk_id in copyset.chunks.missing_chunks:
             blocks = range(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE)
-            found, unknown = copyset.deferred.overlay(chunk_id, offset, bytes(length), blocks)
+            overlaid, unknown = copyset.deferred.overlay(chunk_id, offset, bytes(length), blocks)
             if not unknown:
-                return found, []
+                return overlaid, []
             # Overlay the changes from the start of the read: the peers may not have applied them, and this replica may
             # drop them during the fetch.
-            data = await _from_others(copyset, chunk_id, offset, length, repairer)
+            data = await _read_from_peers(copyset, chunk_id, offset, length, repairer)
             return copyset.deferred.overlay(chunk_id, offset, data, (), changes)
         else:
             data = bytes(length)
     return copyset.deferred.overlay(chunk_id, offset, data, bad)
 
 
-async def settled(copyset: Copyset, asked: FetchRequest) -> Copyset:
+async def ensure_durable(copyset: Copyset, request: FetchRequest) -> Copyset:
     """Take a checkpoint if the peer needs durable data and the chunk has unsynced repairs. Return `copyset`.
 
     Raises:
         StoreReadOnly, DiskFailed: The checkpoint failed.
     """
-    if asked.durable and asked.chunk in copyset.chunks.fetched:
+    if request.durable and request.chunk in copyset.chunks.fetched:
         await copyset.checkpoint()
     return copyset
 
 
-async def show_deferred(copyset: Copyset, asked: FetchRequest, where: str) -> tuple[bytes, Buffer]:
+async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where: str) -> tuple[bytes, Buffer]:
     """Return the checksums and the data with which to answer a peer's fetch of a chunk that has deferred writes.
 
     Unwritten blocks have the checksum 0.
@@ -146,43 +146,49 @@ async def show_deferred(copyset: Copyset, asked: FetchRequest, where: str) -> tu
         Corruption: Some of the blocks are bad on this replica.
         DiskFailed: The read failed.
     """
-    first, count = asked.offset // BLOCK_SIZE, asked.length // BLOCK_SIZE
-    if not asked.deferred:
+    first, count = request.offset // BLOCK_SIZE, request.length // BLOCK_SIZE
+    if not request.deferred:
         raise Unavailable("this replica has no space for the chunk's content yet", where=where, todo="Retry later")
-    chunk = copyset.chunks.get(asked.chunk)
-    data: Buffer | None = bytes(asked.length)
-    bad: Sequence[int] = range(first, first + count) if asked.chunk in copyset.chunks.hollow else ()
+    chunk = copyset.chunks.get(request.chunk)
+    data: Buffer | None = bytes(request.length)
+    bad: Sequence[int] = range(first, first + count) if request.chunk in copyset.chunks.missing_chunks else ()
     if chunk is not None:
-        data, bad = await read_checked(copyset, chunk, asked.offset, asked.length)
+        data, bad = await read_checked(copyset, chunk, request.offset, request.length)
     if data is None:
         raise Unavailable("the chunk was closed while it was read", where=where, todo="Retry")
     # Do not await from here on, so that the checksums match the data.
-    data, unknown = copyset.deferred.overlay(asked.chunk, asked.offset, data, bad)
+    data, unknown = copyset.deferred.overlay(request.chunk, request.offset, data, bad)
     if unknown:
         raise Corruption(f"blocks {unknown[:8]} are bad on this replica too", where=where)
     entries = array("I", chunk.entries(first, count) if chunk is not None else bytes(4 * count))
-    written = {block: change.data is not None for change in copyset.deferred.of(asked.chunk) for block in change.blocks}
+    written = {
+        block: change.data is not None
+        for change in copyset.deferred.changes_of(request.chunk)
+        for block in change.blocks
+    }
     for block in written.keys() & range(first, first + count):
         start = (block - first) * BLOCK_SIZE
         entries[block - first] = (crc32c(data[start : start + BLOCK_SIZE]) or 1) if written[block] else 0
     return entries.tobytes(), data
 
 
-async def present(copyset: Copyset, chunk_id: int, repairer: Repairer, offset: int, length: int) -> ChunkFile | Buffer:
+async def _open_or_fetch(
+    copyset: Copyset, chunk_id: int, repairer: Repairer, offset: int, length: int
+) -> ChunkFile | Buffer:
     """Return the chunk's file. For a missing chunk that cannot get one, return the data from another replica."""
     chunk = copyset.chunks.get(chunk_id)
     if chunk is not None:
         return chunk
-    if chunk_id not in copyset.chunks.hollow:
+    if chunk_id not in copyset.chunks.missing_chunks:
         raise ChunkNotExist("the chunk was never written", where=f"chunk {chunk_id}")
     if copyset.chunks.materialize(chunk_id):
         chunk = copyset.chunks.get(chunk_id)
         if chunk is not None:
             return chunk
-    return await _from_others(copyset, chunk_id, offset, length, repairer)
+    return await _read_from_peers(copyset, chunk_id, offset, length, repairer)
 
 
-async def _from_others(copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer) -> Buffer:
+async def _read_from_peers(copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer) -> Buffer:
     parts = bytearray()
     first, count = offset // BLOCK_SIZE, length // BLOCK_SIZE
     for block in range(first, first + count, 256):
@@ -193,8 +199,8 @@ async def _from_others(copyset: Copyset, chunk_id: int, offset: int, length: int
         except Corruption:
             pass
         # No single replica has the whole range intact, so fetch each block from any replica that has it.
-        for each in range(block, block + window):
-            parts += (await repairer.fetch(copyset, chunk_id, each, 1))[1]
+        for single_block in range(block, block + window):
+            parts += (await repairer.fetch(copyset, chunk_id, single_block, 1))[1]
     if not copyset.chunks.exists(chunk_id):
         raise Unavailable("the chunk was deleted while it was read", where=f"chunk {chunk_id}", todo="Retry")
     return parts
@@ -202,15 +208,15 @@ async def _from_others(copyset: Copyset, chunk_id: int, offset: int, length: int
 
 async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: int) -> tuple[Buffer | None, list[int]]:
     """Read a range and return its data and its bad blocks. The data is None if the chunk was closed meanwhile."""
-    data = chunk.read_now(offset, length)
+    data = chunk.read_cached(offset, length)
     if data is None:
         loop = asyncio.get_running_loop()
-        data = await loop.run_in_executor(copyset.around.io, chunk.read_blocking, offset, length)
+        data = await loop.run_in_executor(copyset.context.io, chunk.read_blocking, offset, length)
         if chunk.stale:
             return None, []
-    bad = chunk.check(offset, data)
+    bad = chunk.verify(offset, data)
     # A write may have raced with the read in the thread. A block is only bad if it also fails when reread here.
     if bad and not any(copyset.is_bad(chunk, block) for block in bad):
         data = chunk.read_blocking(offset, length)
-        bad = chunk.check(offset, data)
+        bad = chunk.verify(offset, data)
     return data, bad

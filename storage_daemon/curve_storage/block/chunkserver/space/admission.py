@@ -13,18 +13,18 @@ from collections.abc import Collection
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 
 
-class NewChunks:
+class ChunkAdmission:
     """Counts the chunks whose creation has been admitted but not yet applied."""
 
     def __init__(self, pool: ChunkPool) -> None:
         self._pool = pool
-        self._coming: dict[tuple[int, int], int] = {}
+        self._pending: dict[tuple[int, int], int] = {}
         """For each (group, chunk), the number of requests in flight that would create it. They share one file."""
 
     def __len__(self) -> int:
-        return len(self._coming)
+        return len(self._pending)
 
-    def admit(self, group: int, chunks: Collection[int], room: int) -> bool:
+    def admit(self, group: int, chunks: Collection[int], peer_capacity: int) -> bool:
         """Admit all of `chunks` or none of them, and return whether they were admitted.
 
         After an admission, the caller must call `release` exactly once, whatever happens to the request.
@@ -33,12 +33,14 @@ class NewChunks:
             chunks: Distinct chunks that do not exist yet.
             peer_capacity: How many new chunks every other member can still take.
         """
-        coming = self._coming
-        more = sum((group, chunk) not in coming for chunk in chunks)
-        if more and not (len(coming) + more <= room and self._pool.accepts_new_chunk(len(coming) + more)):
+        pending = self._pending
+        additional = sum((group, chunk) not in pending for chunk in chunks)
+        if additional and not (
+            len(pending) + additional <= peer_capacity and self._pool.accepts_new_chunk(len(pending) + additional)
+        ):
             return False
         for chunk in chunks:
-            coming[group, chunk] = coming.get((group, chunk), 0) + 1
+            pending[group, chunk] = pending.get((group, chunk), 0) + 1
         return True
 
     def release(self, group: int, chunks: Collection[int]) -> None:
@@ -46,10 +48,10 @@ class NewChunks:
 
         Applied chunks take their files before the next call to `admit`, so they are never uncounted.
         """
-        coming = self._coming
+        pending = self._pending
         for chunk in chunks:
-            left = coming[group, chunk] - 1
-            if left:
-                coming[group, chunk] = left
+            remaining = pending[group, chunk] - 1
+            if remaining:
+                pending[group, chunk] = remaining
             else:
-                del coming[group, chunk]
+                del pending[group, chunk]

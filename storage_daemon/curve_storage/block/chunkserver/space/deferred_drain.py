@@ -20,22 +20,22 @@ from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
 from curve_storage.block.chunkserver.integrity.repair import Repairer
-from curve_storage.clock import Clock, to_next
+from curve_storage.clock import Clock, seconds_to_next_tick
 from curve_storage.errors import CurveError, DiskFailed
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 
 _INTERVAL = 1.0
-_LONGEST = 5.0
+_MAX_PAUSE_SECONDS = 5.0
 """The maximum seconds for which a copyset is paused."""
-_AT_ONCE = 8
-STEP: Final = 64 * MiB
+_MAX_CONCURRENT_CHUNKS = 8
+DEFER_BUDGET: Final = 64 * MiB
 """How many more bytes all copysets together may defer before they are paused."""
 
 log = logs.get("deferred_drain")
 
 
-class Relief:
+class DeferredWriteDrainer:
     """The background task that writes deferred changes to disk, or drops those that all peers hold."""
 
     def __init__(
@@ -55,18 +55,23 @@ class Relief:
         self._sleep = sleep
         self._pause = pause
         self._paused: set[int] = set()
-        self._most = STEP
+        self._pause_threshold = DEFER_BUDGET
         self._waiting: set[int] = set()
 
-    def deferring(self, copyset: Copyset) -> None:
+    def on_deferred(self, copyset: Copyset) -> None:
         """Pause a copyset that has just deferred a write, if the budget is used up."""
-        if copyset.group not in self._paused and _held(copyset.around.crowded) > self._most:
+        if (
+            copyset.group not in self._paused
+            and _deferred_bytes(copyset.context.with_deferred_writes) > self._pause_threshold
+        ):
             self._paused.add(copyset.group)
             self._pause(copyset.group, True)
 
-    def go_on(self) -> None:
+    def resume_all(self) -> None:
         """Resume all paused copysets with a new budget."""
-        self._most = STEP + _held(copyset for copyset in self._copysets.by_group.values() if copyset.crowded)
+        self._pause_threshold = DEFER_BUDGET + _deferred_bytes(
+            copyset for copyset in self._copysets.by_group.values() if copyset.has_deferred_writes
+        )
         paused, self._paused = self._paused, set()
         for group in sorted(paused):
             self._pause(group, False)
@@ -74,50 +79,55 @@ class Relief:
     async def run(self) -> None:
         """Drain deferred writes periodically until cancelled."""
         while True:
-            look = asyncio.ensure_future(self.look())
+            drain = asyncio.ensure_future(self.drain_all())
             try:
-                while not look.done():
-                    await asyncio.wait([look], timeout=_LONGEST)
-                    self.go_on()
-                look.result()
+                while not drain.done():
+                    await asyncio.wait([drain], timeout=_MAX_PAUSE_SECONDS)
+                    self.resume_all()
+                drain.result()
             finally:
-                look.cancel()
-            await self._sleep(to_next(_INTERVAL, self._clock.monotonic()))
+                drain.cancel()
+            await self._sleep(seconds_to_next_tick(_INTERVAL, self._clock.monotonic()))
 
-    async def look(self) -> None:
+    async def drain_all(self) -> None:
         """Make one pass over all copysets that have deferred writes."""
-        crowded = [copyset for copyset in self._copysets.by_group.values() if copyset.crowded]
-        for copyset in crowded:
+        waiting = [copyset for copyset in self._copysets.by_group.values() if copyset.has_deferred_writes]
+        for copyset in waiting:
             try:
-                await self.copyset(copyset)
+                await self.drain_copyset(copyset)
             except DiskFailed as error:
                 self._disk.failed(error)
             except CurveError:
                 # The replica was removed in the meantime.
                 continue
-        self._tell({copyset.group for copyset in crowded if copyset.crowded})
+        self._report({copyset.group for copyset in waiting if copyset.has_deferred_writes})
 
-    async def copyset(self, copyset: Copyset) -> None:
+    async def drain_copyset(self, copyset: Copyset) -> None:
         """Drain one copyset. Raise DiskFailed on a disk error, and Unavailable if the replica was removed."""
-        if copyset.retry():
+        if copyset.retry_deferred():
             return
-        chunks, renewals = copyset.deferred.chunks(), copyset.chunks.renewals
-        for start in range(0, len(chunks), _AT_ONCE):
-            await asyncio.gather(*[self._leave(copyset, chunk, renewals) for chunk in chunks[start : start + _AT_ONCE]])
+        chunks, replacements = copyset.deferred.chunks(), copyset.chunks.replacements
+        for start in range(0, len(chunks), _MAX_CONCURRENT_CHUNKS):
+            await asyncio.gather(
+                *[
+                    self._drop_if_held_by_peers(copyset, chunk, replacements)
+                    for chunk in chunks[start : start + _MAX_CONCURRENT_CHUNKS]
+                ]
+            )
 
-    async def _leave(self, copyset: Copyset, chunk: int, renewals: int) -> None:
+    async def _drop_if_held_by_peers(self, copyset: Copyset, chunk: int, replacements: int) -> None:
         """Drop a chunk's deferred changes if all peers hold them.
 
         `replacements` is the directory's counter at the time of the last retry. If a Raft snapshot has replaced files
         since then, their outdated blocks are not marked as bad, so the changes must be kept.
         """
-        changes, applied = copyset.deferred.of(chunk), copyset.applied
+        changes, applied = copyset.deferred.changes_of(chunk), copyset.applied
         blocks = {block for change in changes for block in change.blocks}
-        shown = bool(changes) and await self._repairer.others_have(copyset, chunk, blocks, applied)
-        if shown and copyset.chunks.renewals == renewals:
-            copyset.forgo(chunk, changes, applied)
+        held_by_peers = bool(changes) and await self._repairer.peers_hold(copyset, chunk, blocks, applied)
+        if held_by_peers and copyset.chunks.replacements == replacements:
+            copyset.drop_deferred(chunk, changes, applied)
 
-    def _tell(self, waiting: set[int]) -> None:
+    def _report(self, waiting: set[int]) -> None:
         """Log the copysets that have started or stopped waiting for space, and update the disk's state."""
         for group in waiting - self._waiting:
             log.warning(
@@ -127,8 +137,8 @@ class Relief:
         for group in self._waiting - waiting:
             log.info("acknowledged writes are no longer waiting for space", group=group)
         self._waiting = waiting
-        self._disk.crowded = len(waiting)
+        self._disk.copysets_with_deferred_writes = len(waiting)
 
 
-def _held(crowded: Iterable[Copyset]) -> int:
-    return sum([copyset.deferred.size for copyset in crowded])
+def _deferred_bytes(copysets: Iterable[Copyset]) -> int:
+    return sum([copyset.deferred.size for copyset in copysets])

@@ -14,48 +14,48 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 
-_RENEW: Final = 2.0
+_REFRESH_AFTER: Final = 2.0
 """Seconds after which a cached reply is refreshed."""
-_VALID: Final = 6.0
+_EXPIRE_AFTER: Final = 6.0
 """Seconds after which a cached reply expires."""
-_MOST: Final = 10_000
+_MAX_ENTRIES: Final = 10_000
 
-Ask = Callable[[int, "Copyset", int], Awaitable[bool]]
+FileQuery = Callable[[int, "Copyset", int], Awaitable[bool]]
 
 
-class PlacedChunks:
+class PeerChunkCache:
     """A cache of the replies to `query`, which returns whether a member has a file for a chunk.
 
     See `Repairer.has_file`.
     """
 
-    def __init__(self, ask: Ask) -> None:
-        self._ask = ask
-        self._shown: dict[tuple[int, int, int], float] = {}
+    def __init__(self, query: FileQuery) -> None:
+        self._query = query
+        self._confirmed_at: dict[tuple[int, int, int], float] = {}
         """For each (member, group, chunk), the time of the last query that found the file."""
-        self._asking: dict[tuple[int, int, int], asyncio.Task[None]] = {}
+        self._queries: dict[tuple[int, int, int], asyncio.Task[None]] = {}
 
-    def has_file(self, node: int, copyset: Copyset, chunk: int) -> bool:
+    def has_file(self, member_id: int, copyset: Copyset, chunk: int) -> bool:
         """Return whether the member is known to have a file for the chunk, and refresh the entry if it is old."""
-        key = (node, copyset.group, chunk)
+        key = (member_id, copyset.group, chunk)
         loop = asyncio.get_running_loop()
-        age = loop.time() - self._shown.get(key, float("-inf"))
-        if age > _RENEW and key not in self._asking:
-            self._asking[key] = task = loop.create_task(self._renew(key, copyset))
-            task.add_done_callback(lambda _: self._asking.pop(key, None))
-        return age <= _VALID
+        age = loop.time() - self._confirmed_at.get(key, float("-inf"))
+        if age > _REFRESH_AFTER and key not in self._queries:
+            self._queries[key] = task = loop.create_task(self._refresh(key, copyset))
+            task.add_done_callback(lambda _: self._queries.pop(key, None))
+        return age <= _EXPIRE_AFTER
 
-    async def _renew(self, key: tuple[int, int, int], copyset: Copyset) -> None:
+    async def _refresh(self, key: tuple[int, int, int], copyset: Copyset) -> None:
         now = asyncio.get_running_loop().time()
-        if await self._ask(key[0], copyset, key[2]):
-            if len(self._shown) >= _MOST:
-                self._shown.clear()
-            self._shown[key] = now
+        if await self._query(key[0], copyset, key[2]):
+            if len(self._confirmed_at) >= _MAX_ENTRIES:
+                self._confirmed_at.clear()
+            self._confirmed_at[key] = now
         else:
-            self._shown.pop(key, None)
+            self._confirmed_at.pop(key, None)
 
     async def stop(self) -> None:
-        tasks = list(self._asking.values())
+        tasks = list(self._queries.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

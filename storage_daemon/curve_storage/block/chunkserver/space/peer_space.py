@@ -20,24 +20,24 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
-from curve_storage.block.chunkserver.space.peer_chunks import PlacedChunks
+from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
 from curve_storage.errors import NoSpace, StoreReadOnly
 from curve_storage.units import MiB
 
 if TYPE_CHECKING:
     from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 
-_CROWDED: Final = 1 << 15
-_PLACED_ONLY: Final = _CROWDED | 1
+_BACKLOGGED: Final = 1 << 15
+_EXISTING_FILES_ONLY: Final = _BACKLOGGED | 1
 _FORMATTING: Final = 1 << 14
-_FILES: Final = _FORMATTING - 1
+_FILE_COUNT_MASK: Final = _FORMATTING - 1
 PLENTY: Final = 1 << 12
 """A number of free chunks from which a chunkserver no longer reports the exact count."""
-_MOST_DEFERRED: Final = 4 * MiB
+_MAX_DEFERRED_BYTES: Final = 4 * MiB
 """The bytes of deferred writes, over all copysets, above which a chunkserver asks leaders to stop writing."""
 
 
-class AbsentMembers:
+class OfflineMembers:
     """Estimates the free space of members that are offline.
 
     Chunks that are created while a member is offline must still fit on its disk when it returns.
@@ -50,27 +50,27 @@ class AbsentMembers:
     def __init__(self, notices: Mapping[int, int], copysets: Mapping[int, Copyset]) -> None:
         self.notices = notices
         self._copysets = copysets
-        self._then: dict[int, tuple[int, int]] = {}
+        self._baselines: dict[int, tuple[int, int]] = {}
         """For each offline member: its last notice, and how many chunks it shared with this process at that time."""
 
-    def room(self, node: int) -> int:
+    def capacity(self, member_id: int) -> int:
         """Estimate how many new chunks an offline member can still take, up to PLENTY."""
-        notice = self.notices[node]
-        if notice == _CROWDED:
+        notice = self.notices[member_id]
+        if notice == _BACKLOGGED:
             return 0
-        files = notice & _FILES
+        files = notice & _FILE_COUNT_MASK
         if not files or notice & _FORMATTING:
             return PLENTY
-        now = sum(len(one.chunks) for one in self._copysets.values() if node in one.membership.members)
-        if self._then.get(node, (0, 0))[0] != notice:
-            self._then[node] = (notice, now)
+        chunk_count = sum(len(one.chunks) for one in self._copysets.values() if member_id in one.membership.members)
+        if self._baselines.get(member_id, (0, 0))[0] != notice:
+            self._baselines[member_id] = (notice, chunk_count)
         # Deletions free no space on the member until it has applied them, so they never raise the estimate.
-        return min(PLENTY, max(0, files - 1 - max(0, now - self._then[node][1])))
+        return min(PLENTY, max(0, files - 1 - max(0, chunk_count - self._baselines[member_id][1])))
 
-    def forget_present(self) -> None:
+    def prune_online(self) -> None:
         """Drop the baselines of members that are back online, so that their next outage starts a new count."""
-        for node in self._then.keys() - self.notices.keys():
-            del self._then[node]
+        for member_id in self._baselines.keys() - self.notices.keys():
+            del self._baselines[member_id]
 
 
 class SpaceNotices:
@@ -86,70 +86,74 @@ class SpaceNotices:
         self,
         pool: ChunkPool,
         notices: Mapping[int, int],
-        crowded: Collection[Copyset],
-        placed: PlacedChunks,
-        absent: AbsentMembers,
+        with_deferred_writes: Collection[Copyset],
+        peer_chunks: PeerChunkCache,
+        offline: OfflineMembers,
     ) -> None:
         self._pool = pool
         self._notices = notices
-        self._crowded = crowded
-        self._placed = placed
-        self._absent = absent
+        self._with_deferred_writes = with_deferred_writes
+        self._peer_chunks = peer_chunks
+        self._offline = offline
 
-    def own(self) -> int:
+    def local_notice(self) -> int:
         """Return the notice that this chunkserver sends to its peers."""
-        if self._crowded and self._overdue():
-            return _CROWDED if self._refused() else _PLACED_ONLY
-        room = self._pool.room
-        if room >= PLENTY:
+        if self._with_deferred_writes and self._is_backlogged():
+            return _BACKLOGGED if self._is_filesystem_full() else _EXISTING_FILES_ONLY
+        available = self._pool.available
+        if available >= PLENTY:
             return 0
-        return 1 + max(0, room) | (_FORMATTING if self._pool.formatting else 0)
+        return 1 + max(0, available) | (_FORMATTING if self._pool.formatting else 0)
 
-    def _overdue(self) -> bool:
-        return sum(copyset.deferred.size for copyset in self._crowded) > _MOST_DEFERRED
+    def _is_backlogged(self) -> bool:
+        return sum(copyset.deferred.size for copyset in self._with_deferred_writes) > _MAX_DEFERRED_BYTES
 
-    def _refused(self) -> bool:
+    def _is_filesystem_full(self) -> bool:
         """Return whether writes are deferred even for chunks that have a file, which means the file system is full."""
         return any(
-            not copyset.chunks.lacks_file(chunk) for copyset in self._crowded for chunk in copyset.deferred.chunks()
+            not copyset.chunks.lacks_file(chunk)
+            for copyset in self._with_deferred_writes
+            for chunk in copyset.deferred.chunks()
         )
 
     def check(self, copyset: Copyset, chunks: Iterable[int]) -> None:
         """Raise StoreReadOnly if any member of the copyset cannot accept a write to one of `chunks`."""
-        if self._crowded and self._overdue():
+        if self._with_deferred_writes and self._is_backlogged():
             chunks = set(chunks)
-            if self._refused() or any(map(copyset.chunks.lacks_file, chunks)):
-                raise _waiting("this chunkserver")
-        for node in copyset.membership.members:
-            notice = self._notices.get(node, 0)
-            if notice & _CROWDED:
+            if self._is_filesystem_full() or any(map(copyset.chunks.lacks_file, chunks)):
+                raise _backlog_error("this chunkserver")
+        for member_id in copyset.membership.members:
+            notice = self._notices.get(member_id, 0)
+            if notice & _BACKLOGGED:
                 chunks = set(chunks)
-                if notice != _PLACED_ONLY or not all([self._placed.has_file(node, copyset, chunk) for chunk in chunks]):
-                    raise _waiting(f"chunkserver {node}")
+                if notice != _EXISTING_FILES_ONLY or not all(
+                    [self._peer_chunks.has_file(member_id, copyset, chunk) for chunk in chunks]
+                ):
+                    raise _backlog_error(f"chunkserver {member_id}")
 
-    def no_room(self, copyset: Copyset) -> NoSpace:
+    def peer_full_error(self, copyset: Copyset) -> NoSpace:
         """Build the error for a write that needs more new chunks than a peer can take."""
         return NoSpace(
-            f"another chunkserver of the copyset has space for only {self.room(copyset)} new chunks",
+            f"another chunkserver of the copyset has space for only {self.peer_capacity(copyset)} new chunks",
             where=copyset.path.name,
             todo="Delete volumes, add chunkservers, or enlarge pool.size there",
         )
 
-    def room(self, copyset: Copyset) -> int:
+    def peer_capacity(self, copyset: Copyset) -> int:
         """Return how many new chunks the fullest of the other members can take, up to PLENTY."""
-        room = PLENTY
-        self._absent.forget_present()
-        if self._notices or self._absent.notices:
-            for node in copyset.membership.members:
-                files = self._notices.get(node, 0) & _FILES
-                if files and files <= room:
-                    room = files - 1
-                if node in self._absent.notices:
-                    room = min(room, self._absent.room(node))
-        return room
+        capacity = PLENTY
+        self._offline.prune_online()
+        if self._notices or self._offline.notices:
+            for member_id in copyset.membership.members:
+                files = self._notices.get(member_id, 0) & _FILE_COUNT_MASK
+                if files and files <= capacity:
+                    capacity = files - 1
+                if member_id in self._offline.notices:
+                    capacity = min(capacity, self._offline.capacity(member_id))
+        return capacity
 
 
-def _waiting(where: str) -> StoreReadOnly:
+def _backlog_error(where: str) -> StoreReadOnly:
     return StoreReadOnly(
         "new writes are rejected while acknowledged writes wait for space",
         where=where,

@@ -24,50 +24,50 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from curve_storage.fs.protocol.model import PIECE, Inode
+from curve_storage.fs.protocol.model import PIECE_SIZE, Inode
 from curve_storage.units import MiB
 
-SUMS: Final = ".sums"
-_HEAD: Final = struct.Struct("<8Q")
+CHECKSUM_SUFFIX: Final = ".sums"
+_HEADER: Final = struct.Struct("<8Q")
 _PAGE: Final = 4096
 """The bytes of checksums that share one digest, so that updating the seal costs no more for a large file."""
-_ZEROS: Final = memoryview(bytes(PIECE))
-_MOST_MERGED: Final = 16
+_ZEROS: Final = memoryview(bytes(PIECE_SIZE))
+_MAX_MERGED_RANGES: Final = 16
 """If a write has more ranges than this, partly written pieces are invalidated instead of being merged."""
 
-Read = Callable[[int, int], bytes]
+ReadRange = Callable[[int, int], bytes]
 """A function that takes a file offset and a length, and returns those bytes."""
 
 
-class Stamp(NamedTuple):
+class ContentStamp(NamedTuple):
     """Identifies one version of a file's content. The fields are those of `Inode`."""
 
     version: int
-    records: int
-    cuts: int
+    last_slice_seq: int
+    truncations: int
     size: int
-    origin: int = 0
+    version_lease: int = 0
 
     @classmethod
-    def of(cls, inode: Inode) -> Stamp:
-        return cls(inode.version, inode.records, inode.cuts, inode.size, inode.origin)
+    def of(cls, inode: Inode) -> ContentStamp:
+        return cls(inode.version, inode.last_slice_seq, inode.truncations, inode.size, inode.version_lease)
 
 
-class Owner(NamedTuple):
+class CacheOwner(NamedTuple):
     """The file system (see `retained.filesystem_identity`) and the mount that a cache belongs to."""
 
     filesystem: str = ""
     mount: int = 0
 
 
-def down(offset: int) -> int:
+def align_down(offset: int) -> int:
     """Round an offset down to a multiple of PIECE_SIZE."""
-    return offset - offset % PIECE
+    return offset - offset % PIECE_SIZE
 
 
-def up(offset: int) -> int:
+def align_up(offset: int) -> int:
     """Round an offset up to a multiple of PIECE_SIZE."""
-    return offset + -offset % PIECE
+    return offset + -offset % PIECE_SIZE
 
 
 class CachedFile:
@@ -82,14 +82,16 @@ class CachedFile:
 
     descriptor = _sums = -1
 
-    def __init__(self, path: Path, owner: Owner, *, new: bool = False) -> None:
+    def __init__(self, path: Path, owner: CacheOwner, *, new: bool = False) -> None:
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_EXCL if new else 0)
         self.descriptor = os.open(path, flags, 0o600)
-        self._sums = os.open(f"{path}{SUMS}", flags, 0o600)
-        *stamp, self._seal, mount, checked = _HEAD.unpack(os.pread(self._sums, _HEAD.size, 0).ljust(_HEAD.size, b"\0"))
-        self.stamp = Stamp(*stamp)
+        self._sums = os.open(f"{path}{CHECKSUM_SUFFIX}", flags, 0o600)
+        *stamp, self._seal, mount, checked = _HEADER.unpack(
+            os.pread(self._sums, _HEADER.size, 0).ljust(_HEADER.size, b"\0")
+        )
+        self.stamp = ContentStamp(*stamp)
         self.foreign = not new and mount != owner.mount
-        self.checked = new or (bool(checked) and not self.foreign)
+        self.verified = new or (bool(checked) and not self.foreign)
         self._mount = owner.mount
         self._name = f"{owner.filesystem} {path.name}"
         self._digests: dict[int, int] | None = None
@@ -108,66 +110,66 @@ class CachedFile:
         return 512 * (os.fstat(self.descriptor).st_blocks + os.fstat(self._sums).st_blocks)
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         size = self.stamp.size
         return self.has(0, size) and os.fstat(self.descriptor).st_size == size
 
     def has(self, start: int, end: int) -> bool:
         """Return whether all pieces that overlap this range are present."""
-        step = 16384 * PIECE
-        return all(0 not in self._noted(at, min(at + step, end)) for at in range(down(start), end, step))
+        step = 16384 * PIECE_SIZE
+        return all(0 not in self._read_checksums(at, min(at + step, end)) for at in range(align_down(start), end, step))
 
-    def _noted(self, start: int, end: int) -> array[int]:
-        length = (up(end) - start) // PIECE * 4
-        return array("I", os.pread(self._sums, length, _place(start)).ljust(length, b"\0"))
+    def _read_checksums(self, start: int, end: int) -> array[int]:
+        length = (align_up(end) - start) // PIECE_SIZE * 4
+        return array("I", os.pread(self._sums, length, _checksum_offset(start)).ljust(length, b"\0"))
 
     def read(self, start: int, end: int) -> bytes | None:
         """Return a range of the file, or None if a piece is missing or corrupt."""
-        first = down(start)
-        data = os.pread(self.descriptor, up(end) - first, first)
-        if len(data) < end - first or _sums(data) != self._noted(first, end):
+        first = align_down(start)
+        data = os.pread(self.descriptor, align_up(end) - first, first)
+        if len(data) < end - first or _compute_checksums(data) != self._read_checksums(first, end):
             return None
         return data[start - first : end - first]
 
     def put(self, offset: int, data: bytes | bytearray | memoryview) -> None:
         """Write whole pieces and their checksums. Only the file's last piece may be short."""
         _write(self.descriptor, data, offset)
-        self._note(offset, _sums(data).tobytes())
+        self._write_checksums(offset, _compute_checksums(data).tobytes())
 
-    def _note(self, offset: int, sums: bytes) -> None:
-        at = _place(offset) - _HEAD.size
+    def _write_checksums(self, offset: int, sums: bytes) -> None:
+        at = _checksum_offset(offset) - _HEADER.size
         self._changed.update(range(at // _PAGE, (at + len(sums) - 1) // _PAGE + 1))
-        _write(self._sums, sums, _place(offset))
+        _write(self._sums, sums, _checksum_offset(offset))
 
-    def cut(self, size: int) -> None:
+    def truncate(self, size: int) -> None:
         """Shrink the file to `size`. The caller must rewrite the piece in which the file now ends."""
         if size < os.fstat(self.descriptor).st_size:
             os.ftruncate(self.descriptor, size)
             self._digests = None
-            os.ftruncate(self._sums, _place(up(size)))
+            os.ftruncate(self._sums, _checksum_offset(align_up(size)))
 
-    def become(self, stamp: Stamp, *, exactly: bool = True) -> None:
+    def set_stamp(self, stamp: ContentStamp, *, exactly: bool = True) -> None:
         """Declare that all present pieces belong to this version.
 
         With `exactly=False` some may belong to a later version, so the file is left unsealed.
         """
         os.ftruncate(self.descriptor, stamp.size)
-        self._write_head(stamp, self._seal_of(stamp) if exactly else 0)
+        self._write_header(stamp, self._seal_of(stamp) if exactly else 0)
 
     def seal(self) -> None:
         """Update the seal after pieces of the current version have been added."""
-        self._write_head(self.stamp, self._seal_of(self.stamp))
+        self._write_header(self.stamp, self._seal_of(self.stamp))
 
-    def _write_head(self, stamp: Stamp, seal: int) -> None:
-        _write(self._sums, _HEAD.pack(*stamp, seal, self._mount, self.checked), 0)
+    def _write_header(self, stamp: ContentStamp, seal: int) -> None:
+        _write(self._sums, _HEADER.pack(*stamp, seal, self._mount, self.verified), 0)
         self.stamp, self._seal = stamp, seal
 
-    def _seal_of(self, stamp: Stamp) -> int:
+    def _seal_of(self, stamp: ContentStamp) -> int:
         if self._digests is None:
-            pages = -((_HEAD.size - os.fstat(self._sums).st_size) // _PAGE)
+            pages = -((_HEADER.size - os.fstat(self._sums).st_size) // _PAGE)
             self._digests, self._changed, self._total = {}, set(range(pages)), 0
         for page in self._changed:
-            sums = os.pread(self._sums, _PAGE, _HEAD.size + page * _PAGE)
+            sums = os.pread(self._sums, _PAGE, _HEADER.size + page * _PAGE)
             self._total ^= self._digests.pop(page, 0)
             if sums != _ZEROS[: len(sums)]:
                 self._digests[page] = _digest(page.to_bytes(8) + sums.rstrip(b"\0"))
@@ -175,44 +177,44 @@ class CachedFile:
         self._changed.clear()
         return _digest(f"{self._name} {tuple(stamp)} {self._total}".encode())
 
-    def adopt(self, stamp: Stamp) -> bool:
+    def adopt(self, stamp: ContentStamp) -> bool:
         """Take over an earlier mount's file if it is sealed with this stamp, and return whether it is usable."""
         if stamp == self.stamp and self._seal == self._seal_of(stamp):
             # Setting the stamp truncates the file, which may have data of a later version beyond its end.
-            self.become(stamp)
+            self.set_stamp(stamp)
             self.foreign = False
         return not self.foreign
 
-    def check(self, start: int, end: int) -> None:
+    def verify(self, start: int, end: int) -> None:
         """Invalidate the corrupt pieces in a range. Call it for consecutive ranges; the last one sets `verified`."""
-        for at in range(start, min(end, self.stamp.size), PIECE):
-            if self.read(at, min(at + PIECE, self.stamp.size)) is None:
-                self._note(at, bytes(4))
+        for at in range(start, min(end, self.stamp.size), PIECE_SIZE):
+            if self.read(at, min(at + PIECE_SIZE, self.stamp.size)) is None:
+                self._write_checksums(at, bytes(4))
         if end >= self.stamp.size:
-            self.checked = True
-            self._write_head(self.stamp, self._seal and self._seal_of(self.stamp))
+            self.verified = True
+            self._write_header(self.stamp, self._seal and self._seal_of(self.stamp))
 
-    def advance(self, stamp: Stamp, ranges: Sequence[tuple[int, int]], read: Read) -> None:
+    def advance(self, stamp: ContentStamp, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
         """Update the file to the next version, which differs from the current one in these ranges."""
         for start, end in ranges:
-            low, high = min(up(start), end), max(start, end if end == stamp.size else down(end))
+            low, high = min(align_up(start), end), max(start, end if end == stamp.size else align_down(end))
             for at in range(low, high, MiB):
                 self.put(at, read(at, min(MiB, high - at)))
             for first, last in {(start, low), (max(low, high), end)}:
                 if first < last:
-                    self._merge(first, read(first, last - first), stamp.size, len(ranges) <= _MOST_MERGED)
-        self.become(stamp)
+                    self._merge(first, read(first, last - first), stamp.size, len(ranges) <= _MAX_MERGED_RANGES)
+        self.set_stamp(stamp)
 
     def _merge(self, offset: int, data: bytes, size: int, worth_it: bool) -> None:
         """Write data into part of one piece, or invalidate the piece if it cannot or should not be merged."""
-        first = down(offset)
+        first = align_down(offset)
         if worth_it:
-            length, (noted,) = min(PIECE, size - first), self._noted(first, first + 1)
+            length, (noted,) = min(PIECE_SIZE, size - first), self._read_checksums(first, first + 1)
             piece = bytearray(os.pread(self.descriptor, length, first).ljust(length, b"\0"))
-            if noted == _sums(piece)[0] or (not noted and first >= self.stamp.size):
+            if noted == _compute_checksums(piece)[0] or (not noted and first >= self.stamp.size):
                 piece[offset - first : offset - first + len(data)] = data
                 return self.put(first, piece)
-        return self._note(first, bytes(4))
+        return self._write_checksums(first, bytes(4))
 
     def extents(self) -> list[tuple[int, int]]:
         """Return the (start, end) ranges of the sparse file that are not holes."""
@@ -229,18 +231,18 @@ class CachedFile:
             found.append((start, at))
 
 
-def _place(offset: int) -> int:
-    return _HEAD.size + offset // PIECE * 4
+def _checksum_offset(offset: int) -> int:
+    return _HEADER.size + offset // PIECE_SIZE * 4
 
 
 def _digest(data: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest())
 
 
-def _sums(data: bytes | bytearray | memoryview) -> array[int]:
+def _compute_checksums(data: bytes | bytearray | memoryview) -> array[int]:
     view = memoryview(data)
-    sums = [crc32c(view[at : at + PIECE]) for at in range(0, len(view), PIECE)]
-    if missing := -len(view) % PIECE:
+    sums = [crc32c(view[at : at + PIECE_SIZE]) for at in range(0, len(view), PIECE_SIZE)]
+    if missing := -len(view) % PIECE_SIZE:
         sums[-1] = crc32c(_ZEROS[:missing], sums[-1])
     return array("I", [each or 1 for each in sums])
 

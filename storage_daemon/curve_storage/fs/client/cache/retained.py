@@ -14,12 +14,12 @@ from typing import Final
 
 from curve_storage.proto import filesystems_pb2 as pb
 
-CACHE: Final = "cache"
+CACHE_DIRECTORY: Final = "cache"
 """The name of the cache directory inside a mount's state directory."""
-MARK: Final = ".filesystem"
+MARKER_SUFFIX: Final = ".filesystem"
 
 
-def identity(filesystem: pb.Filesystem) -> str:
+def filesystem_identity(filesystem: pb.Filesystem) -> str:
     """Return a string that identifies a file system across clusters and over time.
 
     Names and IDs can be reused, in this cluster or in another one, so the creation time and the random object prefix
@@ -29,27 +29,27 @@ def identity(filesystem: pb.Filesystem) -> str:
     return hashlib.blake2b(facts.encode(), digest_size=16).hexdigest()
 
 
-def caches(shelf: Path) -> list[tuple[int, Path]]:
+def list_caches(retained_directory: Path) -> list[tuple[int, Path]]:
     """Return the retained caches with the Unix time at which each was retained, oldest first."""
     with suppress(OSError):
-        found = [(each.name.partition("-")[0], each) for each in shelf.iterdir()]
+        found = [(each.name.partition("-")[0], each) for each in retained_directory.iterdir()]
         return sorted((int(time), each) for time, each in found if time.isdecimal())
     return []
 
 
-def put(shelf: Path, cache: Path, mount: int, wall: float) -> None:
+def retain(retained_directory: Path, cache: Path, mount: int, wall: float) -> None:
     """Retain the cache of a mount whose processes have all exited. `wall` is the current Unix time."""
     with suppress(OSError):
         # Do not retain an empty cache, because as the newest it would be preferred to a useful one.
         if any(each.name.isdecimal() for each in cache.iterdir()):
-            shelf.mkdir(mode=0o700, exist_ok=True)
-            cache.rename(shelf / f"{max(0, int(wall))}-{mount:016x}")
+            retained_directory.mkdir(mode=0o700, exist_ok=True)
+            cache.rename(retained_directory / f"{max(0, int(wall))}-{mount:016x}")
 
 
-def take(shelf: Path, filesystem: str, cache: Path) -> None:
+def claim(retained_directory: Path, filesystem: str, cache: Path) -> None:
     """Move the newest retained cache of a file system to `cache`, unless that exists, or create an empty one."""
-    mark = filesystem + MARK
-    for _, each in [] if cache.exists() else reversed(caches(shelf)):
+    mark = filesystem + MARKER_SUFFIX
+    for _, each in [] if cache.exists() else reversed(list_caches(retained_directory)):
         with suppress(OSError):
             if (each / mark).exists():
                 each.rename(cache)

@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 
 from curve_storage.fs.protocol.model import Inode
 
-_FORM: Final = Struct("<QQQqqQQIII")
+_LAYOUT: Final = Struct("<QQQqqQQIII")
 _UNKNOWN: Final = -1
 
 
-class Basis(NamedTuple):
+class BaseVersion(NamedTuple):
     """The identity of a staging file, and the state of the target file before its writes.
 
     Attributes:
@@ -27,37 +27,39 @@ class Basis(NamedTuple):
     """
 
     session: int
-    node: int
+    ino: int
     number: int
     time: int
     version: int = _UNKNOWN
-    origin: int = 0
+    version_lease: int = 0
     follows: int = 0
     mode: int = 0
     uid: int = 0
     gid: int = 0
 
     @property
-    def known(self) -> bool:
+    def is_known(self) -> bool:
         return self.version != _UNKNOWN
 
-    def on(self, inode: Inode | None) -> Basis:
+    def with_inode(self, inode: Inode | None) -> BaseVersion:
         """Return a copy that is based on this inode, or an unchanged one if the inode is None."""
         if inode is None:
             return self
-        return self._replace(version=inode.version, origin=inode.origin, mode=inode.mode, uid=inode.uid, gid=inode.gid)
+        return self._replace(
+            version=inode.version, version_lease=inode.version_lease, mode=inode.mode, uid=inode.uid, gid=inode.gid
+        )
 
-    def gives(self, inode: Inode, commands: int) -> bool:
+    def leads_to(self, inode: Inode, commands: int) -> bool:
         """Return whether `inode` results from this version by exactly `commands` content changes and no others."""
-        return self.known and inode.version == self.version + commands
+        return self.is_known and inode.version == self.version + commands
 
     def tag(self, written: int) -> int:
         """Return a hash that identifies the staging file at the moment when it holds `written` bytes of data."""
         return int.from_bytes(hashlib.blake2b(f"{self.number} {self.time} {written}".encode(), digest_size=8).digest())
 
     def pack(self) -> bytes:
-        return _FORM.pack(*self)
+        return _LAYOUT.pack(*self)
 
     @classmethod
-    def unpack(cls, data: bytes) -> Basis:
-        return cls(*_FORM.unpack(data))
+    def unpack(cls, data: bytes) -> BaseVersion:
+        return cls(*_LAYOUT.unpack(data))

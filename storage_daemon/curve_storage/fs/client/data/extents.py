@@ -11,17 +11,17 @@ T = TypeVar("T")
 _START, _END = itemgetter(0), itemgetter(1)
 
 
-class Extents(Generic[T]):
+class ExtentMap(Generic[T]):
     """A sorted list of disjoint (start, end, value) ranges."""
 
     def __init__(self) -> None:
         self._parts: list[tuple[int, int, T]] = []
 
-    def cover(self, start: int, end: int, what: T) -> None:
+    def cover(self, start: int, end: int, value: T) -> None:
         """Map a range to `value`, trimming or removing the ranges that it overlaps."""
         parts = self._parts
         first, behind = bisect_right(parts, start, key=_END), bisect_left(parts, end, key=_START)
-        new = [(start, end, what)]
+        new = [(start, end, value)]
         if first < behind:
             left, right = parts[first], parts[behind - 1]
             if left[0] < start:
@@ -30,7 +30,7 @@ class Extents(Generic[T]):
                 new.append((end, right[1], right[2]))
         parts[first:behind] = new
 
-    def forget(self, end: int) -> None:
+    def remove_before(self, end: int) -> None:
         """Remove everything before the offset `end`."""
         parts = self._parts
         del parts[: bisect_right(parts, end, key=_END)]

@@ -7,16 +7,16 @@ from typing import Final
 from curve_storage.aio import eager
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError
-from curve_storage.fs.client.data.object_io import names_of
+from curve_storage.fs.client.data.object_io import object_names
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.requests import Garbage, Sweep
-from curve_storage.objectstore.api import MARK, ObjectStore
+from curve_storage.fs.protocol.requests import CollectGarbage, GarbageSlice
+from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 
 MAX_CONCURRENT_DELETIONS: Final = 8
 
 
 async def delete_batch(
-    store: ObjectStore, partitions: MetadataClient, first: int, batch: list[Garbage]
+    store: ObjectStore, metadata: MetadataClient, partition_ino: int, batch: list[GarbageSlice]
 ) -> CurveError | None:
     """Delete the objects of a batch, and report the result to the partition that contains `partition_ino`.
 
@@ -29,16 +29,18 @@ async def delete_batch(
     async def delete_separately() -> None:
         for entry in remaining:
             try:
-                await store.delete(names_of([(entry.node, entry.record)]))
+                await store.delete(object_names([(entry.ino, entry.file_slice)]))
             except CurveError as error:
                 failures[entry.key] = error
 
-    if names := names_of((entry.node, entry.record) for entry in batch):
-        await eager.in_a_task()
+    if names := object_names((entry.ino, entry.file_slice) for entry in batch):
+        await eager.ensure_task()
         try:
             await store.delete(names)
         except CurveError:
-            await store.get(MARK, 0, 1)  # During an outage this raises, and nothing is postponed.
+            await store.get(MARKER_NAME, 0, 1)  # During an outage this raises, and nothing is postponed.
             await gather_or_cancel(delete_separately() for _ in range(MAX_CONCURRENT_DELETIONS))
-    await partitions.change(first, Sweep([entry.key for entry in batch if entry.key not in failures], list(failures)))
+    await metadata.execute(
+        partition_ino, CollectGarbage([entry.key for entry in batch if entry.key not in failures], list(failures))
+    )
     return next(iter(failures.values()), None)

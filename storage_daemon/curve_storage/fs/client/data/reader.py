@@ -9,49 +9,49 @@ from typing import Final
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import Corruption, NotFound
-from curve_storage.fs.client.data.extents import Extents
-from curve_storage.fs.client.data.object_io import RecordObjects
+from curve_storage.fs.client.data.extents import ExtentMap
+from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.model import BLOCK, CHUNK, LARGEST, Inode, Record
-from curve_storage.fs.protocol.requests import GetInode, GetRecords, NextChunk
+from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, OBJECT_SIZE, Inode, Slice
+from curve_storage.fs.protocol.requests import GetInode, GetSlices, NextChunk
 
-_CHUNKS: Final = 256
+_MAX_CACHED_CHUNKS: Final = 256
 """The maximum number of chunks whose slices are cached for one file."""
-_AT_ONCE: Final = 16
+_MAX_CONCURRENT_FETCHES: Final = 16
 """The maximum number of slices that one read fetches concurrently."""
-_AHEAD: Final = 4 * BLOCK
+_MAX_READ_AHEAD_BYTES: Final = 4 * OBJECT_SIZE
 """The read-ahead limit in bytes. Below it, the window is four times what has been read sequentially."""
 
 
-class _Chunk:
+class _ChunkSlices:
     """The cached slices of one chunk, up to the sequence number `after`.
 
     They are complete as of `version`, and become invalid when the inode's `truncations` counter changes.
     """
 
     def __init__(self) -> None:
-        self.extents: Extents[Record] = Extents()
+        self.extents: ExtentMap[Slice] = ExtentMap()
         self.after = 0
-        self.cuts = self.version = -1
+        self.truncations = self.version = -1
         self.loading = asyncio.Lock()
 
 
-class Content:
+class ContentReader:
     """Reads the committed content of one file.
 
     Attributes:
         inode: The newest known inode. No read returns content older than this.
     """
 
-    def __init__(self, node: int, partitions: MetadataClient, objects: RecordObjects) -> None:
-        self.node = node
+    def __init__(self, ino: int, metadata: MetadataClient, objects: SliceStore) -> None:
+        self.ino = ino
         self.inode: Inode | None = None
-        self._partitions = partitions
+        self._metadata = metadata
         self._objects = objects
-        self._chunks: OrderedDict[int, _Chunk] = OrderedDict()
-        self._next = self._in_a_row = 0
+        self._chunks: OrderedDict[int, _ChunkSlices] = OrderedDict()
+        self._next = self._sequential_bytes = 0
 
-    def learn(self, inode: Inode | None) -> Inode:
+    def update_inode(self, inode: Inode | None) -> Inode:
         """Adopt `inode` if it is newer than the known one, and return the newest."""
         if inode is not None and (self.inode is None or inode.change > self.inode.change):
             self.inode = inode
@@ -60,20 +60,20 @@ class Content:
 
     async def refresh(self) -> Inode:
         """Fetch the inode from the metadata client and return the newest known copy."""
-        return self.learn((await self._partitions.ask(self.node, GetInode(self.node))).inode)
+        return self.update_inode((await self._metadata.query(self.ino, GetInode(self.ino))).inode)
 
-    async def known(self) -> Inode:
+    async def get_inode(self) -> Inode:
         """Return the known inode, fetching it if there is none yet."""
         return self.inode or await self.refresh()
 
     async def read(self, offset: int, size: int) -> bytearray:
         """Read up to `size` bytes, fewer at the end of the file. Raises Corruption for a corrupt or missing object."""
         # The kernel's read requests may arrive out of order, so nearby offsets count as sequential too.
-        goes_on = abs(offset - self._next) <= size
-        self._next, self._in_a_row = offset + size, self._in_a_row + size if goes_on else size
-        ahead = min(_AHEAD, 4 * self._in_a_row) if self._in_a_row > size else 0
+        is_sequential = abs(offset - self._next) <= size
+        self._next, self._sequential_bytes = offset + size, self._sequential_bytes + size if is_sequential else size
+        ahead = min(_MAX_READ_AHEAD_BYTES, 4 * self._sequential_bytes) if self._sequential_bytes > size else 0
         while True:
-            before = await self.known()
+            before = await self.get_inode()
             try:
                 return await self._read(offset, min(offset + size, before.size), ahead)
             # The cached slice may have been overwritten and its object garbage collected since.
@@ -90,86 +90,91 @@ class Content:
         if start >= end:
             return bytearray()
         parts = []
-        for number in range(start // CHUNK, (end - 1) // CHUNK + 1):
-            parts += [part for part in (await self._chunk(number)).within(start, end) if not part[2].is_hole]
+        for chunk_index in range(start // CHUNK_SIZE, (end - 1) // CHUNK_SIZE + 1):
+            parts += [part for part in (await self._load_chunk(chunk_index)).within(start, end) if not part[2].is_hole]
         # The file may have been truncated while its slices were loading.
-        data = bytearray(max(0, min(end, self.learn(None).size) - start))
+        data = bytearray(max(0, min(end, self.update_inode(None).size) - start))
 
-        async def fetch(low: int, high: int, record: Record) -> None:
+        async def fetch(low: int, high: int, file_slice: Slice) -> None:
             if low < (high := min(high, start + len(data))):
-                data[low - start : high - start] = await self._objects.read(self.node, record, low, high)
+                data[low - start : high - start] = await self._objects.read(self.ino, file_slice, low, high)
 
         if ahead:
-            for number in range(start // CHUNK, (end + ahead - 1) // CHUNK + 1):
-                if number * CHUNK < self.learn(None).size:
-                    for low, high, record in (await self._chunk(number)).within(start, end + ahead)[:_AT_ONCE]:
-                        self._objects.fetch_ahead(self.node, record, low, high, needed=low < end)
+            for chunk_index in range(start // CHUNK_SIZE, (end + ahead - 1) // CHUNK_SIZE + 1):
+                if chunk_index * CHUNK_SIZE < self.update_inode(None).size:
+                    for low, high, file_slice in (await self._load_chunk(chunk_index)).within(start, end + ahead)[
+                        :_MAX_CONCURRENT_FETCHES
+                    ]:
+                        self._objects.read_ahead(self.ino, file_slice, low, high, needed=low < end)
 
         if len(parts) == 1:
             await fetch(*parts.pop())
-        for first in range(0, len(parts), _AT_ONCE):
-            await gather_or_cancel(fetch(*part) for part in parts[first : first + _AT_ONCE])
+        for first in range(0, len(parts), _MAX_CONCURRENT_FETCHES):
+            await gather_or_cancel(fetch(*part) for part in parts[first : first + _MAX_CONCURRENT_FETCHES])
         return data
 
-    async def _chunk(self, number: int) -> Extents[Record]:
+    async def _load_chunk(self, chunk_index: int) -> ExtentMap[Slice]:
         """Return the visible slices of a chunk, loading those that were added since the last call."""
-        wanted = self.learn(None).version
-        chunk = self._chunks[number] = self._chunks.get(number) or _Chunk()
-        self._chunks.move_to_end(number)
-        if len(self._chunks) > _CHUNKS:
+        min_version = self.update_inode(None).version
+        chunk = self._chunks[chunk_index] = self._chunks.get(chunk_index) or _ChunkSlices()
+        self._chunks.move_to_end(chunk_index)
+        if len(self._chunks) > _MAX_CACHED_CHUNKS:
             self._chunks.popitem(last=False)
         async with chunk.loading:
-            while chunk.version < wanted:
-                reply = await self._partitions.ask(self.node, GetRecords(self.node, number, chunk.after))
+            while chunk.version < min_version:
+                reply = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, chunk.after))
                 assert reply.inode is not None
-                self.learn(reply.inode)
-                stale, chunk.cuts = chunk.after and chunk.cuts != reply.inode.cuts, reply.inode.cuts
+                self.update_inode(reply.inode)
+                stale, chunk.truncations = (
+                    chunk.after and chunk.truncations != reply.inode.truncations,
+                    reply.inode.truncations,
+                )
                 chunk.version = -1
                 if stale:
-                    chunk.extents, chunk.after = Extents(), 0
+                    chunk.extents, chunk.after = ExtentMap(), 0
                     continue
-                for order, record in reply.records:
-                    chunk.extents.cover(record.offset, record.end, record)
-                    chunk.after = order
+                for seq, file_slice in reply.slices:
+                    chunk.extents.cover(file_slice.offset, file_slice.end, file_slice)
+                    chunk.after = seq
                 if not reply.has_more:
                     chunk.version = reply.inode.version
             return chunk.extents
 
-    async def written_after(self, order: int) -> list[tuple[int, int]]:
+    async def written_after(self, seq: int) -> list[tuple[int, int]]:
         """Return the (start, end) ranges of all slices whose sequence number is greater than `seq`."""
         found: list[tuple[int, int]] = []
-        number = 0
+        chunk_index = 0
         while True:
-            reply = await self._partitions.ask(self.node, NextChunk(self.node, number), expected=(errno.ENXIO,))
+            reply = await self._metadata.query(self.ino, NextChunk(self.ino, chunk_index), expected=(errno.ENXIO,))
             if reply.errno:
                 return found
-            number, after, more = reply.chunk, order, True
+            chunk_index, after, more = reply.chunk, seq, True
             while more:
-                page = await self._partitions.ask(self.node, GetRecords(self.node, number, after))
-                self.learn(page.inode)
-                found += [(record.offset, record.end) for _, record in page.records]
-                after, more = page.records[-1][0] if page.records else after, page.has_more
-            number += 1
+                page = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, after))
+                self.update_inode(page.inode)
+                found += [(file_slice.offset, file_slice.end) for _, file_slice in page.slices]
+                after, more = page.slices[-1][0] if page.slices else after, page.has_more
+            chunk_index += 1
 
     async def next_data(self, offset: int) -> int:
         """Return the first offset at or after `offset` that is not in a hole, or MAX_INT64 if there is none."""
         while True:
-            number = offset // CHUNK
-            for start, _, record in (await self._chunk(number)).within(offset, LARGEST):
-                if not record.is_hole:
+            chunk_index = offset // CHUNK_SIZE
+            for start, _, file_slice in (await self._load_chunk(chunk_index)).within(offset, MAX_INT64):
+                if not file_slice.is_hole:
                     return start
-            reply = await self._partitions.ask(self.node, NextChunk(self.node, number + 1), expected=(errno.ENXIO,))
+            reply = await self._metadata.query(self.ino, NextChunk(self.ino, chunk_index + 1), expected=(errno.ENXIO,))
             if reply.errno:
-                return LARGEST
-            offset = reply.chunk * CHUNK
+                return MAX_INT64
+            offset = reply.chunk * CHUNK_SIZE
 
     async def next_hole(self, offset: int) -> int:
         """Return the first offset at or after `offset` that has no data."""
         while True:
-            number = offset // CHUNK
-            for start, end, record in (await self._chunk(number)).within(offset, LARGEST):
-                if start > offset or record.is_hole:
+            chunk_index = offset // CHUNK_SIZE
+            for start, end, file_slice in (await self._load_chunk(chunk_index)).within(offset, MAX_INT64):
+                if start > offset or file_slice.is_hole:
                     break
                 offset = end
-            if offset < (number + 1) * CHUNK:
+            if offset < (chunk_index + 1) * CHUNK_SIZE:
                 return offset

@@ -24,16 +24,16 @@ from typing import Final
 
 from crc32c import crc32c
 
-from curve_storage.fs.client.data.base_version import Basis
-from curve_storage.fs.client.data.extents import Extents
+from curve_storage.fs.client.data.base_version import BaseVersion
+from curve_storage.fs.client.data.extents import ExtentMap
 
 _FIELDS: Final = Struct("<QIqI")
-_HEAD: Final = _FIELDS.size + 4
-_STORED: Final = (1 << 64) - 1
-_BASIS: Final = _STORED - 1
+_HEADER_SIZE: Final = _FIELDS.size + 4
+_COMMITTED_MARKER: Final = (1 << 64) - 1
+_BASE_VERSION_MARKER: Final = _COMMITTED_MARKER - 1
 
 
-class Stage:
+class StagingFile:
     """An append-only file of uncommitted writes to one inode. All methods raise OSError.
 
     Attributes:
@@ -46,76 +46,76 @@ class Stage:
         partly_committed: Whether `mark_committed` has been called.
     """
 
-    def __init__(self, folder: Path, node: int, number: int) -> None:
+    def __init__(self, directory: Path, ino: int, number: int) -> None:
         """Open or create a staging file and index its records.
 
         A torn last write was never acknowledged and is removed.
         """
         self.number = number
-        self.extents: Extents[int] = Extents()
+        self.extents: ExtentMap[int] = ExtentMap()
         self.size = self.written = self.time = 0
-        self.answered = False
-        self.basis: Basis | None = None
-        self.stored_in_part = False
+        self.resolved = False
+        self.base_version: BaseVersion | None = None
+        self.partly_committed = False
         self._seed = 0
-        self._path = folder / f"{node}.{number}"
+        self._path = directory / f"{ino}.{number}"
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        there = os.fstat(self._file).st_size
-        while self.size + _HEAD <= there:
-            fields = self._fields(self.size)
+        file_size = os.fstat(self._file).st_size
+        while self.size + _HEADER_SIZE <= file_size:
+            fields = self._read_header(self.size)
             if fields is not None and not self.size:
                 self._seed = fields[3]
             if fields is None:
                 # Keep the corrupt record in the file, so that `verify` reports it.
-                self.size = there
-            elif self.size + _HEAD + fields[1] > there:
+                self.size = file_size
+            elif self.size + _HEADER_SIZE + fields[1] > file_size:
                 break
-            elif fields[0] >= _BASIS:
-                data = os.pread(self._file, fields[1], self.size + _HEAD)
-                self._take_note(fields[0] if crc32c(data) == fields[3] else 0, data)
+            elif fields[0] >= _BASE_VERSION_MARKER:
+                data = os.pread(self._file, fields[1], self.size + _HEADER_SIZE)
+                self._apply_marker(fields[0] if crc32c(data) == fields[3] else 0, data)
             else:
-                self._note(*fields[:3])
-        if self.size != there:
+                self._index_write(*fields[:3])
+        if self.size != file_size:
             os.ftruncate(self._file, self.size)
 
     @property
     def path(self) -> Path:
         return self._path
 
-    def _fields(self, at: int) -> tuple[int, ...] | None:
+    def _read_header(self, at: int) -> tuple[int, ...] | None:
         """Return the fields of the record header at a position, or None if it is corrupt."""
-        return self._unsealed(os.pread(self._file, _HEAD, at), at)
+        return self._parse_header(os.pread(self._file, _HEADER_SIZE, at), at)
 
-    def _unsealed(self, head: bytes, at: int) -> tuple[int, ...] | None:
-        sealed = len(head) == _HEAD and self._sealed(head[: _FIELDS.size], at) == head
+    def _parse_header(self, head: bytes, at: int) -> tuple[int, ...] | None:
+        sealed = len(head) == _HEADER_SIZE and self._with_checksum(head[: _FIELDS.size], at) == head
         return _FIELDS.unpack_from(head) if sealed else None
 
-    def _sealed(self, fields: bytes, at: int) -> bytes:
+    def _with_checksum(self, fields: bytes, at: int) -> bytes:
         return fields + int(crc32c(fields, at and (self._seed + at) & 0xFFFFFFFF)).to_bytes(4, "little")
 
-    def check(self) -> Iterator[int]:
+    def verify(self) -> Iterator[int]:
         """Verify the records one by one, yielding the size of each. Raises EIO at a corrupt record."""
         at = 0
         while at < self.size:
-            fields = self._fields(at)
-            if fields is None or crc32c(os.pread(self._file, fields[1], at + _HEAD)) != fields[3]:
+            fields = self._read_header(at)
+            if fields is None or crc32c(os.pread(self._file, fields[1], at + _HEADER_SIZE)) != fields[3]:
                 raise OSError(errno.EIO, "the staging file is corrupt", str(self._path))
-            at += _HEAD + fields[1]
-            yield _HEAD + fields[1]
+            at += _HEADER_SIZE + fields[1]
+            yield _HEADER_SIZE + fields[1]
 
-    def gather(self, ranges: list[tuple[int, int]]) -> list[bytes]:
+    def read_verified(self, ranges: list[tuple[int, int]]) -> list[bytes]:
         """Verify a small staging file and return the data of each (start, end) range, with a single system call."""
         whole, at = os.pread(self._file, self.size, 0), 0
         view = memoryview(whole)
         while at < self.size:
-            fields = self._unsealed(whole[at : at + _HEAD], at)
+            fields = self._parse_header(whole[at : at + _HEADER_SIZE], at)
             if (
                 fields is None
                 or len(whole) < self.size
-                or crc32c(view[at + _HEAD : at + _HEAD + fields[1]]) != fields[3]
+                or crc32c(view[at + _HEADER_SIZE : at + _HEADER_SIZE + fields[1]]) != fields[3]
             ):
                 raise OSError(errno.EIO, "the staging file is corrupt", str(self._path))
-            at += _HEAD + fields[1]
+            at += _HEADER_SIZE + fields[1]
         return [
             b"".join([view[low + shift : high + shift] for low, high, shift in self.extents.within(start, end)])
             for start, end in ranges
@@ -123,51 +123,51 @@ class Stage:
 
     def write(self, offset: int, data: memoryview, time: int) -> None:
         """Append a write, completely or not at all."""
-        if not self.size and self.basis is not None:
-            self._append(_BASIS, memoryview(note := self.basis.pack()), 0)
-            self.size += _HEAD + len(note)
+        if not self.size and self.base_version is not None:
+            self._append(_BASE_VERSION_MARKER, memoryview(note := self.base_version.pack()), 0)
+            self.size += _HEADER_SIZE + len(note)
         self._append(offset, data, time)
-        self._note(offset, len(data), time)
+        self._index_write(offset, len(data), time)
 
     def _append(self, offset: int, data: memoryview, time: int) -> None:
         checksum = crc32c(data)
         if not self.size:
             self._seed = checksum
-        head = self._sealed(_FIELDS.pack(offset, len(data), time, checksum), self.size)
+        head = self._with_checksum(_FIELDS.pack(offset, len(data), time, checksum), self.size)
         written = os.pwritev(self._file, (head, data), self.size)
-        if written != _HEAD + len(data):
+        if written != _HEADER_SIZE + len(data):
             os.ftruncate(self._file, self.size)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
 
-    def note_stored(self, end: int) -> None:
+    def mark_committed(self, end: int) -> None:
         """Record that all writes below the offset `end` are committed. On a full disk only this process knows it."""
-        self.extents.forget(end)
-        self._leave_note(_STORED, end.to_bytes(8, "little"))
+        self.extents.remove_before(end)
+        self._append_marker(_COMMITTED_MARKER, end.to_bytes(8, "little"))
 
-    def note_basis(self, basis: Basis) -> None:
+    def set_base_version(self, base_version: BaseVersion) -> None:
         """Record a new base version, after the preceding staging file has been committed."""
-        self._leave_note(_BASIS, basis.pack())
+        self._append_marker(_BASE_VERSION_MARKER, base_version.pack())
 
-    def _leave_note(self, kind: int, data: bytes) -> None:
+    def _append_marker(self, kind: int, data: bytes) -> None:
         time = os.fstat(self._file).st_mtime_ns
         with suppress(OSError):
             self._append(kind, memoryview(data), 0)
-            self._take_note(kind, data)
+            self._apply_marker(kind, data)
         # Restore the modification time, because `request_id` depends on it.
         os.utime(self._file, ns=(time, time))
 
-    def _take_note(self, kind: int, data: bytes) -> None:
+    def _apply_marker(self, kind: int, data: bytes) -> None:
         number = int.from_bytes(data[:8], "little")
-        if kind == _STORED:
-            self.extents.forget(number)
-            self.stored_in_part = True
-        elif kind == _BASIS:
-            self.basis = Basis.unpack(data)
-        self.size += _HEAD + len(data)
+        if kind == _COMMITTED_MARKER:
+            self.extents.remove_before(number)
+            self.partly_committed = True
+        elif kind == _BASE_VERSION_MARKER:
+            self.base_version = BaseVersion.unpack(data)
+        self.size += _HEADER_SIZE + len(data)
 
-    def _note(self, offset: int, length: int, time: int) -> None:
-        self.extents.cover(offset, offset + length, self.size + _HEAD - offset)
-        self.size += _HEAD + length
+    def _index_write(self, offset: int, length: int, time: int) -> None:
+        self.extents.cover(offset, offset + length, self.size + _HEADER_SIZE - offset)
+        self.size += _HEADER_SIZE + length
         self.written += length
         self.time = time
 
@@ -192,7 +192,7 @@ class Stage:
                 return b"".join(data[low - first : high - first] for low, high in places)
         return b"".join(data for _, data in self.parts(offset, offset + length))
 
-    def name(self, ranges: list[tuple[int, int]]) -> int:
+    def request_id(self, ranges: list[tuple[int, int]]) -> int:
         """Return the request ID for the command that commits these ranges.
 
         The next data process computes the same ID, so the commit is applied only once. It is far above the kernel's
@@ -202,7 +202,7 @@ class Stage:
         return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2
 
     def remove(self) -> None:
-        self.answered = True
+        self.resolved = True
         self._path.unlink(missing_ok=True)
         self.close()
 
@@ -212,19 +212,19 @@ class Stage:
             os.close(file)
 
 
-def forget_for_good(folder: Path) -> None:
+def sync_removals(staging_directory: Path) -> None:
     """Sync the staging directory, so that a power failure cannot bring back files that were dropped."""
     with suppress(OSError):
-        directory = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+        directory = os.open(staging_directory, os.O_RDONLY | os.O_CLOEXEC)
         try:
             os.fsync(directory)
         finally:
             os.close(directory)
 
 
-def left_in(folder: Path) -> dict[int, list[Stage]]:
+def load_all(directory: Path) -> dict[int, list[StagingFile]]:
     """Return the staging files that an earlier data process has left, by inode number and oldest first."""
-    found: dict[int, list[Stage]] = {}
-    for node, number in sorted(tuple(map(int, name.split("."))) for name in os.listdir(folder)):
-        found.setdefault(node, []).append(Stage(folder, node, number))
+    found: dict[int, list[StagingFile]] = {}
+    for ino, number in sorted(tuple(map(int, name.split("."))) for name in os.listdir(directory)):
+        found.setdefault(ino, []).append(StagingFile(directory, ino, number))
     return found

@@ -9,20 +9,20 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, FailedPrecondition, Fenced, NotFound
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.objectstore.location import open_store, server_of
-from curve_storage.objectstore.objectserver_client import RemoteStore
+from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.channel import ChannelPool
 
-_SOONEST = 0.1
+_MIN_RENEW_INTERVAL = 0.1
 """The minimum seconds between token renewals."""
-_LATEST = 10.0
+_MAX_RENEW_INTERVAL = 10.0
 """The maximum seconds between token renewals.
 
 Renewals are also how a mount learns that it was released, and how the MDS knows that the mount's node is alive.
 """
 
 
-class FileGrant:
+class AccessGrant:
     """A client's access to one file system. Implements the grant protocol of `client.copyset_client`.
 
     Args:
@@ -33,14 +33,14 @@ class FileGrant:
         on_lost: Called when the MDS refuses to issue another token.
     """
 
-    def __init__(self, access: pb.Access, again: Callable[[], Awaitable[pb.Access]], generation: int = 0) -> None:
+    def __init__(self, access: pb.Access, refresh: Callable[[], Awaitable[pb.Access]], generation: int = 0) -> None:
         self.filesystem = access.filesystem
         self.token = access.token
         self.generation = generation
         self.on_lost: Callable[[Fenced], None] = lambda _error: None
         self._options = dict(access.store_options)
-        self._interval = max(_SOONEST, min(access.token_ttl_ms / 3000, _LATEST))
-        self._again = again
+        self._interval = max(_MIN_RENEW_INTERVAL, min(access.token_ttl_ms / 3000, _MAX_RENEW_INTERVAL))
+        self._refresh = refresh
         self._channels: ChannelPool | None = None
 
     @property
@@ -53,7 +53,9 @@ class FileGrant:
         if server is None:
             return open_store(self.filesystem.store, self.filesystem.prefix, self._options)
         self._channels = self._channels or cluster.channels(lambda: self.token)
-        return RemoteStore(server, self.filesystem.id, self._channels, lambda: self.renew_or_reopen(self.generation))
+        return ObjectServerClient(
+            server, self.filesystem.id, self._channels, lambda: self.renew_or_reopen(self.generation)
+        )
 
     async def close(self) -> None:
         if self._channels is not None:
@@ -62,7 +64,7 @@ class FileGrant:
     async def renew_or_reopen(self, generation: int) -> None:
         """Get a new token and the current object store options from the MDS. Raises CurveError."""
         try:
-            access = await self._again()
+            access = await self._refresh()
         except (NotFound, FailedPrecondition) as error:
             self.on_lost(Fenced(error.what, where=error.where, todo=error.todo))
             raise
@@ -71,7 +73,7 @@ class FileGrant:
         self._options.clear()
         self._options.update(access.store_options)
 
-    async def keep(self) -> None:
+    async def run_renewals(self) -> None:
         """Renew the token periodically until cancelled. While the MDS is unavailable, the old token stays in use."""
         while True:
             await asyncio.sleep(self._interval)

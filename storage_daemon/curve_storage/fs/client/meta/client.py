@@ -15,27 +15,27 @@ from typing import Final
 
 from curve_storage.aio import eager
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.copyset_client import ANY_LENGTH, GroupCaller
-from curve_storage.client.sequence import Attempts, Sequence
+from curve_storage.client.copyset_client import ANY_LENGTH, CopysetClient
+from curve_storage.client.sequence import RetryNumbering, SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.clock import Clock
 from curve_storage.errors import Cancelled, CurveError, Unavailable
-from curve_storage.fs.client.kept_writes import Aside
-from curve_storage.fs.client.meta.access_grant import FileGrant
-from curve_storage.fs.protocol.model import NODE_BITS, ROOT
+from curve_storage.fs.client.kept_writes import KeptWriteStore
+from curve_storage.fs.client.meta.access_grant import AccessGrant
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
 from curve_storage.fs.protocol.requests import (
     LEASE_TTL,
     META_OP,
     META_READ,
     BaseCommand,
     BaseQuery,
-    Head,
     InodeReply,
-    Leased,
-    Recall,
+    LeaseConflict,
+    RecallLease,
     RecallReservations,
-    Renew,
+    RenewSession,
     ReplyT,
+    RequestHeader,
     SetQuota,
     Write,
     decode_reply,
@@ -45,7 +45,7 @@ from curve_storage.wire.messages import group_id
 
 ANY_ERRNO: Final = range(4096)
 _RESERVATION_POLL_SECONDS: Final = 0.05
-_WORDS: Final = {META_OP: "metadata command", META_READ: "metadata query"}
+_OPERATION_NAMES: Final = {META_OP: "metadata command", META_READ: "metadata query"}
 
 
 class MetadataClient(ABC):
@@ -63,22 +63,22 @@ class MetadataClient(ABC):
 
     session: int
     clock: Clock
-    calls: GroupCaller
-    aside: Aside | None = None
+    calls: CopysetClient
+    kept_writes: KeptWriteStore | None = None
     """Where rejected writes are kept for export. Without it they are dropped."""
 
     @property
     @abstractmethod
-    def firsts(self) -> list[int]:
+    def partition_inos(self) -> list[int]:
         """One inode number for each partition, with which a request can be addressed to that partition."""
 
     @abstractmethod
-    async def ask(self, node: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+    async def query(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
         """Run a query. `ino` is the inode that it concerns, or otherwise any inode of the partition."""
 
     @abstractmethod
-    async def change(
-        self, node: int, command: BaseCommand[ReplyT], unique: int = 0, *, expected: Container[int] = ()
+    async def execute(
+        self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
     ) -> ReplyT:
         """Run a command exactly once.
 
@@ -90,32 +90,32 @@ class MetadataClient(ABC):
     def stop(self) -> None:
         """Stop sending. Replies that the kernel has not received stay cached for the next data process."""
 
-    def carries(self, node: int, end: int) -> bool:
+    def can_journal_data(self, ino: int, end: int) -> bool:
         """Return whether `journal_with_data` may be called now for data of this file that ends at offset `end`."""
         return False
 
-    def carry(self, command: Write, unique: int) -> InodeReply | None:
+    def journal_with_data(self, command: Write, request_id: int) -> InodeReply | None:
         """Journal a write whose slices contain their data, which may be up to MAX_JOURNALED_DATA bytes.
 
         Returns None if nothing was done. The caller must then upload the data and use `execute`.
         """
         return None
 
-    async def sync(self, node: int) -> None:
+    async def sync(self, ino: int) -> None:
         """Wait until all changes so far are durable. Raises EIO if journaled changes of this inode were lost."""
         return None
 
-    def tell_loss(self, node: int) -> None:
+    def report_loss(self, ino: int) -> None:
         """Raise EIO, once, if journaled changes of this inode were lost."""
         return None
 
-    def keep_aside(self, path: Path) -> None:
+    def keep_for_export(self, path: Path) -> None:
         """Keep a rejected journal or staging file for an administrator to export."""
-        if self.aside is not None:
-            self.aside.keep(path)
+        if self.kept_writes is not None:
+            self.kept_writes.keep(path)
 
 
-class Partitions(MetadataClient):
+class RemoteMetadataClient(MetadataClient):
     """Sends each request to the leader of its partition, and retries until it is answered.
 
     `timeout` limits each request, in seconds; None retries forever.
@@ -124,11 +124,11 @@ class Partitions(MetadataClient):
         settled: Returns the current value for `RequestHeader.settled`.
     """
 
-    on_own_lease: Callable[[int, Leased], Awaitable[None]] | None = None
+    on_own_lease: Callable[[int, LeaseConflict], Awaitable[None]] | None = None
     """Resolves a conflict with a lease of this very mount, given an inode of the partition and the conflict."""
 
     def __init__(
-        self, cluster: Cluster, grant: FileGrant, stall: StallMonitor, *, session: int = 0, patience: float | None
+        self, cluster: Cluster, grant: AccessGrant, stall: StallMonitor, *, session: int = 0, timeout: float | None
     ) -> None:
         self.session = session
         self.settled: Callable[[], bool] = lambda: False
@@ -136,82 +136,88 @@ class Partitions(MetadataClient):
         self._grant = grant
         self._stall = stall
         self._groups = {each.number: group_id(each.pool_id, each.copyset_id) for each in grant.filesystem.partitions}
-        self._sequences = {number: Sequence() for number in self._groups}
-        self.calls = GroupCaller(cluster, grant, stall, patience=patience, words=_WORDS, member="metaserver")
+        self._sequences = {number: SequenceAllocator() for number in self._groups}
+        self.calls = CopysetClient(
+            cluster, grant, stall, timeout=timeout, operation_names=_OPERATION_NAMES, server_kind="metaserver"
+        )
         self.calls.start()
-        grant.on_lost = self.calls.die
+        grant.on_lost = self.calls.fail_all
 
     @property
-    def firsts(self) -> list[int]:
-        return [number << NODE_BITS | ROOT for number in self._groups]
+    def partition_inos(self) -> list[int]:
+        return [number << INO_BITS | ROOT_INO for number in self._groups]
 
     @property
     def filesystem_id(self) -> int:
         return self._grant.filesystem.id
 
-    async def ask(self, node: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
-        await eager.in_a_task()
-        head = self._head(node)
-        packed, payload = head.pack(), encode(query)
+    async def query(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+        await eager.ensure_task()
+        header = self._header(ino)
+        packed, payload = header.pack(), encode(query)
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
             return packed
 
         while True:
-            answer = await self.calls.call(META_READ, head.group, pack, payload, length=ANY_LENGTH)
-            if (reply := decode_reply(query, answer.payload)).leased is None:
-                return checked(reply, expected)
-            await self._wait_for(node, reply.leased)
+            response = await self.calls.call(META_READ, header.group, pack, payload, length=ANY_LENGTH)
+            if (reply := decode_reply(query, response.payload)).leased is None:
+                return check_errno(reply, expected)
+            await self._wait_for_lease(ino, reply.leased)
 
-    async def change(
-        self, node: int, command: BaseCommand[ReplyT], unique: int = 0, *, expected: Container[int] = ()
+    async def execute(
+        self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
     ) -> ReplyT:
-        await eager.in_a_task()
-        while (reply := await self._attempt(self._head(node), command, unique)).leased is not None:
+        await eager.ensure_task()
+        while (reply := await self._send_command(self._header(ino), command, request_id)).leased is not None:
             if reply.leased.lease:
-                await self._wait_for(node, reply.leased)
+                await self._wait_for_lease(ino, reply.leased)
             else:
-                await self._attempt(self._head(node), RecallReservations(reply.leased.node), 0)
+                await self._send_command(self._header(ino), RecallReservations(reply.leased.ino), 0)
                 await asyncio.sleep(_RESERVATION_POLL_SECONDS)
-        return checked(reply, expected)
+        return check_errno(reply, expected)
 
-    async def _attempt(self, head: Head, command: BaseCommand[ReplyT], unique: int) -> ReplyT:
-        sequence = self._sequences[head.partition]
-        number = present = sequence.begin()
-        attempts: Attempts | None = None
+    async def _send_command(self, header: RequestHeader, command: BaseCommand[ReplyT], request_id: int) -> ReplyT:
+        sequence = self._sequences[header.partition]
+        number = current_number = sequence.begin()
+        attempts: RetryNumbering | None = None
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
-            nonlocal attempts, present
+            nonlocal attempts, current_number
             # A command that waits for disk space takes a new number. Otherwise the metaserver would have to cache the
             # replies to all later commands.
             if failed is not None:
-                attempts = attempts or Attempts(sequence, number)
-                present = attempts.failed(failed)
-            return head._replace(
-                generation=generation, number=present, low=sequence.low, unique=unique, settled=self.settled()
+                attempts = attempts or RetryNumbering(sequence, number)
+                current_number = attempts.next_after(failed)
+            return header._replace(
+                generation=generation,
+                number=current_number,
+                low=sequence.low,
+                request_id=request_id,
+                settled=self.settled(),
             ).pack()
 
-        kept = bool(unique)
+        kept = bool(request_id)
         try:
-            answer = await self.calls.call(META_OP, head.group, pack, encode(command), length=ANY_LENGTH)
-            reply = decode_reply(command, answer.payload)
+            response = await self.calls.call(META_OP, header.group, pack, encode(command), length=ANY_LENGTH)
+            reply = decode_reply(command, response.payload)
             kept = kept and reply.leased is None
             return reply
         finally:
             if kept:
-                eager.when_over(lambda _: sequence.end(number))
+                eager.add_done_callback(lambda _: sequence.end(number))
             else:
                 sequence.end(number)
 
-    async def _wait_for(self, node: int, leased: Leased) -> None:
+    async def _wait_for_lease(self, ino: int, leased: LeaseConflict) -> None:
         """Recall a lease and wait until it has ended. `ino` is any inode of its partition."""
         if leased.session == self.session and self.on_own_lease is not None:
-            await self.on_own_lease(node, leased)
+            await self.on_own_lease(ino, leased)
             return
         key, deadline, ticked = self.calls.next_key(), self.calls.deadline(), self.clock.monotonic()
         reason, delay = f"mount {leased.session:016x} to release its lease, for at most {LEASE_TTL:g} s", 0.002
         try:
-            while (await self.ask(node, Recall(leased.lease, leased.node))).still_held:
+            while (await self.query(ino, RecallLease(leased.lease, leased.ino))).still_held:
                 await self.calls.pause(key, delay, deadline, reason, Unavailable(reason))
                 delay = min(1.5 * delay, 0.1)
                 if self.clock.monotonic() - ticked >= 1.0:
@@ -219,26 +225,26 @@ class Partitions(MetadataClient):
                     # Send a command that changes nothing. If no mount is active, nothing else advances the partition's
                     # clock.
                     if self.session:
-                        await self.change(node, Renew())
+                        await self.execute(ino, RenewSession())
                     else:
-                        await self.change(node, SetQuota(None, None))
+                        await self.execute(ino, SetQuota(None, None))
         finally:
             self._stall.done(key)
 
-    def _head(self, node: int) -> Head:
-        partition = node >> NODE_BITS
+    def _header(self, ino: int) -> RequestHeader:
+        partition = ino >> INO_BITS
         if partition not in self._groups:
             raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
-        return Head(self._groups[partition], self._grant.filesystem.id, partition, self.session)
+        return RequestHeader(self._groups[partition], self._grant.filesystem.id, partition, self.session)
 
     def stop(self) -> None:
-        self.calls.die(Cancelled("the file system is closed", where=self._grant.where))
+        self.calls.fail_all(Cancelled("the file system is closed", where=self._grant.where))
 
     async def close(self) -> None:
         await self.calls.close(Cancelled("the file system is closed", where=self._grant.where))
 
 
-def checked(reply: ReplyT, expected: Container[int]) -> ReplyT:
+def check_errno(reply: ReplyT, expected: Container[int]) -> ReplyT:
     """Return the reply, or raise its errno as OSError unless that is in `expected`."""
     if reply.errno and reply.errno not in expected:
         raise OSError(reply.errno, os.strerror(reply.errno))

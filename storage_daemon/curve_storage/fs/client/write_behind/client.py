@@ -16,39 +16,39 @@ from typing import Final, cast, get_args
 
 from curve_storage.aio import eager
 from curve_storage.aio.tasks import TaskSet
-from curve_storage.fs.client.meta.client import MetadataClient, Partitions, checked
+from curve_storage.fs.client.meta.client import MetadataClient, RemoteMetadataClient, check_errno
 from curve_storage.fs.client.write_behind.journal import Journal
-from curve_storage.fs.client.write_behind.lease import Home, Lease
+from curve_storage.fs.client.write_behind.lease import HeldLease, LeaseContext
 from curve_storage.fs.client.write_behind.lease_policy import LeasePolicy
-from curve_storage.fs.client.write_behind.leased_inodes import Unknown
-from curve_storage.fs.client.write_behind.small_files import Cargo
+from curve_storage.fs.client.write_behind.leased_inodes import NotCachedError
+from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import INLINE, NODE_BITS, Inode
+from curve_storage.fs.protocol.model import INLINE_LIMIT, INO_BITS, Inode
 from curve_storage.fs.protocol.requests import BaseCommand, BaseQuery, Reply, ReplyT
 from curve_storage.units import MiB
 
-MOST_LEASES: Final = 16
+MAX_LEASES: Final = 16
 """The maximum number of leases that one mount holds at a time."""
-MOST_WEIGHT: Final = 40 * MiB
+MAX_LEASE_MEMORY: Final = 40 * MiB
 """The memory limit, in bytes, for the local copies of all leases. Beyond it, the largest lease is released."""
-_MOST_ACQUIRED: Final = 3
+_MAX_ACQUISITIONS_PER_COMMAND: Final = 3
 """The maximum number of inodes that are leased in order to run one command locally."""
-_NAMES_FOR_A_QUESTION: Final = 64
+_NAMES_PER_LOOKUP: Final = 64
 """Fetching this many names in a batch costs about as much as looking up one.
 
 A directory is fetched completely once its single lookups have cost as much as that would.
 """
-_MOST_NAMES: Final = 40_000
+_MAX_PREFETCHED_NAMES: Final = 40_000
 """Directories with more entries than this are never fetched completely."""
-_JOURNALED: Final = frozenset(get_args(r.Journaled))
-_OF_NAMES: Final = frozenset({r.Make, r.Remove, r.Rename, r.Link})
-_OF_NO_NODE: Final = frozenset({r.Renew, r.Sweep, r.CloseLocks, r.Reserve})
-_LOCAL: Final = frozenset({r.Lookup, r.GetInode, r.GetXattr, r.GetRecords, r.NextChunk})
-_AFTER_JOURNALS: Final = frozenset({r.List, r.GetUsage})
+_JOURNALED: Final = frozenset(get_args(r.JournaledCommand))
+_NAMESPACE_COMMANDS: Final = frozenset({r.CreateInode, r.Remove, r.Rename, r.Link})
+_LEASE_INDEPENDENT_COMMANDS: Final = frozenset({r.RenewSession, r.CollectGarbage, r.CloseLocks, r.ReserveQuota})
+_LOCAL_QUERIES: Final = frozenset({r.Lookup, r.GetInode, r.GetXattr, r.GetSlices, r.NextChunk})
+_QUERIES_AFTER_FLUSH: Final = frozenset({r.ListDirectory, r.GetUsage})
 
 
-class WriteBehind(MetadataClient):
+class WriteBehindClient(MetadataClient):
     """A metadata client that applies changes locally while the mount holds a lease.
 
     Operations on leased inodes are applied to an in-memory copy, appended to a journal and sent to the metaserver in
@@ -58,30 +58,37 @@ class WriteBehind(MetadataClient):
     synchronous.
     """
 
-    def __init__(self, remote: Partitions) -> None:
+    def __init__(self, remote: RemoteMetadataClient) -> None:
         self.session = remote.session
         self.clock = remote.clock
         self.calls = remote.calls
         self.remote = remote
         remote.on_own_lease = self._resolve_own_lease
-        self._leases: tuple[Lease, ...] = ()
+        self._leases: tuple[HeldLease, ...] = ()
         self._takes_leases = False
-        self._cargo: Cargo | None = None
+        self._uploader: SmallFileUploader | None = None
         self._policy = LeasePolicy()
         self._acquiring = asyncio.Lock()
         self._tasks = TaskSet()
-        self._homes = {first >> NODE_BITS: self._home(first) for first in self.firsts}
+        self._contexts = {
+            partition_ino >> INO_BITS: self._create_context(partition_ino) for partition_ino in self.partition_inos
+        }
         self._lost: set[int] = set()
         self._inherited: list[Journal] = []
-        self._answers: dict[int, bytes] = {}
+        self._inherited_replies: dict[int, bytes] = {}
         """The encoded replies in the journals of earlier data processes, by request ID."""
 
     @property
-    def firsts(self) -> list[int]:
-        return self.remote.firsts
+    def partition_inos(self) -> list[int]:
+        return self.remote.partition_inos
 
     async def recover(
-        self, folder: Path, cargo: Cargo | None = None, *, take_leases: bool = True, but: Container[str] = ()
+        self,
+        directory: Path,
+        uploader: SmallFileUploader | None = None,
+        *,
+        take_leases: bool = True,
+        exclude: Container[str] = (),
     ) -> None:
         """Send the journals that earlier data processes have left, release their leases, and enable write-behind.
 
@@ -93,75 +100,83 @@ class WriteBehind(MetadataClient):
             take_leases: Whether to acquire leases from now on.
             exclude: The names of journals to treat as missing.
         """
-        self._cargo = cargo
-        self._journals, self._lost_folder = folder / "journals", folder / "lost"
-        for each in (self._journals, self._lost_folder):
+        self._uploader = uploader
+        self._journals, self._lost_directory = directory / "journals", directory / "lost"
+        for each in (self._journals, self._lost_directory):
             each.mkdir(mode=0o700, exist_ok=True)
-        self._lost = set(map(int, os.listdir(self._lost_folder)))
-        names = [name for name in os.listdir(self._journals) if name not in but]
+        self._lost = set(map(int, os.listdir(self._lost_directory)))
+        names = [name for name in os.listdir(self._journals) if name not in exclude]
         for partition, number in sorted(tuple(map(int, name.split("."))) for name in names):
-            lease = self._lease(self._homes[partition], number)
-            self._answers |= {line.unique: line.reply for line in await lease.recover() if line.unique}
+            lease = self._create_lease(self._contexts[partition], number)
+            self._inherited_replies |= {
+                line.request_id: line.reply for line in await lease.recover() if line.request_id
+            }
             self._inherited.append(lease.journal)
-        for first in self.firsts:
-            await self.remote.change(first, r.GiveBack())
+        for partition_ino in self.partition_inos:
+            await self.remote.execute(partition_ino, r.ReleaseLeases())
         self._takes_leases = take_leases
 
-    def _home(self, first: int) -> Home:
-        return Home(self.remote, first, on_wanted=self._on_contention, on_lost=self._lose, on_refused=self.keep_aside)
+    def _create_context(self, partition_ino: int) -> LeaseContext:
+        return LeaseContext(
+            self.remote,
+            partition_ino,
+            on_contention=self._on_contention,
+            on_lost=self._record_loss,
+            on_rejected=self.keep_for_export,
+        )
 
     def _on_contention(self, directory: int) -> None:
-        self._policy.wanted(directory, self.clock.monotonic())
+        self._policy.on_contention(directory, self.clock.monotonic())
 
-    def _lease(self, home: Home, number: int) -> Lease:
-        return Lease(number, home, Journal(self._journals / f"{home.partition}.{number}"), self._cargo)
+    def _create_lease(self, context: LeaseContext, number: int) -> HeldLease:
+        return HeldLease(number, context, Journal(self._journals / f"{context.partition}.{number}"), self._uploader)
 
-    def _holder(self, node: int) -> Lease | None:
+    def _lease_of(self, ino: int) -> HeldLease | None:
         for lease in self._leases:
-            if node in lease.held.nodes:
+            if ino in lease.inodes.by_ino:
                 return lease
         return None
 
-    async def _trusted_holder(self, node: int) -> Lease | None:
+    async def _valid_lease_of(self, ino: int) -> HeldLease | None:
         """Return the lease that covers an inode, or None. Waits while the lease needs renewal or is ending."""
-        while (lease := self._holder(node)) is not None and not lease.trusted:
-            await lease.round()
-        if self.calls.dead is not None:
-            raise self.calls.dead
+        while (lease := self._lease_of(ino)) is not None and not lease.is_valid:
+            await lease.wait_for_reply()
+        if self.calls.fatal_error is not None:
+            raise self.calls.fatal_error
         return lease
 
     # ---- Queries
 
-    async def ask(self, node: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
-        if type(query) in _AFTER_JOURNALS:
-            await self._sent()
-        while type(query) in _LOCAL and (lease := await self._trusted_holder(node)) is not None:
+    async def query(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+        if type(query) in _QUERIES_AFTER_FLUSH:
+            await self._flush_journals()
+        while type(query) in _LOCAL_QUERIES and (lease := await self._valid_lease_of(ino)) is not None:
             try:
-                return checked(lease.answer(query), expected)
-            except Unknown as unknown:
-                missing, name = unknown.node, unknown.name
+                return check_errno(lease.query(query), expected)
+            except NotCachedError as unknown:
+                missing, name = unknown.ino, unknown.name
             if name is not None:
-                await self._look_up(lease, node, name)
-            elif missing != node:
+                await self._fetch_entry(lease, ino, name)
+            elif missing != ino:
                 # Only `Lookup` reads a second inode, and it has the same reply type as `GetInode`.
-                return cast(ReplyT, await self.ask(missing, r.GetInode(missing), expected=expected))
+                return cast(ReplyT, await self.query(missing, r.GetInode(missing), expected=expected))
             else:
                 # The file had slices before it was leased, and only the metaserver knows them.
                 break
-        if any(node in lease.leaving for lease in self._leases):
-            await self._sent()
+        if any(ino in lease.leaving for lease in self._leases):
+            await self._flush_journals()
         while True:
-            reply = await self.remote.ask(node, query, expected=expected)
-            if self._brought_up_to_date(reply, with_records=type(query) is r.GetRecords):
+            reply = await self.remote.query(ino, query, expected=expected)
+            if self._merge_local_inodes(reply, with_slices=type(query) is r.GetSlices):
                 return reply
-            await self._sent()
+            await self._flush_journals()
             async with self._acquiring:
-                lease = self._holder(node) if type(query) in _LOCAL else None
+                lease = self._lease_of(ino) if type(query) in _LOCAL_QUERIES else None
             # The inode was leased while the query was in flight.
-            if lease is not None and lease.held.nodes[node].complete:
-                return await self.ask(node, query, expected=expected)
+            if lease is not None and lease.inodes.by_ino[ino].complete:
+                return await self.query(ino, query, expected=expected)
 
-    def _brought_up_to_date(self, reply: Reply, *, with_records: bool) -> bool:
+    def _merge_local_inodes(self, reply: Reply, *, with_slices: bool) -> bool:
         """Replace leased inodes in a metaserver's reply with their newer local copies.
 
         The metaserver does not have the changes that are still in the journal. Returns False if the reply cannot be
@@ -169,226 +184,234 @@ class WriteBehind(MetadataClient):
         """
         if not isinstance(reply, r.InodeReply):
             return True
-        places: list[r.InodeReply | r.Listed] = [reply]
+        places: list[r.InodeReply | r.ListedEntry] = [reply]
         if isinstance(reply, r.ListReply):
             places += reply.entries
         for place in places:
             inode = place.inode
             if inode is None or not inode.lease:
                 continue
-            lease = self._holder(inode.node)
-            if lease is None or lease.number != inode.lease:
+            lease = self._lease_of(inode.ino)
+            if lease is None or lease.id != inode.lease:
                 return False
-            newest: Inode = decode_inode(lease.held.nodes[inode.node].inode)
-            if with_records and newest.version != inode.version:
+            newest: Inode = decode_inode(lease.inodes.by_ino[inode.ino].inode)
+            if with_slices and newest.version != inode.version:
                 return False
             place.inode = newest
         return True
 
-    async def _look_up(self, lease: Lease, directory: int, name: bytes) -> None:
+    async def _fetch_entry(self, lease: HeldLease, directory: int, name: bytes) -> None:
         """Fetch one name, or the whole directory, into a lease's local copy.
 
         The metaserver's entries are still correct for all names that have not been changed under the lease.
         """
-        holding = lease.held.nodes[directory]
-        holding.missed += 1
-        if decode_inode(holding.inode).entries <= min(holding.missed * _NAMES_FOR_A_QUESTION, _MOST_NAMES):
-            holding.missed, after, more = 0, b"", True
+        leased_inode = lease.inodes.by_ino[directory]
+        leased_inode.missed += 1
+        if decode_inode(leased_inode.inode).entries <= min(
+            leased_inode.missed * _NAMES_PER_LOOKUP, _MAX_PREFETCHED_NAMES
+        ):
+            leased_inode.missed, after, more = 0, b"", True
             while more:
-                reply = await self.remote.ask(directory, r.GetEntries(directory, after))
+                reply = await self.remote.query(directory, r.GetEntries(directory, after))
                 for after, entry in reply.entries:
-                    holding.learn(after, entry)
-                lease.looked_up += len(reply.entries)
+                    leased_inode.cache_entry(after, entry)
+                lease.fetched_names += len(reply.entries)
                 more = reply.has_more
-            holding.complete = True
+            leased_inode.complete = True
         else:
-            found = (await self.remote.ask(directory, r.GetEntry(directory, name))).entry
-            holding.learn(name, None if found is None else r.encode(found))
-            lease.looked_up += 1
+            found = (await self.remote.query(directory, r.GetEntry(directory, name))).entry
+            leased_inode.cache_entry(name, None if found is None else r.encode(found))
+            lease.fetched_names += 1
         self._bound_memory()
 
     # ---- Commands
 
-    async def change(
-        self, node: int, command: BaseCommand[ReplyT], unique: int = 0, *, expected: Container[int] = ()
+    async def execute(
+        self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
     ) -> ReplyT:
         kind = type(command)
         if kind in _JOURNALED:
-            if self._answers and unique in self._answers:
-                return r.decode_reply(command, self._answers[unique])
-            if (reply := await self._behind(node, command, unique)) is not None:
+            if self._inherited_replies and request_id in self._inherited_replies:
+                return r.decode_reply(command, self._inherited_replies[request_id])
+            if (reply := await self._execute_under_lease(ino, command, request_id)) is not None:
                 return reply
-        if kind not in _OF_NO_NODE:
-            await self._let_go(node)
-        elif kind is r.Renew:
-            self._forget_inherited()
-        return await self.remote.change(node, command, unique, expected=expected)
+        if kind not in _LEASE_INDEPENDENT_COMMANDS:
+            await self._release_inode(ino)
+        elif kind is r.RenewSession:
+            self._remove_inherited_journals()
+        return await self.remote.execute(ino, command, request_id, expected=expected)
 
-    def carries(self, node: int, end: int) -> bool:
-        lease = self._holder(node)
-        if lease is None or not (lease.trusted and lease.has_room) or self.calls.dead is not None:
+    def can_journal_data(self, ino: int, end: int) -> bool:
+        lease = self._lease_of(ino)
+        if lease is None or not (lease.is_valid and lease.has_capacity) or self.calls.fatal_error is not None:
             return False
-        return end <= INLINE or (self._cargo is not None and self._cargo.has_room)
+        return end <= INLINE_LIMIT or (self._uploader is not None and self._uploader.has_capacity)
 
-    def carry(self, command: r.Write, unique: int) -> r.InodeReply | None:
-        lease = self._holder(command.node)
+    def journal_with_data(self, command: r.Write, request_id: int) -> r.InodeReply | None:
+        lease = self._lease_of(command.ino)
         assert lease is not None
-        reply = lease.change(command.node, command, unique)
+        reply = lease.execute(command.ino, command, request_id)
         self._bound_memory()
         return reply
 
-    async def _behind(self, node: int, command: BaseCommand[ReplyT], unique: int) -> ReplyT | None:
+    async def _execute_under_lease(self, ino: int, command: BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
         """Try to run a command under a lease, acquiring one if useful. Return None if the metaserver must run it."""
-        of_names, acquired, waited = type(command) in _OF_NAMES, 0, False
-        if of_names and self._takes_leases:
-            self._policy.changed(self.clock.monotonic())
+        changes_namespace, acquired, waited = type(command) in _NAMESPACE_COMMANDS, 0, False
+        if changes_namespace and self._takes_leases:
+            self._policy.on_change(self.clock.monotonic())
         while True:
-            missing = node
-            if (lease := await self._trusted_holder(node)) is not None:
-                if not lease.has_room:
-                    await lease.round()
+            missing = ino
+            if (lease := await self._valid_lease_of(ino)) is not None:
+                if not lease.has_capacity:
+                    await lease.wait_for_reply()
                     continue
                 try:
-                    reply = lease.change(node, command, unique)
-                except Unknown as unknown:
-                    missing, name = unknown.node, unknown.name
+                    reply = lease.execute(ino, command, request_id)
+                except NotCachedError as unknown:
+                    missing, name = unknown.ino, unknown.name
                 else:
                     # The lease may have run out of quota or inode numbers. The reply to its pending entries can grant
                     # more.
-                    if reply is None and lease.behind and not waited:
+                    if reply is None and lease.has_pending_entries and not waited:
                         # Wait for one reply only. With concurrent writers there are always pending entries.
                         waited = True
-                        await lease.round()
+                        await lease.wait_for_reply()
                         continue
                     self._bound_memory()
                     return reply
                 if name is not None:
-                    await self._look_up(lease, missing, name)
+                    await self._fetch_entry(lease, missing, name)
                     continue
             acquired += 1
-            if not of_names or acquired > _MOST_ACQUIRED or not await self._acquire(missing, node):
+            if (
+                not changes_namespace
+                or acquired > _MAX_ACQUISITIONS_PER_COMMAND
+                or not await self._acquire(missing, ino)
+            ):
                 return None
 
     def _bound_memory(self) -> None:
-        if sum([lease.weight for lease in self._leases if not lease.ending]) > MOST_WEIGHT:
-            max((lease for lease in self._leases if not lease.ending), key=lambda lease: lease.weight).end()
+        if sum([lease.memory_estimate for lease in self._leases if not lease.ending]) > MAX_LEASE_MEMORY:
+            max((lease for lease in self._leases if not lease.ending), key=lambda lease: lease.memory_estimate).end()
 
-    async def _acquire(self, node: int, directory: int) -> bool:
+    async def _acquire(self, ino: int, directory: int) -> bool:
         """Try to lease an inode, and return whether it is leased now.
 
         No lease is acquired while the kernel may still resend requests of an earlier data process, because only the
         metaservers can recognize those as duplicates.
         """
-        asks = all(self._policy.asks(each, self.clock.monotonic()) for each in (node, directory))
-        if not (self._takes_leases and asks and self.remote.settled()):
+        should_acquire = all(self._policy.should_acquire(each, self.clock.monotonic()) for each in (ino, directory))
+        if not (self._takes_leases and should_acquire and self.remote.settled()):
             return False
-        home = self._homes.get(node >> NODE_BITS)
+        context = self._contexts.get(ino >> INO_BITS)
         async with self._acquiring:
-            if self._holder(node) is not None:
+            if self._lease_of(ino) is not None:
                 return True
-            if home is None or len(self._leases) >= MOST_LEASES or any(node in each.leaving for each in self._leases):
+            if context is None or len(self._leases) >= MAX_LEASES or any(ino in each.leaving for each in self._leases):
                 return False
             now = self.clock.monotonic()
-            reply = await home.send(r.Acquire(node, home.numbers.scarce))
+            reply = await context.send(r.AcquireLease(ino, context.ino_pool.is_low))
             if reply.grant is None or reply.inode is None:
-                (self._policy.wanted if reply.errno == errno.EBUSY else self._policy.of_no_use)(directory, now)
+                (self._policy.on_contention if reply.errno == errno.EBUSY else self._policy.on_ineffective)(
+                    directory, now
+                )
                 return False
-            if reply.grant.lease > home.newest:
-                home.newest = reply.grant.lease
-                self._begin(self._lease(home, home.newest))
-            lease = self._numbered(node, reply.grant.lease)
+            if reply.grant.lease > context.newest_lease_id:
+                context.newest_lease_id = reply.grant.lease
+                self._start_lease(self._create_lease(context, context.newest_lease_id))
+            lease = self._lease_by_id(ino, reply.grant.lease)
             if lease is None or lease.ending:
                 return False
-            lease.granted(reply.grant, now)
-            lease.held.add(reply.inode, reply.xattrs, directory)
+            lease.on_granted(reply.grant, now)
+            lease.inodes.add(reply.inode, reply.xattrs, directory)
             return True
 
-    def _numbered(self, node: int, number: int) -> Lease | None:
-        name = f"{node >> NODE_BITS}.{number}"
+    def _lease_by_id(self, ino: int, number: int) -> HeldLease | None:
+        name = f"{ino >> INO_BITS}.{number}"
         return next((lease for lease in self._leases if lease.journal.path.name == name), None)
 
-    def _begin(self, lease: Lease) -> None:
+    def _start_lease(self, lease: HeldLease) -> None:
         """Start the background task that sends a new lease's journal until the lease ends."""
 
         async def live() -> None:
             await lease.run()
-            if lease.wanted is not None:
-                self._policy.make_way(lease.wanted, self.clock.monotonic())
+            if lease.recalled_for is not None:
+                self._policy.pause(lease.recalled_for, self.clock.monotonic())
             self._leases = tuple(each for each in self._leases if each is not lease)
-            await lease.forget()
+            await lease.remove_journal()
 
         self._leases += (lease,)
         self._tasks.spawn(live())
 
-    async def _let_go(self, node: int) -> None:
+    async def _release_inode(self, ino: int) -> None:
         """Remove an inode from this mount's leases, and wait until the metaservers have all earlier changes."""
-        while (lease := await self._trusted_holder(node)) is not None:
-            if lease.held.nodes[node].directory == node:
-                self._policy.of_no_use(node, self.clock.monotonic())
-            if not lease.has_room or lease.change(node, r.Yield(node), 0) is None:
-                await lease.round()
-        await self._sent()
+        while (lease := await self._valid_lease_of(ino)) is not None:
+            if lease.inodes.by_ino[ino].directory == ino:
+                self._policy.on_ineffective(ino, self.clock.monotonic())
+            if not lease.has_capacity or lease.execute(ino, r.ReleaseInode(ino), 0) is None:
+                await lease.wait_for_reply()
+        await self._flush_journals()
 
-    async def _resolve_own_lease(self, node: int, leased: r.Leased) -> None:
+    async def _resolve_own_lease(self, ino: int, leased: r.LeaseConflict) -> None:
         """Release the inode or the lease of this mount that has blocked one of its own remote requests."""
         async with self._acquiring:
-            lease = self._numbered(node, leased.lease)
+            lease = self._lease_by_id(ino, leased.lease)
             # The lease has just ended, or the reply that granted it never arrived.
             if lease is None:
-                await self._homes[node >> NODE_BITS].send(r.Replay(leased.lease, 0, [], last=True))
+                await self._contexts[ino >> INO_BITS].send(r.ReplayJournal(leased.lease, 0, [], last=True))
                 return
-        if leased.node in lease.held.nodes or leased.node in lease.leaving:
-            await self._let_go(leased.node)
+        if leased.ino in lease.inodes.by_ino or leased.ino in lease.leaving:
+            await self._release_inode(leased.ino)
         else:
-            if not leased.node:
-                self._policy.wanted(0, self.clock.monotonic())
-            await lease.ended()
+            if not leased.ino:
+                self._policy.on_contention(0, self.clock.monotonic())
+            await lease.release()
 
     # ---- Durability
 
-    async def _sent(self) -> None:
+    async def _flush_journals(self) -> None:
         for lease in self._leases:
-            await lease.sent()
+            await lease.flush()
 
-    async def sync(self, node: int) -> None:
-        await self._sent()
-        self.tell_loss(node)
+    async def sync(self, ino: int) -> None:
+        await self._flush_journals()
+        self.report_loss(ino)
 
-    def tell_loss(self, node: int) -> None:
-        def answered(cancelled: bool) -> None:
-            if self.calls.dead is None and not cancelled and node not in self._lost:
-                (self._lost_folder / str(node)).unlink(missing_ok=True)
+    def report_loss(self, ino: int) -> None:
+        def on_replied(cancelled: bool) -> None:
+            if self.calls.fatal_error is None and not cancelled and ino not in self._lost:
+                (self._lost_directory / str(ino)).unlink(missing_ok=True)
 
-        if node in self._lost:
-            self._lost.discard(node)
+        if ino in self._lost:
+            self._lost.discard(ino)
             # Keep the marker until the kernel has the reply, because it may resend the request to the next process.
-            eager.when_over(answered)
+            eager.add_done_callback(on_replied)
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    def _lose(self, nodes: list[int]) -> None:
+    def _record_loss(self, inos: list[int]) -> None:
         """Record that journaled changes of these inodes were rejected, so that fsync or close reports EIO."""
-        self._lost.update(nodes)
+        self._lost.update(inos)
         # If the disk is full, the loss is recorded only in this process's memory.
         with suppress(OSError):
-            for node in nodes:
-                (self._lost_folder / str(node)).touch()
+            for ino in inos:
+                (self._lost_directory / str(ino)).touch()
 
-    async def give_back(self) -> None:
+    async def release_leases(self) -> None:
         """Release all leases and stop acquiring new ones. Raises CurveError."""
         self._takes_leases = False
         async with self._acquiring:
             for lease in self._leases:
-                await lease.ended()
+                await lease.release()
 
-    def _forget_inherited(self) -> None:
+    def _remove_inherited_journals(self) -> None:
         """Delete the journals of earlier data processes once the kernel can no longer resend their requests."""
-        if self._inherited and self.remote.settled() and self.calls.dead is None:
-            self._answers.clear()
+        if self._inherited and self.remote.settled() and self.calls.fatal_error is None:
+            self._inherited_replies.clear()
             while self._inherited:
                 self._inherited.pop().remove()
 
     def stop(self) -> None:
         self.remote.stop()
-        if self._cargo is not None:
-            self._cargo.stop()
+        if self._uploader is not None:
+            self._uploader.stop()
         self._tasks.cancel()

@@ -18,24 +18,24 @@ from typing import Final
 import msgspec
 from crc32c import crc32c
 
-from curve_storage.fs.protocol.requests import Journaled, encode
+from curve_storage.fs.protocol.requests import JournaledCommand, encode
 from curve_storage.telemetry import logs
 
-_HEAD: Final = Struct("<II")
+_HEADER: Final = Struct("<II")
 
 _log = logs.get("files")
 
 
-class Line(msgspec.Struct, array_like=True):
+class JournalEntry(msgspec.Struct, array_like=True):
     """One journaled command, with its FUSE request ID, its encoded reply and the inodes that it changed."""
 
-    unique: int
-    command: Journaled
+    request_id: int
+    command: JournaledCommand
     reply: bytes
-    nodes: list[int]
+    inos: list[int]
 
 
-_decode: Final = msgspec.msgpack.Decoder(Line).decode
+_decode: Final = msgspec.msgpack.Decoder(JournalEntry).decode
 
 
 class Journal:
@@ -51,31 +51,31 @@ class Journal:
     def _checksum(self, body: bytes | memoryview, at: int) -> int:
         return int(crc32c(body, (self._seed + at) & 0xFFFFFFFF))
 
-    def append(self, line: Line) -> None:
+    def append(self, entry: JournalEntry) -> None:
         """Append an entry. If it is only partly written, the next entry overwrites it."""
         if self._file < 0:
             self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        body = encode(line)
-        data = _HEAD.pack(len(body), self._checksum(body, self.size)) + body
+        body = encode(entry)
+        data = _HEADER.pack(len(body), self._checksum(body, self.size)) + body
         if os.pwrite(self._file, data, self.size) != len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
         self.size += len(data)
 
-    def read(self) -> list[Line]:
+    def read(self) -> list[JournalEntry]:
         """Return the valid entries that an earlier process has written. A torn last entry was never acknowledged."""
-        data, at, lines = memoryview(self.path.read_bytes()), 0, list[Line]()
-        while at + _HEAD.size <= len(data):
-            length, checksum = _HEAD.unpack_from(data, at)
-            body = data[at + _HEAD.size : at + _HEAD.size + length]
+        data, at, entries = memoryview(self.path.read_bytes()), 0, list[JournalEntry]()
+        while at + _HEADER.size <= len(data):
+            length, checksum = _HEADER.unpack_from(data, at)
+            body = data[at + _HEADER.size : at + _HEADER.size + length]
             if not length or len(body) < length or self._checksum(body, at) != checksum:
                 _log.warning(
                     "a write-behind journal has a truncated or corrupt entry; the rest of the journal is not sent",
-                    path=str(self.path), lines=len(lines), bytes_left=len(data) - at,
+                    path=str(self.path), lines=len(entries), bytes_left=len(data) - at,
                 )  # fmt: skip
                 break
-            lines.append(_decode(body))
-            at += _HEAD.size + length
-        return lines
+            entries.append(_decode(body))
+            at += _HEADER.size + length
+        return entries
 
     def mark_refused(self, applied: int) -> None:
         """Record that the metaservers have applied only the first `applied` entries and refused the rest.

@@ -16,79 +16,79 @@ from msgspec.structs import replace
 
 from curve_storage.aio import eager
 from curve_storage.errors import CurveError
-from curve_storage.fs.client.meta.client import ANY_ERRNO, Partitions
+from curve_storage.fs.client.meta.client import ANY_ERRNO, RemoteMetadataClient
 from curve_storage.fs.client.write_behind import small_files
-from curve_storage.fs.client.write_behind.journal import Journal, Line
-from curve_storage.fs.client.write_behind.leased_inodes import Held
-from curve_storage.fs.client.write_behind.small_files import Cargo
+from curve_storage.fs.client.write_behind.journal import Journal, JournalEntry
+from curve_storage.fs.client.write_behind.leased_inodes import LeasedInodes
+from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.metadata import keys, queries
 from curve_storage.fs.metadata.ops import journaled
-from curve_storage.fs.metadata.ops.journaled import UnderLease
-from curve_storage.fs.metadata.state import State
+from curve_storage.fs.metadata.ops.journaled import LeasedPartition
+from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import CARRIED, NODE_BITS
-from curve_storage.fs.protocol.requests import LEASE_TTL, MOST_CHANGES, PAGE, ReplyT
+from curve_storage.fs.protocol.model import INO_BITS, MAX_JOURNALED_DATA
+from curve_storage.fs.protocol.requests import LEASE_TTL, MAX_PAGE_ITEMS, MAX_UNSENT_ENTRIES, ReplyT
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB
 
-TRUSTED_FOR: Final = LEASE_TTL / 3
+VALID_SECONDS: Final = LEASE_TTL / 3
 """Seconds for which the mount relies on a lease, counted from when the last acknowledged batch was sent.
 
 The rest of LEASE_TTL is a safety margin for a leader whose clock jumps.
 """
-SEND_EVERY: Final = 0.05
+SEND_INTERVAL: Final = 0.05
 """Seconds between batches while there are unsent entries."""
-IDLE_AFTER: Final = 2.0
+IDLE_TIMEOUT: Final = 2.0
 """Seconds without a change after which the lease is released."""
-_MOST_UNSENT: Final = 640 * KiB
+_MAX_UNSENT_BYTES: Final = 640 * KiB
 """The limit for unsent journal bytes, excluding file data that is being uploaded.
 
 Together with the largest command and MAX_JOURNALED_DATA bytes of data, this still fits into one request.
 """
-_FOR_THE_STORE: Final = 1.0
+_UPLOAD_WAIT_SECONDS: Final = 1.0
 """Seconds for which a batch waits for the upload of its file data.
 
 After that, the entries before the pending upload are sent alone, which renews the lease. The last batch waits for all
 uploads, which take at most `small_files.UPLOAD_TIMEOUT`.
 """
-_MOST_KEYS: Final = 256
+_MAX_KEYS_PER_INODE: Final = 256
 """A file with more slices and extended attributes than this is no longer written under the lease."""
-_NODE_WEIGHT: Final = 700
+_BYTES_PER_INODE: Final = 700
 """The estimated bytes of memory for each inode in the local copy, in addition to its journal entries."""
-_NAME_WEIGHT: Final = 400
+_BYTES_PER_NAME: Final = 400
 """The estimated bytes of memory for each name that was fetched from the metaserver."""
-_RETRY: Final = 1.0
+_RETRY_SECONDS: Final = 1.0
 
 _log = logs.get("files")
 
 
-class Numbers:
+class InoPool:
     """The inode numbers of one partition that this process may assign to new inodes."""
 
     def __init__(self) -> None:
-        self._blocks: list[range] = []
+        self._ranges: list[range] = []
 
     @property
     def next(self) -> int:
         """The next unused inode number, or 0 if none is left."""
-        return self._blocks[0].start if self._blocks else 0
+        return self._ranges[0].start if self._ranges else 0
 
     @property
-    def scarce(self) -> bool:
+    def is_low(self) -> bool:
         """Whether another range should be requested from the metaserver."""
-        return sum(map(len, self._blocks)) < 2 * MOST_CHANGES
+        return sum(map(len, self._ranges)) < 2 * MAX_UNSENT_ENTRIES
 
-    def used(self) -> None:
-        self._blocks[0] = self._blocks[0][1:]
-        if not self._blocks[0]:
-            del self._blocks[0]
+    def consume(self) -> None:
+        self._ranges[0] = self._ranges[0][1:]
+        if not self._ranges[0]:
+            del self._ranges[0]
 
-    def add(self, grant: r.Grant) -> None:
-        if grant.numbers:
-            self._blocks.append(range(grant.numbers, grant.numbers + r.NUMBERS))
+    def add(self, grant: r.LeaseGrant) -> None:
+        if grant.first_ino:
+            self._ranges.append(range(grant.first_ino, grant.first_ino + r.INO_RANGE_SIZE))
 
 
-class Home:
+class LeaseContext:
     """What the leases of one mount in one partition share.
 
     Args:
@@ -100,37 +100,37 @@ class Home:
 
     def __init__(
         self,
-        remote: Partitions,
-        first: int,
+        remote: RemoteMetadataClient,
+        partition_ino: int,
         *,
-        on_wanted: Callable[[int], None],
+        on_contention: Callable[[int], None],
         on_lost: Callable[[list[int]], None],
-        on_refused: Callable[[Path], None],
+        on_rejected: Callable[[Path], None],
     ) -> None:
         self.filesystem = remote.filesystem_id
-        self.partition = first >> NODE_BITS
+        self.partition = partition_ino >> INO_BITS
         self.clock = remote.clock
-        self.on_wanted = on_wanted
+        self.on_contention = on_contention
         self.on_lost = on_lost
-        self.on_refused = on_refused
-        self.numbers = Numbers()
-        self.newest = 0
+        self.on_rejected = on_rejected
+        self.ino_pool = InoPool()
+        self.newest_lease_id = 0
         """The highest lease ID that the partition has granted to this process."""
         self._remote = remote
-        self._partition_ino = first
+        self._partition_ino = partition_ino
 
     async def send(self, command: r.BaseCommand[ReplyT]) -> ReplyT:
         """Send a command to the partition. An errno is returned in the reply; other failures raise CurveError."""
-        return await self._remote.change(self._partition_ino, command, expected=ANY_ERRNO)
+        return await self._remote.execute(self._partition_ino, command, expected=ANY_ERRNO)
 
-    async def ask(self, query: r.BaseQuery[ReplyT]) -> ReplyT:
-        return await self._remote.ask(self._partition_ino, query)
+    async def query(self, query: r.BaseQuery[ReplyT]) -> ReplyT:
+        return await self._remote.query(self._partition_ino, query)
 
     def is_stopped(self) -> bool:
-        return self._remote.calls.dead is not None
+        return self._remote.calls.fatal_error is not None
 
 
-class _Unsent:
+class _UnsentEntry:
     """A journal entry that the metaserver has not acknowledged yet.
 
     Attributes:
@@ -138,13 +138,13 @@ class _Unsent:
         upload: If the entry has such data, the task that uploads it and yields the command to send.
     """
 
-    def __init__(self, line: Line, size: int, unloading: asyncio.Task[r.Write] | None) -> None:
-        self.line = line
+    def __init__(self, entry: JournalEntry, size: int, upload: asyncio.Task[r.Write] | None) -> None:
+        self.entry = entry
         self.size = size
-        self.unloading = unloading
+        self.upload = upload
 
 
-class Lease:
+class HeldLease:
     """A lease that this mount holds, with its local copy of the inodes and its journal.
 
     Attributes:
@@ -156,64 +156,66 @@ class Lease:
         recalled_for: The directory for which the lease was recalled, or None. See `LeasePolicy.on_contention`.
     """
 
-    def __init__(self, number: int, home: Home, journal: Journal, carried: Cargo | None) -> None:
-        self.number = number
-        self.held = Held(keys.prefix(home.filesystem, home.partition))
+    def __init__(
+        self, lease_id: int, context: LeaseContext, journal: Journal, uploader: SmallFileUploader | None
+    ) -> None:
+        self.id = lease_id
+        self.inodes = LeasedInodes(keys.prefix(context.filesystem, context.partition))
         self.leaving: dict[int, int] = {}
-        self.ending = self.over = False
-        self.looked_up = 0
-        self.wanted: int | None = None
+        self.ending = self.finished = False
+        self.fetched_names = 0
+        self.recalled_for: int | None = None
         self.journal = journal
-        self._home = home
-        self._now = home.clock.monotonic
-        self._state = State()
-        self._cargo = carried
-        self._unsent: list[_Unsent] = []
-        self._reached = self._unsent_size = 0
+        self._context = context
+        self._now = context.clock.monotonic
+        self._state = PartitionState()
+        self._uploader = uploader
+        self._unsent: list[_UnsentEntry] = []
+        self._applied = self._unsent_size = 0
         self._spent_bytes = self._spent_files = 0
-        self._grant = r.Grant(number)
+        self._grant = r.LeaseGrant(lease_id)
         self._renewed, self._used = float("-inf"), self._now()
-        self._askers = 0
+        self._pending_requests = 0
         """The number of journaled FUSE requests whose reply the kernel may not have received yet."""
         self._abandoned = False
-        self._answered: asyncio.Event | None = None
+        self._requests_done: asyncio.Event | None = None
         self._due = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
 
-    def granted(self, grant: r.Grant, asked_at: float) -> None:
+    def on_granted(self, grant: r.LeaseGrant, requested_at: float) -> None:
         """Record a grant or renewal. Allowances only grow, so replies may arrive in any order."""
-        self._grant = r.Grant(self.number, max(grant.bytes, self._grant.bytes), max(grant.files, self._grant.files))
-        self._renewed = max(self._renewed, asked_at)
-        self._home.numbers.add(grant)
+        self._grant = r.LeaseGrant(self.id, max(grant.bytes, self._grant.bytes), max(grant.files, self._grant.files))
+        self._renewed = max(self._renewed, requested_at)
+        self._context.ino_pool.add(grant)
 
     @property
-    def trusted(self) -> bool:
+    def is_valid(self) -> bool:
         """Whether the lease is certainly still exclusive, so that no other mount has seen or changed its inodes."""
-        return not self.ending and self._now() - self._renewed < TRUSTED_FOR
+        return not self.ending and self._now() - self._renewed < VALID_SECONDS
 
     @property
-    def has_room(self) -> bool:
-        return len(self._unsent) < MOST_CHANGES and self._unsent_size < _MOST_UNSENT
+    def has_capacity(self) -> bool:
+        return len(self._unsent) < MAX_UNSENT_ENTRIES and self._unsent_size < _MAX_UNSENT_BYTES
 
     @property
-    def behind(self) -> bool:
+    def has_pending_entries(self) -> bool:
         return bool(self._unsent)
 
     @property
-    def weight(self) -> int:
+    def memory_estimate(self) -> int:
         """The estimated bytes of memory that the local copy uses."""
-        return self.journal.size + _NODE_WEIGHT * len(self.held.nodes) + _NAME_WEIGHT * self.looked_up
+        return self.journal.size + _BYTES_PER_INODE * len(self.inodes.by_ino) + _BYTES_PER_NAME * self.fetched_names
 
     # ---- Operations that require a valid lease
 
-    def _partition(self) -> UnderLease:
-        return UnderLease(self.held, self._home.filesystem, self._home.partition, self._state, self.number)
+    def _partition(self) -> LeasedPartition:
+        return LeasedPartition(self.inodes, self._context.filesystem, self._context.partition, self._state, self.id)
 
-    def answer(self, query: r.BaseQuery[ReplyT]) -> ReplyT:
+    def query(self, query: r.BaseQuery[ReplyT]) -> ReplyT:
         """Answer a query from the local copy. Raises NotCachedError if the copy is insufficient."""
-        return cast(ReplyT, queries.answer_in(self._partition(), cast(r.Query, query)))
+        return cast(ReplyT, queries.execute_in(self._partition(), cast(r.Query, query)))
 
-    def change(self, node: int, request: r.BaseCommand[ReplyT], unique: int) -> ReplyT | None:
+    def execute(self, ino: int, request: r.BaseCommand[ReplyT], request_id: int) -> ReplyT | None:
         """Apply a `JournaledCommand` to the local copy and append it to the journal. Requires `has_capacity`.
 
         Returns:
@@ -223,95 +225,97 @@ class Lease:
             NotCachedError: The command needs an inode or a name that the local copy lacks.
             OSError: The command fails, for example with EEXIST.
         """
-        command = cast(r.Journaled, request)
-        numbers, holding = self._home.numbers, self.held.nodes[node]
-        if isinstance(command, r.Make):
-            if command.name is None or not numbers.next:
+        command = cast(r.JournaledCommand, request)
+        ino_pool, leased_inode = self._context.ino_pool, self.inodes.by_ino[ino]
+        if isinstance(command, r.CreateInode):
+            if command.name is None or not ino_pool.next:
                 return None
-            command = replace(command, node=numbers.next)
-        elif journaled.of_content(command) and (not holding.complete or len(holding.keys) > _MOST_KEYS):
+            command = replace(command, ino=ino_pool.next)
+        elif journaled.changes_content(command) and (
+            not leased_inode.complete or len(leased_inode.keys) > _MAX_KEYS_PER_INODE
+        ):
             return None
         partition = self._partition()
-        reply = cast(ReplyT, journaled.change(partition, command))
-        inodes, size, files = partition.inodes, partition.more_bytes, partition.more_files
+        reply = cast(ReplyT, journaled.apply(partition, command))
+        inodes, size, files = partition.inodes, partition.added_bytes, partition.added_files
         if reply.errno or (size > 0 and self._spent_bytes + size > self._grant.bytes):
             return None
         if files > 0 and self._spent_files + files > self._grant.files:
             return None
         if not inodes:
             return reply
-        line = Line(unique, command, r.encode(reply), list(inodes))
+        entry = JournalEntry(request_id, command, r.encode(reply), list(inodes))
         before = self.journal.size
         try:
-            self.journal.append(line)
+            self.journal.append(entry)
         except OSError as error:
             _log.warning(
                 "failed to write the write-behind journal; sending changes to the metaservers synchronously",
                 reason=str(error),
             )
-            self._home.on_wanted(0)
+            self._context.on_contention(0)
             self.end()
             return None
-        if isinstance(command, r.Make):
-            numbers.used()
+        if isinstance(command, r.CreateInode):
+            ino_pool.consume()
         self._spent_bytes += size
         self._spent_files += files
-        self.held.take(partition.keys, inodes, holding.directory)
-        self._note(line, self.journal.size - before)
+        self.inodes.apply(partition.keys, inodes, leased_inode.directory)
+        self._on_appended(entry, self.journal.size - before)
         return reply
 
-    def _note(self, line: Line, size: int) -> None:
-        self._queue(line, size)
+    def _on_appended(self, entry: JournalEntry, size: int) -> None:
+        self._queue(entry, size)
         self._used = self._now()
-        for node in line.nodes:
-            if node not in self.held.nodes:
-                self.leaving[node] = self._reached + len(self._unsent)
-        if line.unique:
-            self._askers += 1
-            eager.when_over(self._asker_over)
-        if len(self._unsent) >= MOST_CHANGES // 2 or self._unsent_size >= _MOST_UNSENT // 2:
+        for ino in entry.inos:
+            if ino not in self.inodes.by_ino:
+                self.leaving[ino] = self._applied + len(self._unsent)
+        if entry.request_id:
+            self._pending_requests += 1
+            eager.add_done_callback(self._on_request_done)
+        if len(self._unsent) >= MAX_UNSENT_ENTRIES // 2 or self._unsent_size >= _MAX_UNSENT_BYTES // 2:
             self._due.set()
 
-    def _queue(self, line: Line, size: int) -> None:
-        command, unloading = line.command, None
-        if isinstance(command, r.Write) and (carried := small_files.size_of(command)):
-            size -= carried
-            if self._cargo is not None:
-                unloading = self._cargo.unload(command)
-        self._unsent.append(_Unsent(line, size, unloading))
+    def _queue(self, entry: JournalEntry, size: int) -> None:
+        command, upload = entry.command, None
+        if isinstance(command, r.Write) and (data_bytes := small_files.upload_size(command)):
+            size -= data_bytes
+            if self._uploader is not None:
+                upload = self._uploader.upload(command)
+        self._unsent.append(_UnsentEntry(entry, size, upload))
         self._unsent_size += size
 
-    def _asker_over(self, cancelled: bool) -> None:
-        self._askers -= 1
+    def _on_request_done(self, cancelled: bool) -> None:
+        self._pending_requests -= 1
         self._abandoned = self._abandoned or cancelled
-        if self._answered is not None and not self._askers:
-            self._answered.set()
+        if self._requests_done is not None and not self._pending_requests:
+            self._requests_done.set()
 
     # ---- Waiting for the metaserver. These methods raise CurveError.
 
-    async def round(self) -> None:
+    async def wait_for_reply(self) -> None:
         """Send a batch now and wait for the metaserver's next reply."""
-        if not self.over:
+        if not self.finished:
             self._waiting.append(future := asyncio.get_running_loop().create_future())
             self._due.set()
             await future
 
-    async def sent(self) -> None:
+    async def flush(self) -> None:
         """Wait until all changes made so far are durable or have been recorded as lost."""
-        goal = self._reached + len(self._unsent)
-        while self._reached < goal and not self.over:
-            await self.round()
+        goal = self._applied + len(self._unsent)
+        while self._applied < goal and not self.finished:
+            await self.wait_for_reply()
 
     def end(self) -> None:
         """Start to release the lease, without waiting."""
         self.ending = True
         self._due.set()
 
-    async def ended(self) -> None:
+    async def release(self) -> None:
         """Release the lease and wait until its journal has been sent."""
         self.end()
-        while not self.over:
-            await self.round()
+        while not self.finished:
+            await self.wait_for_reply()
 
     # ---- Background work
 
@@ -319,18 +323,18 @@ class Lease:
         """Send batches, renew the lease and watch for recalls until the lease has ended."""
         watching = asyncio.create_task(self._watch())
         try:
-            while not self.over:
+            while not self.finished:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(SEND_EVERY):
+                    async with asyncio.timeout(SEND_INTERVAL):
                         await self._due.wait()
-                self.ending |= self._now() - self._used > IDLE_AFTER
-                if self._due.is_set() or self._unsent or self.ending or self._now() - self._renewed > TRUSTED_FOR / 3:
-                    await self._try_round()
+                self.ending |= self._now() - self._used > IDLE_TIMEOUT
+                if self._due.is_set() or self._unsent or self.ending or self._now() - self._renewed > VALID_SECONDS / 3:
+                    await self._send_and_notify()
         finally:
             watching.cancel()
             self.journal.close()
 
-    async def _try_round(self) -> None:
+    async def _send_and_notify(self) -> None:
         failure = None
         self._due.clear()
         try:
@@ -342,104 +346,109 @@ class Lease:
             if not future.done():
                 future.set_exception(failure) if failure is not None else future.set_result(None)
         if failure is not None:
-            await asyncio.sleep(_RETRY)
+            await asyncio.sleep(_RETRY_SECONDS)
 
     async def _send(self) -> None:
-        if busy := [each.unloading for each in self._unsent if each.unloading and not each.unloading.done()]:
-            await asyncio.wait(busy, timeout=None if self.ending else _FOR_THE_STORE)
+        if busy := [each.upload for each in self._unsent if each.upload and not each.upload.done()]:
+            await asyncio.wait(busy, timeout=None if self.ending else _UPLOAD_WAIT_SECONDS)
         changes, now = self._batch(), self._now()
         count = len(changes)
         last = self.ending and count == len(self._unsent)
-        reply = await self._home.send(r.Replay(self.number, self._reached, changes, last, self._home.numbers.scarce))
+        reply = await self._context.send(
+            r.ReplayJournal(self.id, self._applied, changes, last, self._context.ino_pool.is_low)
+        )
         # The journal is also lost if the metaserver no longer has a record of it.
         if reply.errno or (changes and not last and not reply.journal_open):
-            return await self._refused()
+            return await self._handle_rejection()
         self._unsent_size -= sum([each.size for each in self._unsent[:count]])
         del self._unsent[:count]
-        self._reached += count
-        self.leaving = {node: lines for node, lines in self.leaving.items() if lines > self._reached}
+        self._applied += count
+        self.leaving = {ino: entries for ino, entries in self.leaving.items() if entries > self._applied}
         if last:
             self._finish()
         elif reply.grant is None:
             self.end()
         else:
-            self.granted(reply.grant, now)
+            self.on_granted(reply.grant, now)
         return None
 
-    def _batch(self) -> list[r.Journaled]:
+    def _batch(self) -> list[r.JournaledCommand]:
         """Return the commands of the oldest unsent entries that are ready and fit into one request."""
-        changes: list[r.Journaled] = []
-        carried = 0
+        changes: list[r.JournaledCommand] = []
+        data_bytes = 0
         for each in self._unsent:
-            command = each.line.command
-            if each.unloading is not None:
-                if not each.unloading.done():
+            command = each.entry.command
+            if each.upload is not None:
+                if not each.upload.done():
                     break
-                command = each.unloading.result()
-            if isinstance(command, r.Write) and (carried := carried + small_files.size_of(command)) > CARRIED:
+                command = each.upload.result()
+            if (
+                isinstance(command, r.Write)
+                and (data_bytes := data_bytes + small_files.upload_size(command)) > MAX_JOURNALED_DATA
+            ):
                 break
             changes.append(command)
         return changes
 
-    async def _refused(self) -> None:
+    async def _handle_rejection(self) -> None:
         """Handle a rejected journal: report the loss, keep the file, invalidate its inodes and end the lease."""
         self.ending = True
-        lines = [each.line for each in self._unsent]
-        nodes = sorted({node for line in lines for node in line.nodes})
+        entries = [each.entry for each in self._unsent]
+        inos = sorted({ino for entry in entries for ino in entry.inos})
         _log.error(
             "unsynced changes were rejected and are lost: this mount's lease expired, and another mount accessed "
 "the same files or the time limit passed",
-            changes=len(self._unsent), inos=nodes[:100], names=_names(lines)[:100],
+            changes=len(self._unsent), inos=inos[:100], names=_names(entries)[:100],
         )  # fmt: skip
-        self._home.on_lost(nodes)
-        self._home.on_refused(self.journal.path)
-        for first in range(0, len(nodes), PAGE):
-            await self._home.send(r.Disown(nodes[first : first + PAGE]))
+        self._context.on_lost(inos)
+        self._context.on_rejected(self.journal.path)
+        for first in range(0, len(inos), MAX_PAGE_ITEMS):
+            await self._context.send(r.InvalidateInodes(inos[first : first + MAX_PAGE_ITEMS]))
         # Once the lease is given back, the metaservers no longer know how much of the journal they have applied.
         with suppress(OSError):  # A full disk must not block the mount.
-            self.journal.mark_refused(self._reached)
-        await self._home.send(r.Replay(self.number, self._reached, [], last=True))
+            self.journal.mark_refused(self._applied)
+        await self._context.send(r.ReplayJournal(self.id, self._applied, [], last=True))
         self._finish()
 
     def _finish(self) -> None:
-        self.over = True
+        self.finished = True
         self._unsent.clear()
         self.leaving.clear()
-        self.held.nodes.clear()
+        self.inodes.by_ino.clear()
 
     async def _watch(self) -> None:
         while not self.ending:
             reply: r.WatchReply | None = None
             with suppress(CurveError):
-                reply = await self._home.ask(r.Watch(self.number))
+                reply = await self._context.query(r.WatchLease(self.id))
             if reply is None:
-                await asyncio.sleep(_RETRY)
+                await asyncio.sleep(_RETRY_SECONDS)
             elif reply.recalled_ino is not None:
-                holding = self.held.nodes.get(reply.recalled_ino)
-                self.wanted = reply.recalled_ino if holding is None else holding.directory
-                self._home.on_wanted(self.wanted)
+                leased_inode = self.inodes.by_ino.get(reply.recalled_ino)
+                self.recalled_for = reply.recalled_ino if leased_inode is None else leased_inode.directory
+                self._context.on_contention(self.recalled_for)
                 self.end()
 
-    async def forget(self) -> None:
+    async def remove_journal(self) -> None:
         """Delete the journal of an ended lease, unless the kernel may still resend one of its requests."""
-        if self._askers:
-            self._answered = asyncio.Event()
-            await self._answered.wait()
-        if not self._home.is_stopped() and not self._abandoned:
+        if self._pending_requests:
+            self._requests_done = asyncio.Event()
+            await self._requests_done.wait()
+        if not self._context.is_stopped() and not self._abandoned:
             self.journal.remove()
 
-    async def recover(self) -> list[Line]:
+    async def recover(self) -> list[JournalEntry]:
         """Send the rest of an earlier process's journal, end its lease, and return the entries that took effect."""
-        lines = self.journal.read()[: self.journal.applied_before_refusal()]
-        reply = await self._home.send(r.Replay(self.number, 0, []))
-        self.ending, self._reached = True, reply.applied if reply.journal_open else len(lines)
-        for line in lines[self._reached :]:
-            self._queue(line, 0)
-        while not self.over:
+        entries = self.journal.read()[: self.journal.applied_before_refusal()]
+        reply = await self._context.send(r.ReplayJournal(self.id, 0, []))
+        self.ending, self._applied = True, reply.applied if reply.journal_open else len(entries)
+        for entry in entries[self._applied :]:
+            self._queue(entry, 0)
+        while not self.finished:
             await self._send()
-        return lines[: self._reached]
+        return entries[: self._applied]
 
 
-def _names(lines: list[Line]) -> list[str]:
-    names = (getattr(line.command, "name", None) for line in lines)
+def _names(entries: list[JournalEntry]) -> list[str]:
+    names = (getattr(entry.command, "name", None) for entry in entries)
     return [name.decode(errors="replace") for name in names if name]

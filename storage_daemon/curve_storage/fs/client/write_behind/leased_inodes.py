@@ -13,23 +13,23 @@ from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests import encode
 
-_KIND: Final = 8
+_KIND_OFFSET: Final = 8
 """The offset of the letter in a key. The next two constants are the offsets of the inode number and the name."""
-_NODE: Final = 9
-_NAME: Final = 17
-_SCANNED: Final = (keys.RECORD, keys.XATTR)
+_INO_OFFSET: Final = 9
+_NAME_OFFSET: Final = 17
+_SCANNABLE_KINDS: Final = (keys.SLICE, keys.XATTR)
 
 
 # This is control flow rather than a failure: the caller fetches what is missing.
-class Unknown(Exception):
+class NotCachedError(Exception):
     """The local copy lacks this inode or, if `name` is set, only that entry of the directory."""
 
-    def __init__(self, node: int, name: bytes | None = None) -> None:
-        self.node = node
+    def __init__(self, ino: int, name: bytes | None = None) -> None:
+        self.ino = ino
         self.name = name
 
 
-class Holding:
+class LeasedInode:
     """The local copy of one leased inode.
 
     Attributes:
@@ -51,70 +51,70 @@ class Holding:
         self.entries: dict[bytes, bytes | None] = {}
         self.keys: dict[bytes, bytes] = {}
 
-    def learn(self, name: bytes, entry: bytes | None) -> None:
+    def cache_entry(self, name: bytes, entry: bytes | None) -> None:
         """Cache an entry from the metaserver, unless the name has been changed locally in the meantime."""
         self.entries.setdefault(name, entry)
 
 
-class Held:
+class LeasedInodes:
     """A `KeyReader` over the inodes of one lease. Raises NotCachedError for anything that it lacks."""
 
     def __init__(self, prefix: bytes) -> None:
-        self.nodes: dict[int, Holding] = {}
+        self.by_ino: dict[int, LeasedInode] = {}
         self._prefix = prefix
 
     def add(self, inode: Inode, xattrs: Mapping[bytes, bytes], directory: int) -> None:
-        holding = Holding(
+        leased_inode = LeasedInode(
             encode(inode),
-            inode.node if inode.is_directory else directory,
-            complete=not (inode.entries or inode.records),
+            inode.ino if inode.is_directory else directory,
+            complete=not (inode.entries or inode.last_slice_seq),
         )
-        start = self._prefix + keys.key(keys.XATTR, inode.node)
-        holding.keys = {start + name: value for name, value in xattrs.items()}
-        self.nodes[inode.node] = holding
+        start = self._prefix + keys.key(keys.XATTR, inode.ino)
+        leased_inode.keys = {start + name: value for name, value in xattrs.items()}
+        self.by_ino[inode.ino] = leased_inode
 
     def get(self, key: bytes) -> bytes | None:
-        kind, node = key[_KIND:_NODE], int.from_bytes(key[_NODE:_NAME])
-        holding = self.nodes.get(node)
-        if holding is None:
-            raise Unknown(node)
+        kind, ino = key[_KIND_OFFSET:_INO_OFFSET], int.from_bytes(key[_INO_OFFSET:_NAME_OFFSET])
+        leased_inode = self.by_ino.get(ino)
+        if leased_inode is None:
+            raise NotCachedError(ino)
         if kind == keys.INODE:
-            return holding.inode
+            return leased_inode.inode
         if kind != keys.ENTRY:
-            return holding.keys.get(key)
-        if not holding.complete and key[_NAME:] not in holding.entries:
-            raise Unknown(node, key[_NAME:])
-        return holding.entries.get(key[_NAME:])
+            return leased_inode.keys.get(key)
+        if not leased_inode.complete and key[_NAME_OFFSET:] not in leased_inode.entries:
+            raise NotCachedError(ino, key[_NAME_OFFSET:])
+        return leased_inode.entries.get(key[_NAME_OFFSET:])
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
-        kind, node = start[_KIND:_NODE], int.from_bytes(start[_NODE:_NAME])
-        holding = self.nodes.get(node)
-        if holding is None or kind not in _SCANNED or (kind == keys.RECORD and not holding.complete):
-            raise Unknown(node)
-        return sorted((pair for pair in holding.keys.items() if start <= pair[0] < end), reverse=backwards)[:limit]
+        kind, ino = start[_KIND_OFFSET:_INO_OFFSET], int.from_bytes(start[_INO_OFFSET:_NAME_OFFSET])
+        leased_inode = self.by_ino.get(ino)
+        if leased_inode is None or kind not in _SCANNABLE_KINDS or (kind == keys.SLICE and not leased_inode.complete):
+            raise NotCachedError(ino)
+        return sorted((pair for pair in leased_inode.keys.items() if start <= pair[0] < end), reverse=backwards)[:limit]
 
-    def take(self, changes: Mapping[bytes, bytes | None], inodes: Mapping[int, Inode], directory: int) -> None:
+    def apply(self, changes: Mapping[bytes, bytes | None], inodes: Mapping[int, Inode], directory: int) -> None:
         """Apply the changes of one command, and remove the inodes that have left the lease.
 
         `directory` is the parent of any inode that the command has created.
         """
-        nodes = self.nodes
-        for node, inode in inodes.items():
+        by_ino = self.by_ino
+        for ino, inode in inodes.items():
             if not inode.lease:
-                del nodes[node]
-            elif node in nodes:
-                nodes[node].inode = encode(inode)
+                del by_ino[ino]
+            elif ino in by_ino:
+                by_ino[ino].inode = encode(inode)
             else:
-                nodes[node] = Holding(encode(inode), node if inode.is_directory else directory, complete=True)
+                by_ino[ino] = LeasedInode(encode(inode), ino if inode.is_directory else directory, complete=True)
         for key, value in changes.items():
-            kind = key[_KIND:_NODE]
-            if (kind != keys.ENTRY and kind not in _SCANNED) or not (
-                holding := nodes.get(int.from_bytes(key[_NODE:_NAME]))
+            kind = key[_KIND_OFFSET:_INO_OFFSET]
+            if (kind != keys.ENTRY and kind not in _SCANNABLE_KINDS) or not (
+                leased_inode := by_ino.get(int.from_bytes(key[_INO_OFFSET:_NAME_OFFSET]))
             ):
                 continue
             if kind == keys.ENTRY:
-                holding.entries[key[_NAME:]] = value
+                leased_inode.entries[key[_NAME_OFFSET:]] = value
             elif value is None:
-                holding.keys.pop(key, None)
+                leased_inode.keys.pop(key, None)
             else:
-                holding.keys[key] = value
+                leased_inode.keys[key] = value

@@ -17,83 +17,89 @@ from typing import Final
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError
-from curve_storage.fs.client.data.object_io import RecordObjects
-from curve_storage.fs.protocol.model import INLINE, Record
+from curve_storage.fs.client.data.object_io import SliceStore
+from curve_storage.fs.protocol.model import INLINE_LIMIT, Slice
 from curve_storage.fs.protocol.requests import Write
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 
-PATIENCE = 5.0
+UPLOAD_TIMEOUT = 5.0
 """Seconds to wait for the object store before the data is sent inline."""
-REST: Final = 600.0
+COOLDOWN_SECONDS: Final = 600.0
 """Seconds after a failed upload during which no file data is journaled.
 
 Together with the limits below, this bounds the amount of file data that the metaservers can receive.
 """
-_MOST_BYTES: Final = 8 * MiB
+_MAX_PENDING_BYTES: Final = 8 * MiB
 """The most bytes that may be uploading at a time."""
-_MOST_RECORDS: Final = 64
+_MAX_PENDING_SLICES: Final = 64
 """The most slices that may be uploading at a time. A lease recall has to wait for them."""
 
 _log = logs.get("files")
 
 
-def _of(command: Write) -> list[Record]:
-    return [record for record in command.records if record.data and record.offset + record.length > INLINE]
+def _slices_to_upload(command: Write) -> list[Slice]:
+    return [
+        file_slice
+        for file_slice in command.slices
+        if file_slice.data and file_slice.offset + file_slice.length > INLINE_LIMIT
+    ]
 
 
-def size_of(command: Write) -> int:
+def upload_size(command: Write) -> int:
     """Return the bytes of data in a command's slices that belong in the object store."""
-    return sum([record.length for record in _of(command)])
+    return sum([file_slice.length for file_slice in _slices_to_upload(command)])
 
 
-class Cargo:
+class SmallFileUploader:
     """Uploads the file data in the journal entries of one data process."""
 
-    def __init__(self, objects: RecordObjects, clock: Clock) -> None:
+    def __init__(self, objects: SliceStore, clock: Clock) -> None:
         self._objects = objects
         self._clock = clock
         self._bytes = 0
-        self._records = 0
-        self._rests_until = float("-inf")
+        self._slices = 0
+        self._cooldown_until = float("-inf")
         self._tasks = TaskSet()
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether another file's data may be journaled now."""
-        full = self._bytes >= _MOST_BYTES or self._records >= _MOST_RECORDS
-        return not full and self._objects.works and self._clock.monotonic() >= self._rests_until
+        full = self._bytes >= _MAX_PENDING_BYTES or self._slices >= _MAX_PENDING_SLICES
+        return not full and self._objects.healthy and self._clock.monotonic() >= self._cooldown_until
 
-    def unload(self, command: Write) -> asyncio.Task[Write]:
+    def upload(self, command: Write) -> asyncio.Task[Write]:
         """Start the upload and return a task that yields the command to send to the metaserver.
 
         The task does not fail. Slices that could not be uploaded keep their data inline.
         """
-        records = _of(command)
-        self._bytes += size_of(command)
-        self._records += len(records)
-        return self._tasks.spawn(self._unload(command, records))
+        slices = _slices_to_upload(command)
+        self._bytes += upload_size(command)
+        self._slices += len(slices)
+        return self._tasks.spawn(self._upload(command, slices))
 
-    async def _unload(self, command: Write, records: list[Record]) -> Write:
-        stored: dict[int, Record] = {}
+    async def _upload(self, command: Write, slices: list[Slice]) -> Write:
+        uploaded: dict[int, Slice] = {}
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(UPLOAD_TIMEOUT):
                 # Skip the upload during the cooldown. Otherwise a recovering process would wait for the timeout once
                 # per journal, while its other leases expire.
-                for record in records if self._clock.monotonic() >= self._rests_until else []:
-                    stored[record.offset] = await self._objects.store_data(command.node, record)
+                for file_slice in slices if self._clock.monotonic() >= self._cooldown_until else []:
+                    uploaded[file_slice.offset] = await self._objects.upload_inline(command.ino, file_slice)
         except (CurveError, OSError) as error:
-            if self._clock.monotonic() >= self._rests_until:
-                reason = str(error) or f"no reply within {PATIENCE:g} s"
+            if self._clock.monotonic() >= self._cooldown_until:
+                reason = str(error) or f"no reply within {UPLOAD_TIMEOUT:g} s"
                 _log.warning(
                     "failed to upload small files to the object store; storing their data on the metaservers instead",
                     reason=reason,
                 )
-            self._rests_until = self._clock.monotonic() + REST
+            self._cooldown_until = self._clock.monotonic() + COOLDOWN_SECONDS
         finally:
-            self._bytes -= size_of(command)
-            self._records -= len(records)
-        return Write(command.node, [stored.get(record.offset, record) for record in command.records], command.time)
+            self._bytes -= upload_size(command)
+            self._slices -= len(slices)
+        return Write(
+            command.ino, [uploaded.get(file_slice.offset, file_slice) for file_slice in command.slices], command.time
+        )
 
     def stop(self) -> None:
         self._tasks.cancel()

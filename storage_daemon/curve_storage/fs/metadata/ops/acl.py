@@ -10,23 +10,23 @@ import errno
 from struct import Struct
 from typing import Final
 
-from curve_storage.fs.metadata.partition import refuse
+from curve_storage.fs.metadata.partition import fail
 
 ACCESS: Final = b"system.posix_acl_access"
 DEFAULT: Final = b"system.posix_acl_default"
 
-_HEAD: Final = (2).to_bytes(4, "little")
+_HEADER: Final = (2).to_bytes(4, "little")
 _ENTRY: Final = Struct("<HHI")
 """One ACL entry: its tag, its permissions and a user or group ID."""
 _OWNER, _GROUP, _MASK, _OTHER = 0x01, 0x04, 0x10, 0x20
 
 
-def _entries(acl: bytes) -> list[tuple[int, int, int]]:
-    if not acl.startswith(_HEAD) or (len(acl) - len(_HEAD)) % _ENTRY.size:
-        refuse(errno.EINVAL)
-    entries: list[tuple[int, int, int]] = list(_ENTRY.iter_unpack(acl[len(_HEAD) :]))
+def _parse_entries(acl: bytes) -> list[tuple[int, int, int]]:
+    if not acl.startswith(_HEADER) or (len(acl) - len(_HEADER)) % _ENTRY.size:
+        fail(errno.EINVAL)
+    entries: list[tuple[int, int, int]] = list(_ENTRY.iter_unpack(acl[len(_HEADER) :]))
     if not {_OWNER, _GROUP, _OTHER} <= {tag for tag, _, _ in entries}:
-        refuse(errno.EINVAL)
+        fail(errno.EINVAL)
     return entries
 
 
@@ -38,21 +38,21 @@ def _shifts(entries: list[tuple[int, int, int]]) -> dict[int, int]:
 
 def mode_of(acl: bytes) -> int:
     """Return the nine permission bits that correspond to an ACL. Raises EINVAL if the ACL is malformed."""
-    entries = _entries(acl)
+    entries = _parse_entries(acl)
     shifts = _shifts(entries)
     return sum((permissions & 7) << shifts[tag] for tag, permissions, _ in entries if tag in shifts) & 0o777
 
 
 def with_mode(acl: bytes, mode: int) -> bytes:
     """Return the ACL updated to match a new mode, as chmod(2) requires."""
-    entries = _entries(acl)
+    entries = _parse_entries(acl)
     shifts = _shifts(entries)
-    return _HEAD + b"".join(
+    return _HEADER + b"".join(
         _ENTRY.pack(tag, mode >> shifts[tag] & 7 if tag in shifts else permissions, who)
         for tag, permissions, who in entries
     )
 
 
-def says_more_than_a_mode(acl: bytes) -> bool:
+def is_extended(acl: bytes) -> bool:
     """Return whether the ACL has entries that the mode bits alone cannot express."""
-    return len(_entries(acl)) > 3
+    return len(_parse_entries(acl)) > 3

@@ -10,54 +10,54 @@ import errno
 from typing import assert_never
 
 from curve_storage.fs.metadata.ops import attributes, directories, slices
-from curve_storage.fs.metadata.partition import Keys, Partition, refuse
-from curve_storage.fs.metadata.state import State
+from curve_storage.fs.metadata.partition import KeyReader, Partition, fail
+from curve_storage.fs.metadata.state import PartitionState
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests import Reply
 
 
-class UnderLease(Partition):
+class LeasedPartition(Partition):
     """A view of a partition that is restricted to the inodes of one lease. Accessing others fails with ESTALE.
 
     Quotas are not enforced. Instead, `added_bytes` and `added_files` accumulate what the caller must charge to the
     quota directory of the inode `charged`.
     """
 
-    def __init__(self, stored: Keys, filesystem: int, number: int, state: State, lease: int) -> None:
+    def __init__(self, stored: KeyReader, filesystem: int, number: int, state: PartitionState, lease: int) -> None:
         super().__init__(stored, filesystem, number, state=state)
         self.lease = lease
-        self.more_bytes = self.more_files = 0
+        self.added_bytes = self.added_files = 0
         self.charged: Inode | None = None
 
-    def _under_another(self, inode: Inode) -> None:
-        refuse(errno.ESTALE)
+    def _check_lease(self, inode: Inode) -> None:
+        fail(errno.ESTALE)
 
-    def new_node(self, chosen: int) -> int:
+    def allocate_ino(self, chosen: int) -> int:
         return chosen
 
-    def doomed(self, inode: Inode) -> bool:
+    def is_in_deleted_quota_dir(self, inode: Inode) -> bool:
         # A quota directory cannot be deleted while it has a lease.
         return False
 
-    def count(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
-        self.more_bytes += size
-        self.more_files += files
+    def charge_quota(self, inode: Inode, size: int, files: int = 0, *, checked: bool = True) -> None:
+        self.added_bytes += size
+        self.added_files += files
         self.charged = inode
 
 
-def of_content(command: r.Command | r.Journaled) -> bool:
+def changes_content(command: r.Command | r.JournaledCommand) -> bool:
     """Return whether the command changes the content or size of a file."""
     if isinstance(command, r.SetAttributes):
         return command.size is not None
     return isinstance(command, (r.Write, r.Append, r.Allocate))
 
 
-def change(partition: Partition, command: r.Journaled) -> Reply:
+def apply(partition: Partition, command: r.JournaledCommand) -> Reply:
     """Apply one command that may occur in a journal. Raises OSError if it fails."""
     match command:
-        case r.Make():
-            return directories.make(partition, command)
+        case r.CreateInode():
+            return directories.create_inode(partition, command)
         case r.Write():
             return slices.write(partition, command)
         case r.Remove():
@@ -72,12 +72,12 @@ def change(partition: Partition, command: r.Journaled) -> Reply:
             return slices.allocate(partition, command)
         case r.SetXattr():
             return attributes.set_xattr(partition, command)
-        case r.Yield():
-            inode = partition.peek(command.node)
+        case r.ReleaseInode():
+            inode = partition.peek(command.ino)
             # If the lease expired before this journal arrived, the inode may already have been released.
             if inode is not None and inode.lease == partition.lease:
                 inode.lease = 0
-                partition.changed(inode)
+                partition.mark_changed(inode)
             return Reply()
         case _:
             assert_never(command)

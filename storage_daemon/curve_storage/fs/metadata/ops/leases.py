@@ -22,32 +22,34 @@ from typing import Final
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import attributes, journaled
-from curve_storage.fs.metadata.ops.journaled import UnderLease
-from curve_storage.fs.metadata.partition import Keys, Occupied, Partition, refuse
-from curve_storage.fs.metadata.sessions import Session
-from curve_storage.fs.metadata.state import Lease
+from curve_storage.fs.metadata.ops.journaled import LeasedPartition
+from curve_storage.fs.metadata.partition import KeyReader, LeaseConflictError, Partition, fail
+from curve_storage.fs.metadata.sessions import MountSession
+from curve_storage.fs.metadata.state import InodeLease
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import LARGEST, NODE_BITS, Inode
-from curve_storage.fs.protocol.requests import NUMBERS, Grant, Reply
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode
+from curve_storage.fs.protocol.requests import INO_RANGE_SIZE, LeaseGrant, Reply
 from curve_storage.units import KiB, MiB
 
-MOST_LEASES: Final = 256
+MAX_LEASES: Final = 256
 """The maximum number of live leases in one partition."""
 _SHARE_BYTES: Final = 256 * MiB
 """The largest unused share of a byte quota that a lease is granted."""
-_SHARE_FILES: Final = 4 * r.MOST_CHANGES
-_MOST_XATTR_NAMES: Final = 256
+_SHARE_FILES: Final = 4 * r.MAX_UNSENT_ENTRIES
+_MAX_XATTR_LIST_SIZE: Final = 256
 """An inode whose list of extended attribute names has more bytes than this is not leased."""
-_MOST_XATTRS: Final = 16 * KiB
+_MAX_XATTR_VALUE_BYTES: Final = 16 * KiB
 """An inode whose extended attribute values have more bytes than this is not leased."""
-_BEYOND_A_JOURNAL: Final = 1 << 20
+_INVALIDATION_INCREMENT: Final = 1 << 20
 """An increment that exceeds what one journal can add to any counter of an inode."""
-_OF_A_NODE: Final = 17
+_INODE_KEY_LENGTH: Final = 17
 """The length of the part of a key that holds the partition prefix, the letter and the inode number."""
 
 
-def acquire(partition: Partition, session: Session, number: int, wanted: r.Acquire) -> r.AcquireReply:
+def acquire_lease(
+    partition: Partition, session: MountSession, session_id: int, request: r.AcquireLease
+) -> r.AcquireReply:
     """Add an inode to the calling mount's lease for its quota directory, creating the lease if necessary.
 
     Returns:
@@ -61,109 +63,120 @@ def acquire(partition: Partition, session: Session, number: int, wanted: r.Acqui
     if session.overdue:
         return r.AcquireReply()
     try:
-        inode = partition.inode(wanted.node)
-    except Occupied as occupied:
-        refuse(errno.EAGAIN if occupied.leased.session == number else errno.EBUSY)
-    xattrs = _xattrs(partition, inode)
-    if xattrs is None or not inode.links or partition.doomed(inode) or partition.get(keys.key(keys.LOCKS, inode.node)):
+        inode = partition.inode(request.ino)
+    except LeaseConflictError as occupied:
+        fail(errno.EAGAIN if occupied.leased.session == session_id else errno.EBUSY)
+    xattrs = _read_xattrs(partition, inode)
+    if (
+        xattrs is None
+        or not inode.links
+        or partition.is_in_deleted_quota_dir(inode)
+        or partition.get(keys.key(keys.LOCKS, inode.ino))
+    ):
         return r.AcquireReply()
-    if partition.has_too_much_deleted(inode.tree):
+    if partition.has_too_much_deleted(inode.quota_dir):
         return r.AcquireReply()
     state = partition.state
-    inode.lease = next((n for n, each in state.leases.items() if (each.session, each.tree) == (number, inode.tree)), 0)
+    inode.lease = next(
+        (n for n, each in state.leases.items() if (each.session, each.quota_dir) == (session_id, inode.quota_dir)), 0
+    )
     if not inode.lease:
-        if len(state.leases) >= MOST_LEASES:
+        if len(state.leases) >= MAX_LEASES:
             return r.AcquireReply()
-        inode.lease = state.leased = state.leased + 1
-        state.leases[inode.lease] = Lease(number, inode.tree)
+        inode.lease = state.last_lease_id = state.last_lease_id + 1
+        state.leases[inode.lease] = InodeLease(session_id, inode.quota_dir)
         session.journals[inode.lease] = 0
-    partition.changed(inode)
-    return r.AcquireReply(inode=inode, xattrs=xattrs, grant=_renew(partition, inode.lease, wanted.numbers))
+    partition.mark_changed(inode)
+    return r.AcquireReply(inode=inode, xattrs=xattrs, grant=_renew(partition, inode.lease, request.need_inos))
 
 
-def _xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | None:
+def _read_xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | None:
     """Return all extended attributes of an inode, or None if they are too large for a lease."""
-    if inode.xattr_names > _MOST_XATTR_NAMES:
+    if inode.xattr_list_size > _MAX_XATTR_LIST_SIZE:
         return None
-    found = {name: attributes.xattr(partition, inode, name) or b"" for name in attributes.xattr_names(partition, inode)}
-    return found if sum(map(len, found.values())) <= _MOST_XATTRS else None
+    found = {
+        name: attributes.get_xattr(partition, inode, name) or b"" for name in attributes.list_xattrs(partition, inode)
+    }
+    return found if sum(map(len, found.values())) <= _MAX_XATTR_VALUE_BYTES else None
 
 
-def _renew(partition: Partition, number: int, with_numbers: bool) -> Grant:
+def _renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
     """Renew a lease and top up its quota share to a quarter of what is free. The share never shrinks."""
     state = partition.state
-    lease, size, files = state.leases[number], 4 * _SHARE_BYTES, 4 * _SHARE_FILES
-    lease.seen = state.clock
-    tree = partition.tree(lease.tree)
-    for usage, within in [(state.usage, 0), *([(tree.usage, tree.node)] if tree else [])]:
+    lease, size, files = state.leases[lease_id], 4 * _SHARE_BYTES, 4 * _SHARE_FILES
+    lease.last_seen = state.clock
+    quota_dir = partition.get_quota_dir(lease.quota_dir)
+    for usage, within in [(state.usage, 0), *([(quota_dir.usage, quota_dir.ino)] if quota_dir else [])]:
         others = [each for each in partition.leases_in(within).values() if each is not lease]
-        if usage.most_bytes:
+        if usage.max_bytes:
             promised = sum(each.bytes - each.used_bytes for each in others)
             promised += sum(each.bytes for each in partition.reservations_in(within))
-            size = min(size, usage.most_bytes - usage.bytes - promised)
-        if usage.most_files:
-            files = min(files, usage.most_files - usage.files - sum(each.files - each.used_files for each in others))
+            size = min(size, usage.max_bytes - usage.bytes - promised)
+        if usage.max_files:
+            files = min(files, usage.max_files - usage.files - sum(each.files - each.used_files for each in others))
     lease.bytes = max(lease.bytes, lease.used_bytes + size // 4)
     lease.files = max(lease.files, lease.used_files + files // 4)
-    grant = Grant(number, lease.bytes, lease.files)
-    if with_numbers and not (state.nodes + NUMBERS) >> NODE_BITS:
-        grant.numbers = partition.number << NODE_BITS | state.nodes + 1
-        state.nodes += NUMBERS
+    grant = LeaseGrant(lease_id, lease.bytes, lease.files)
+    if need_inos and not (state.ino_counter + INO_RANGE_SIZE) >> INO_BITS:
+        grant.first_ino = partition.number << INO_BITS | state.ino_counter + 1
+        state.ino_counter += INO_RANGE_SIZE
     return grant
 
 
-def replay(stored: Keys, partition: Partition, session: Session, wanted: r.Replay) -> r.ReplayReply:
+def replay_journal(
+    stored: KeyReader, partition: Partition, session: MountSession, request: r.ReplayJournal
+) -> r.ReplayReply:
     """Apply a batch of journal entries atomically, skipping those that were applied before.
 
     If any entry cannot be applied, none is, the lease ends and the reply has ESTALE.
     """
-    reached = session.journals.get(wanted.lease)
-    if reached is None:
+    applied = session.journals.get(request.lease)
+    if applied is None:
         return r.ReplayReply()
-    changes = wanted.changes[reached - wanted.first :]
+    changes = request.changes[applied - request.first :]
     try:
-        if wanted.first > reached or (changes and wanted.lease <= session.last_late_lease):
-            refuse(errno.ESTALE)
-        size, files = _apply(stored, partition, wanted.lease, changes)
+        if request.first > applied or (changes and request.lease <= session.last_late_lease):
+            fail(errno.ESTALE)
+        size, files = _apply(stored, partition, request.lease, changes)
     except OSError:
         # End the lease now, because the mount's following `InvalidateInodes` would otherwise wait for it.
-        partition.state.leases.pop(wanted.lease, None)
+        partition.state.leases.pop(request.lease, None)
         return r.ReplayReply(errno.ESTALE)
-    reached = session.journals[wanted.lease] = reached + len(changes)
-    if wanted.last:
-        del session.journals[wanted.lease]
-        partition.state.leases.pop(wanted.lease, None)
-    if (lease := partition.state.leases.get(wanted.lease)) is None:
-        return r.ReplayReply(applied=reached, journal_open=not wanted.last)
+    applied = session.journals[request.lease] = applied + len(changes)
+    if request.last:
+        del session.journals[request.lease]
+        partition.state.leases.pop(request.lease, None)
+    if (lease := partition.state.leases.get(request.lease)) is None:
+        return r.ReplayReply(applied=applied, journal_open=not request.last)
     lease.used_bytes += size
     lease.used_files += files
-    if partition.has_too_much_deleted(lease.tree):  # Without a grant, the mount ends the lease.
-        return r.ReplayReply(applied=reached, journal_open=True)
-    return r.ReplayReply(applied=reached, journal_open=True, grant=_renew(partition, wanted.lease, wanted.numbers))
+    if partition.has_too_much_deleted(lease.quota_dir):  # Without a grant, the mount ends the lease.
+        return r.ReplayReply(applied=applied, journal_open=True)
+    return r.ReplayReply(applied=applied, journal_open=True, grant=_renew(partition, request.lease, request.need_inos))
 
 
-def _apply(stored: Keys, partition: Partition, lease: int, changes: list[r.Journaled]) -> tuple[int, int]:
+def _apply(stored: KeyReader, partition: Partition, lease: int, changes: list[r.JournaledCommand]) -> tuple[int, int]:
     """Apply journal entries and return the bytes and files that they have added to the quota usage."""
-    earlier, size, files, charged = _Earlier(stored), 0, 0, None
-    newest = partition.number << NODE_BITS | partition.state.nodes
+    overlay, size, files, charged = _BatchOverlay(stored), 0, 0, None
+    newest = partition.number << INO_BITS | partition.state.ino_counter
     for command in changes:
-        step = UnderLease(earlier, partition.filesystem, partition.number, partition.state, lease)
-        if isinstance(command, r.Make) and (
-            not partition.number << NODE_BITS < command.node <= newest or step.peek(command.node) is not None
+        step = LeasedPartition(overlay, partition.filesystem, partition.number, partition.state, lease)
+        if isinstance(command, r.CreateInode) and (
+            not partition.number << INO_BITS < command.ino <= newest or step.peek(command.ino) is not None
         ):
-            refuse(errno.EINVAL)
-        if journaled.change(step, command).errno:
-            refuse(errno.EINVAL)
+            fail(errno.EINVAL)
+        if journaled.apply(step, command).errno:
+            fail(errno.EINVAL)
         step.store_inodes()
-        earlier.take(step.keys)
-        size, files, charged = size + step.more_bytes, files + step.more_files, step.charged or charged
-    partition.keys.update(earlier.changes)  # This comes first, because both change the quota directory's record.
+        overlay.update(step.keys)
+        size, files, charged = size + step.added_bytes, files + step.added_files, step.charged or charged
+    partition.keys.update(overlay.changes)  # This comes first, because both change the quota directory's record.
     if charged is not None:
-        partition.count(charged, size, files, checked=False)
+        partition.charge_quota(charged, size, files, checked=False)
     return size, files
 
 
-def give_back(partition: Partition, session: Session) -> Reply:
+def release_leases(partition: Partition, session: MountSession) -> Reply:
     """Release all leases of a session and forget its journals."""
     for lease in session.journals:
         partition.state.leases.pop(lease, None)
@@ -171,44 +184,44 @@ def give_back(partition: Partition, session: Session) -> Reply:
     return Reply()
 
 
-def disown(partition: Partition, wanted: r.Disown) -> Reply:
+def invalidate_inodes(partition: Partition, request: r.InvalidateInodes) -> Reply:
     """Advance the counters of these inodes beyond any value that the mount's rejected journal has assigned.
 
     The mount then treats the metaserver's copies as newer than the ones that it has cached.
     """
-    for node in wanted.nodes:
-        if (inode := partition.find(node)) is not None:
-            partition.changed(inode)
-            inode.change += _BEYOND_A_JOURNAL
-            inode.version += _BEYOND_A_JOURNAL
-            inode.cuts += _BEYOND_A_JOURNAL
+    for ino in request.inos:
+        if (inode := partition.find(ino)) is not None:
+            partition.mark_changed(inode)
+            inode.change += _INVALIDATION_INCREMENT
+            inode.version += _INVALIDATION_INCREMENT
+            inode.truncations += _INVALIDATION_INCREMENT
     return Reply()
 
 
-class _Earlier:
+class _BatchOverlay:
     """A `KeyReader` that overlays the changes of a batch's earlier entries on the stored keys.
 
     A scan must stay within one kind of key and one inode.
     """
 
-    def __init__(self, stored: Keys) -> None:
+    def __init__(self, stored: KeyReader) -> None:
         self.changes: dict[bytes, bytes | None] = {}
         self._stored = stored
-        self._by_node: dict[bytes, set[bytes]] = {}
+        self._slice_keys_by_inode: dict[bytes, set[bytes]] = {}
 
-    def take(self, changes: dict[bytes, bytes | None]) -> None:
+    def update(self, changes: dict[bytes, bytes | None]) -> None:
         self.changes.update(changes)
         for key in changes:
-            if key[8:9] == keys.RECORD:
-                self._by_node.setdefault(key[:_OF_A_NODE], set()).add(key)
+            if key[8:9] == keys.SLICE:
+                self._slice_keys_by_inode.setdefault(key[:_INODE_KEY_LENGTH], set()).add(key)
 
     def get(self, key: bytes) -> bytes | None:
         return self.changes[key] if key in self.changes else self._stored.get(key)
 
     def scan(self, start: bytes, end: bytes, limit: int, *, backwards: bool = False) -> list[Pair]:
-        changed = [key for key in self._by_node.get(start[:_OF_A_NODE], ()) if start <= key < end]
+        changed = [key for key in self._slice_keys_by_inode.get(start[:_INODE_KEY_LENGTH], ()) if start <= key < end]
         found: dict[bytes, bytes | None] = dict(
-            self._stored.scan(start, end, min(limit + len(changed), LARGEST), backwards=backwards)
+            self._stored.scan(start, end, min(limit + len(changed), MAX_INT64), backwards=backwards)
         )
         found.update((key, self.changes[key]) for key in changed)
         return sorted(((key, value) for key, value in found.items() if value is not None), reverse=backwards)[:limit]

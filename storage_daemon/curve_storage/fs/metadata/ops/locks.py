@@ -14,11 +14,11 @@ import msgspec
 from msgspec.structs import replace
 
 from curve_storage.fs.metadata import keys, sessions
-from curve_storage.fs.metadata.partition import Partition, refuse
-from curve_storage.fs.protocol.model import Lock
+from curve_storage.fs.metadata.partition import Partition, fail
+from curve_storage.fs.protocol.model import FileLock
 from curve_storage.fs.protocol.requests import CloseLocks, InodeReply, Reply, SetLock, encode
 
-MOST_LOCKS: Final = 4096
+MAX_LOCKS_PER_FILE: Final = 4096
 """The maximum number of locks on one file."""
 FREE_LOCKS: Final = 16
 """Each file may have this many locks even when its quota directory has reached MAX_EXTRA_LOCKS."""
@@ -26,128 +26,136 @@ MAX_EXTRA_LOCKS: Final = 65536
 """The limit of `QuotaDirectory.extra_locks`."""
 
 
-class Locks(msgspec.Struct, array_like=True):
+class LockTable(msgspec.Struct, array_like=True):
     """The locks that are held on one file, and the sessions whose locks on it were revoked after they expired."""
 
-    held: list[Lock] = []
-    losers: list[int] = []
+    held: list[FileLock] = []
+    revoked_sessions: list[int] = []
 
 
-_decode: Final = msgspec.msgpack.Decoder(Locks).decode
+_decode: Final = msgspec.msgpack.Decoder(LockTable).decode
 
 
-def _load(partition: Partition, node: int) -> Locks:
-    found = partition.get(keys.key(keys.LOCKS, node))
-    return Locks() if found is None else _decode(found)
+def _load(partition: Partition, ino: int) -> LockTable:
+    found = partition.get(keys.key(keys.LOCKS, ino))
+    return LockTable() if found is None else _decode(found)
 
 
-def _store(partition: Partition, node: int, locks: Locks) -> None:
-    more = max(FREE_LOCKS, len(locks.held)) - max(FREE_LOCKS, len(_load(partition, node).held))
-    if more and (inode := partition.peek(node)) is not None and (tree := partition.tree(inode.tree)) is not None:
-        tree.extra_locks += more
-        if more > 0 and tree.extra_locks > MAX_EXTRA_LOCKS:
-            refuse(errno.ENOLCK)
-        partition.store_tree(tree)
-    if locks.held or locks.losers:
-        partition.put(keys.key(keys.LOCKS, node), encode(locks))
+def _store(partition: Partition, ino: int, locks: LockTable) -> None:
+    more = max(FREE_LOCKS, len(locks.held)) - max(FREE_LOCKS, len(_load(partition, ino).held))
+    if (
+        more
+        and (inode := partition.peek(ino)) is not None
+        and (quota_dir := partition.get_quota_dir(inode.quota_dir)) is not None
+    ):
+        quota_dir.extra_locks += more
+        if more > 0 and quota_dir.extra_locks > MAX_EXTRA_LOCKS:
+            fail(errno.ENOLCK)
+        partition.store_quota_dir(quota_dir)
+    if locks.held or locks.revoked_sessions:
+        partition.put(keys.key(keys.LOCKS, ino), encode(locks))
     else:
-        partition.delete(keys.key(keys.LOCKS, node))
+        partition.delete(keys.key(keys.LOCKS, ino))
 
 
-def remove_all(partition: Partition, node: int) -> None:
+def remove_all(partition: Partition, ino: int) -> None:
     """Remove the locks of an inode that is about to be deleted."""
-    _store(partition, node, Locks())
+    _store(partition, ino, LockTable())
 
 
-def _same_owner(one: Lock, other: Lock) -> bool:
-    return (one.session, one.owner, one.whole) == (other.session, other.owner, other.whole)
+def _has_same_owner(one: FileLock, other: FileLock) -> bool:
+    return (one.session, one.owner, one.is_flock) == (other.session, other.owner, other.is_flock)
 
 
-def _meet(one: Lock, other: Lock) -> bool:
-    overlap = one.whole == other.whole and one.start <= other.last and other.start <= one.last
-    return overlap and (one.exclusive or other.exclusive) and not _same_owner(one, other)
+def _conflicts(one: FileLock, other: FileLock) -> bool:
+    overlap = one.is_flock == other.is_flock and one.start <= other.last and other.start <= one.last
+    return overlap and (one.exclusive or other.exclusive) and not _has_same_owner(one, other)
 
 
-def held(partition: Partition, node: int) -> list[Lock]:
+def list_locks(partition: Partition, ino: int) -> list[FileLock]:
     """Return the locks of a file, except those of expired sessions, which block nobody."""
-    return [lock for lock in _load(partition, node).held if sessions.alive(partition, lock.session)]
+    return [lock for lock in _load(partition, ino).held if sessions.is_alive(partition, lock.session)]
 
 
-def in_the_way(partition: Partition, node: int, wanted: Lock) -> Lock | None:
+def find_conflict(partition: Partition, ino: int, requested: FileLock) -> FileLock | None:
     """Return a lock of a live session that conflicts with the requested one, or None."""
-    meeting = (lock for lock in _load(partition, node).held if _meet(lock, wanted))
-    return next((lock for lock in meeting if sessions.alive(partition, lock.session)), None)
+    conflicting = (lock for lock in _load(partition, ino).held if _conflicts(lock, requested))
+    return next((lock for lock in conflicting if sessions.is_alive(partition, lock.session)), None)
 
 
-def refuse_loser(partition: Partition, node: int, session: int) -> None:
+def check_not_revoked(partition: Partition, ino: int, session: int) -> None:
     """Fail with EIO if a lock of this session on the file has been revoked."""
-    if session in _load(partition, node).losers:
-        refuse(errno.EIO)
+    if session in _load(partition, ino).revoked_sessions:
+        fail(errno.EIO)
 
 
-def refuse_late(partition: Partition, node: int, session: int) -> None:
+def check_late_write(partition: Partition, ino: int, session: int) -> None:
     """Fail unless a write recovered from a crashed mount may be applied to the file.
 
     In addition to `check_not_revoked`, this fails with EBUSY while another mount holds a lock. The crashed mount may
     have released its own lock and abandoned the write.
     """
-    refuse_loser(partition, node, session)
-    if any(lock.session != session and sessions.alive(partition, lock.session) for lock in _load(partition, node).held):
-        refuse(errno.EBUSY)
+    check_not_revoked(partition, ino, session)
+    if any(
+        lock.session != session and sessions.is_alive(partition, lock.session) for lock in _load(partition, ino).held
+    ):
+        fail(errno.EBUSY)
 
 
-def set_lock(partition: Partition, wanted: SetLock, session: int) -> InodeReply:
+def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply:
     """Acquire or release a lock. Acquiring revokes all locks on the file of expired sessions that conflict."""
-    inode, lock = partition.inode(wanted.node), replace(wanted.lock, session=session)
+    inode, lock = partition.inode(request.ino), replace(request.lock, session=session)
     if lock.start > lock.last:
-        refuse(errno.EINVAL)
-    locks = _load(partition, inode.node)
-    if not wanted.release:
-        refuse_loser(partition, inode.node, session)
-        if in_the_way(partition, inode.node, lock) is not None:
-            refuse(errno.EAGAIN)
-        silent = {other.session for other in locks.held if _meet(other, lock)}
-        locks.held = [other for other in locks.held if other.session not in silent]
-        locks.losers = [each for each in sorted({*locks.losers, *silent}) if not sessions.load(partition, each).left]
-    locks.held = _without(locks.held, lock) if wanted.release else _with(locks.held, lock)
-    if len(locks.held) > MOST_LOCKS:
-        refuse(errno.ENOLCK)
-    _store(partition, inode.node, locks)
+        fail(errno.EINVAL)
+    locks = _load(partition, inode.ino)
+    if not request.release:
+        check_not_revoked(partition, inode.ino, session)
+        if find_conflict(partition, inode.ino, lock) is not None:
+            fail(errno.EAGAIN)
+        expired = {other.session for other in locks.held if _conflicts(other, lock)}
+        locks.held = [other for other in locks.held if other.session not in expired]
+        locks.revoked_sessions = [
+            each for each in sorted({*locks.revoked_sessions, *expired}) if not sessions.load(partition, each).ended
+        ]
+    locks.held = _remove_range(locks.held, lock) if request.release else _add_lock(locks.held, lock)
+    if len(locks.held) > MAX_LOCKS_PER_FILE:
+        fail(errno.ENOLCK)
+    _store(partition, inode.ino, locks)
     return InodeReply(inode=inode)
 
 
-def close_locks(partition: Partition, wanted: CloseLocks, session: int) -> Reply:
+def close_locks(partition: Partition, request: CloseLocks, session: int) -> Reply:
     """Release the locks of the given owners, or all of the session's if it has closed the file."""
-    locks = _load(partition, wanted.node)
+    locks = _load(partition, request.ino)
     locks.held = [
-        lock for lock in locks.held if lock.session != session or not (wanted.last or lock.owner in wanted.owners)
+        lock for lock in locks.held if lock.session != session or not (request.last or lock.owner in request.owners)
     ]
-    if wanted.last:
-        locks.losers = [each for each in locks.losers if each != session]
-    _store(partition, wanted.node, locks)
+    if request.last:
+        locks.revoked_sessions = [each for each in locks.revoked_sessions if each != session]
+    _store(partition, request.ino, locks)
     return Reply()
 
 
-def _without(held: list[Lock], gone: Lock) -> list[Lock]:
+def _remove_range(held: list[FileLock], removed: FileLock) -> list[FileLock]:
     """Return the locks with the range of `removed` cut out of those that have the same owner."""
     left = []
     for lock in held:
-        if not _same_owner(lock, gone) or lock.last < gone.start or gone.last < lock.start:
+        if not _has_same_owner(lock, removed) or lock.last < removed.start or removed.last < lock.start:
             left.append(lock)
             continue
-        if lock.start < gone.start:
-            left.append(replace(lock, last=gone.start - 1))
-        if gone.last < lock.last:
-            left.append(replace(lock, start=gone.last + 1))
+        if lock.start < removed.start:
+            left.append(replace(lock, last=removed.start - 1))
+        if removed.last < lock.last:
+            left.append(replace(lock, start=removed.last + 1))
     return left
 
 
-def _with(held: list[Lock], new: Lock) -> list[Lock]:
+def _add_lock(held: list[FileLock], new: FileLock) -> list[FileLock]:
     """Return the locks with `new` added. It replaces its owner's overlapping locks and merges with adjacent ones."""
     left = []
-    for lock in _without(held, new):
+    for lock in _remove_range(held, new):
         touches = lock.last + 1 == new.start or new.last + 1 == lock.start
-        if touches and _same_owner(lock, new) and lock.exclusive == new.exclusive:
+        if touches and _has_same_owner(lock, new) and lock.exclusive == new.exclusive:
             new = replace(new, start=min(lock.start, new.start), last=max(lock.last, new.last))
         else:
             left.append(lock)

@@ -11,78 +11,88 @@ import stat
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import directories, gc
-from curve_storage.fs.metadata.partition import Partition, decode_tree, refuse
-from curve_storage.fs.protocol.model import LARGEST, ROOT, Tree, Usage
-from curve_storage.fs.protocol.requests import PAGE, DeleteTree, Make, MakeTree, Reply, SetQuota, UsageReply
+from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
+from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, QuotaDirectory, QuotaUsage
+from curve_storage.fs.protocol.requests import (
+    MAX_PAGE_ITEMS,
+    CreateInode,
+    CreateQuotaDirectory,
+    DeleteQuotaDirectory,
+    Reply,
+    SetQuota,
+    UsageReply,
+)
 
 
-def named(partition: Partition, name: bytes) -> Tree:
+def get_by_name(partition: Partition, name: bytes) -> QuotaDirectory:
     """Return a quota directory by name. Fails with ENOENT if the name is missing or is not a quota directory."""
-    entry = directories.find(partition, ROOT, name) or refuse(errno.ENOENT)
-    return partition.tree(entry.node) or refuse(errno.ENOENT)
+    entry = directories.find_entry(partition, ROOT_INO, name) or fail(errno.ENOENT)
+    return partition.get_quota_dir(entry.ino) or fail(errno.ENOENT)
 
 
-def listed(partition: Partition, after: int) -> list[Tree]:
+def list_page(partition: Partition, after: int) -> list[QuotaDirectory]:
     """Return one page of the quota directories whose inode number is greater than `after`."""
-    found = partition.scan(keys.key(keys.TREE, after + 1), keys.behind(keys.TREE), PAGE)
-    return [decode_tree(value) for _, value in found]
+    found = partition.scan(keys.key(keys.QUOTA_DIR, after + 1), keys.prefix_end(keys.QUOTA_DIR), MAX_PAGE_ITEMS)
+    return [decode_quota_dir(value) for _, value in found]
 
 
-def make(partition: Partition, wanted: MakeTree) -> UsageReply:
+def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
     """Create a quota directory, or return the usage of an existing one without changing it."""
-    if (entry := directories.find(partition, ROOT, wanted.name)) is not None:
-        return UsageReply(usage=(partition.tree(entry.node) or refuse(errno.EEXIST)).usage)
-    mode = stat.S_IFDIR | stat.S_IMODE(wanted.mode & 0xFFFF)
-    root = directories.make(partition, Make(ROOT, wanted.name, mode, 0, 0, 0, wanted.time)).inode
+    if (entry := directories.find_entry(partition, ROOT_INO, request.name)) is not None:
+        return UsageReply(usage=(partition.get_quota_dir(entry.ino) or fail(errno.EEXIST)).usage)
+    mode = stat.S_IFDIR | stat.S_IMODE(request.mode & 0xFFFF)
+    root = directories.create_inode(partition, CreateInode(ROOT_INO, request.name, mode, 0, 0, 0, request.time)).inode
     assert root is not None
-    root.tree = root.node
-    tree = Tree(root.node, wanted.name, Usage(root.charged_bytes, 1, wanted.most_bytes, wanted.most_files))
-    partition.store_tree(tree)
-    return UsageReply(usage=tree.usage)
+    root.quota_dir = root.ino
+    quota_dir = QuotaDirectory(
+        root.ino, request.name, QuotaUsage(root.charged_bytes, 1, request.max_bytes, request.max_files)
+    )
+    partition.store_quota_dir(quota_dir)
+    return UsageReply(usage=quota_dir.usage)
 
 
-def delete(partition: Partition, wanted: DeleteTree) -> Reply:
+def delete(partition: Partition, request: DeleteQuotaDirectory) -> Reply:
     """Detach a quota directory from the root, free its usage and queue its contents for removal."""
-    if (tree := partition.tree(wanted.node)) is not None:
-        partition.without_leases(tree.node)
-        directories.unhook(partition, tree.name, wanted.time)
-        partition.count(partition.inode(ROOT), -tree.usage.bytes, -tree.usage.files)
-        partition.delete(keys.key(keys.TREE, tree.node))
-        gc.doom(partition, tree.node)
+    if (quota_dir := partition.get_quota_dir(request.ino)) is not None:
+        partition.require_no_leases(quota_dir.ino)
+        directories.detach_from_root(partition, quota_dir.name, request.time)
+        partition.charge_quota(partition.inode(ROOT_INO), -quota_dir.usage.bytes, -quota_dir.usage.files)
+        partition.delete(keys.key(keys.QUOTA_DIR, quota_dir.ino))
+        gc.mark_deleted(partition, quota_dir.ino)
     return Reply()
 
 
-def set_quota(partition: Partition, wanted: SetQuota) -> UsageReply:
+def set_quota(partition: Partition, request: SetQuota) -> UsageReply:
     """Change the limits of a quota. Lowering a limit waits for the leases that hold a share of it."""
-    tree = None if wanted.tree is None else named(partition, wanted.tree)
-    usage = partition.state.usage if tree is None else tree.usage
-    if _lowers(wanted.most_bytes, usage.most_bytes) or _lowers(wanted.most_files, usage.most_files):
-        partition.without_leases(0 if tree is None else tree.node)
-    usage.most_bytes = usage.most_bytes if wanted.most_bytes is None else wanted.most_bytes
-    usage.most_files = usage.most_files if wanted.most_files is None else wanted.most_files
-    if tree is not None:
-        partition.store_tree(tree)
+    quota_dir = None if request.quota_dir is None else get_by_name(partition, request.quota_dir)
+    usage = partition.state.usage if quota_dir is None else quota_dir.usage
+    if _is_lower(request.max_bytes, usage.max_bytes) or _is_lower(request.max_files, usage.max_files):
+        partition.require_no_leases(0 if quota_dir is None else quota_dir.ino)
+    usage.max_bytes = usage.max_bytes if request.max_bytes is None else request.max_bytes
+    usage.max_files = usage.max_files if request.max_files is None else request.max_files
+    if quota_dir is not None:
+        partition.store_quota_dir(quota_dir)
     return UsageReply(usage=usage)
 
 
-def _lowers(new: int | None, old: int) -> bool:
-    return new is not None and 0 < new < (old or LARGEST)
+def _is_lower(new: int | None, old: int) -> bool:
+    return new is not None and 0 < new < (old or MAX_INT64)
 
 
-def room(partition: Partition, node: int) -> Usage:
+def effective_usage(partition: Partition, ino: int) -> QuotaUsage:
     """Return the usage for statfs(2): that of the inode's quota directory, capped by the file system's free space."""
-    inode, whole = partition.inode(node), partition.state.usage
-    if not inode.tree:
+    inode, whole = partition.inode(ino), partition.state.usage
+    if not inode.quota_dir:
         return whole
-    own = (partition.tree(inode.tree) or refuse(errno.ESTALE)).usage
-    own.most_bytes = _tighter(own.bytes, own.most_bytes, whole.bytes, whole.most_bytes)
-    own.most_files = _tighter(own.files, own.most_files, whole.files, whole.most_files)
+    own = (partition.get_quota_dir(inode.quota_dir) or fail(errno.ESTALE)).usage
+    own.max_bytes = _effective_limit(own.bytes, own.max_bytes, whole.bytes, whole.max_bytes)
+    own.max_files = _effective_limit(own.files, own.max_files, whole.files, whole.max_files)
     return own
 
 
-def _tighter(used: int, most: int, all_used: int, all_most: int) -> int:
-    if not all_most:
-        return most
+def _effective_limit(used: int, limit: int, total_used: int, total_limit: int) -> int:
+    if not total_limit:
+        return limit
     # Report at least 1, because 0 would mean unlimited.
-    left = max(1, used + max(0, all_most - all_used))
-    return min(most, left) if most else left
+    left = max(1, used + max(0, total_limit - total_used))
+    return min(limit, left) if limit else left

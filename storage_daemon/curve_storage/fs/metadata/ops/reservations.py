@@ -13,8 +13,8 @@ from typing import Final
 
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metadata.state import Reservation
-from curve_storage.fs.protocol.model import LARGEST
-from curve_storage.fs.protocol.requests import RecallReservations, Reply, Reserve, ReserveReply
+from curve_storage.fs.protocol.model import MAX_INT64
+from curve_storage.fs.protocol.requests import RecallReservations, Reply, ReserveQuota, ReserveReply
 from curve_storage.units import MiB
 
 MAX_SPARE_BYTES: Final = 64 * MiB
@@ -23,10 +23,10 @@ MAX_RESERVATIONS: Final = 1024
 """The limit for one partition. Mounts that get no reservation write synchronously."""
 
 
-def reserve(partition: Partition, session: int, request: Reserve) -> ReserveReply:
+def reserve(partition: Partition, session: int, request: ReserveQuota) -> ReserveReply:
     """Replace the session's reservation in a quota directory, and reply with its new size."""
     reservations = partition.state.reservations
-    old = partition.reservation(session, request.tree)
+    old = partition.reservation(session, request.quota_dir)
     if old is not None and old.recalled and request.staged:
         old.bytes = min(old.bytes, request.staged)
         return ReserveReply(reserved_bytes=old.bytes, recalled=True)
@@ -34,21 +34,21 @@ def reserve(partition: Partition, session: int, request: Reserve) -> ReserveRepl
         reservations.remove(old)
         if old.recalled:
             return ReserveReply(recalled=True)
-    free, needed = partition.unpromised_bytes(request.tree), request.staged + request.wanted
-    if free == LARGEST:
-        return ReserveReply(reserved_bytes=LARGEST)
+    free, needed = partition.unpromised_bytes(request.quota_dir), request.staged + request.wanted
+    if free == MAX_INT64:
+        return ReserveReply(reserved_bytes=MAX_INT64)
     if request.wanted and needed <= free and len(reservations) < MAX_RESERVATIONS:
         granted = needed + min(MAX_SPARE_BYTES, (free - needed) // 4)
     else:
         granted = min(request.staged, max(free, 0 if old is None else old.bytes))
     if granted:
-        reservations.append(Reservation(session, request.tree, granted, partition.state.clock))
+        reservations.append(Reservation(session, request.quota_dir, granted, partition.state.clock))
     return ReserveReply(reserved_bytes=granted)
 
 
 def recall(partition: Partition, request: RecallReservations) -> Reply:
     """Ask the holders of a quota directory's reservations to release them. They find out at their next renewal."""
-    for reservation in partition.reservations_in(request.tree):
+    for reservation in partition.reservations_in(request.quota_dir):
         reservation.recalled = True
     return Reply()
 

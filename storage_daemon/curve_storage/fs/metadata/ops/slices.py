@@ -15,8 +15,16 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.partition import Partition, refuse
-from curve_storage.fs.protocol.model import CARRIED, CHUNK, INLINE, LARGEST, PIECE, Inode, Record
+from curve_storage.fs.metadata.partition import Partition, fail
+from curve_storage.fs.protocol.model import (
+    CHUNK_SIZE,
+    INLINE_LIMIT,
+    MAX_INT64,
+    MAX_JOURNALED_DATA,
+    PIECE_SIZE,
+    Inode,
+    Slice,
+)
 from curve_storage.fs.protocol.requests import (
     Allocate,
     Append,
@@ -27,68 +35,70 @@ from curve_storage.fs.protocol.requests import (
     encode,
 )
 
-STEP: Final = 512
+MAX_SLICES_PER_STEP: Final = 512
 """After removing this many slices, a command starts no further chunk, because it blocks all other commands."""
-CROWD: Final = 8192
+MAX_SLICES_PER_CHUNK_STEP: Final = 8192
 """The most slices that one command removes from one chunk. A log file can have one slice per line."""
-AT_ONCE: Final = 0
+DUE_IMMEDIATELY: Final = 0
 """The timestamp of garbage that may be deleted immediately, without a grace period for readers."""
-_LOOKED_AT: Final = 32
+_OVERWRITE_SCAN_LIMIT: Final = 32
 """How many of a chunk's newest slices a write examines, to remove those that it overwrites completely.
 
 Older slices are left for compaction.
 """
 
-decode_record: Final = msgspec.msgpack.Decoder(Record).decode
+decode_slice: Final = msgspec.msgpack.Decoder(Slice).decode
 
 
-def write(partition: Partition, wanted: Write) -> InodeReply:
+def write(partition: Partition, request: Write) -> InodeReply:
     """Add slices to a file and charge the growth to the quotas."""
-    inode = partition.inode(wanted.node)
-    if not all(map(fits, wanted.records)):
-        refuse(errno.EINVAL)
+    inode = partition.inode(request.ino)
+    if not all(map(is_valid_slice, request.slices)):
+        fail(errno.EINVAL)
     before = _new_version(partition, inode)
-    _add(partition, inode, wanted.records)
+    _add_slices(partition, inode, request.slices)
     charge(partition, inode, before)
-    inode.mtime, inode.ctime = wanted.time, max(inode.ctime, wanted.time)
+    inode.mtime, inode.ctime = request.time, max(inode.ctime, request.time)
     return InodeReply(inode=inode)
 
 
-def late_write(partition: Partition, wanted: LateWrite) -> InodeReply:
+def late_write(partition: Partition, request: LateWrite) -> InodeReply:
     """Apply a recovered write, or fail with ESTALE if the file has changed since the write was staged."""
-    inode = partition.inode(wanted.write.node)
+    inode = partition.inode(request.write.ino)
     if (
-        (inode.version, inode.origin) != (wanted.version, wanted.origin)
-        or (inode.mode, inode.uid, inode.gid) != (wanted.mode, wanted.uid, wanted.gid)
-        or partition.get(keys.key(keys.XATTR, inode.node) + b"security.capability") is not None
+        (inode.version, inode.version_lease) != (request.version, request.version_lease)
+        or (inode.mode, inode.uid, inode.gid) != (request.mode, request.uid, request.gid)
+        or partition.get(keys.key(keys.XATTR, inode.ino) + b"security.capability") is not None
     ):
-        refuse(errno.ESTALE)
-    return write(partition, wanted.write)
+        fail(errno.ESTALE)
+    return write(partition, request.write)
 
 
-def append(partition: Partition, wanted: Append) -> InodeReply:
+def append(partition: Partition, request: Append) -> InodeReply:
     """Add slices at the current end of a file. Returns ERANGE and the inode if they are not valid there."""
-    inode = partition.inode(wanted.node)
-    if inode.size + sum(record.length for record in wanted.records) > LARGEST:
-        refuse(errno.EFBIG)
+    inode = partition.inode(request.ino)
+    if inode.size + sum(file_slice.length for file_slice in request.slices) > MAX_INT64:
+        fail(errno.EFBIG)
     placed, end = [], inode.size
-    for record in wanted.records:
-        placed.append(msgspec.structs.replace(record, offset=end))
-        end += record.length
-    if not all(fits(record) and (record.objects or record.end <= INLINE) for record in placed):
+    for file_slice in request.slices:
+        placed.append(msgspec.structs.replace(file_slice, offset=end))
+        end += file_slice.length
+    if not all(
+        is_valid_slice(file_slice) and (file_slice.objects or file_slice.end <= INLINE_LIMIT) for file_slice in placed
+    ):
         return InodeReply(errno.ERANGE, inode=inode)
-    return write(partition, Write(wanted.node, placed, wanted.time))
+    return write(partition, Write(request.ino, placed, request.time))
 
 
-def allocate(partition: Partition, wanted: Allocate) -> InodeReply:
+def allocate(partition: Partition, request: Allocate) -> InodeReply:
     """Extend a file or zero a range of it. Returns EINPROGRESS if another step is needed."""
-    inode, end = partition.inode(wanted.node), wanted.offset + wanted.length
-    if end > LARGEST:
-        refuse(errno.EFBIG)
+    inode, end = partition.inode(request.ino), request.offset + request.length
+    if end > MAX_INT64:
+        fail(errno.EFBIG)
     before = _new_version(partition, inode)
-    inode.mtime = inode.ctime = wanted.time
-    done = not wanted.clear or _clear(partition, inode, wanted.offset, min(end, inode.size)) <= wanted.offset
-    if done and not wanted.keep_size:
+    inode.mtime = inode.ctime = request.time
+    done = not request.clear or _zero_range(partition, inode, request.offset, min(end, inode.size)) <= request.offset
+    if done and not request.keep_size:
         inode.size = max(inode.size, end)
     charge(partition, inode, before)
     return InodeReply(inode=inode) if done else InodeReply(errno.EINPROGRESS)
@@ -96,9 +106,9 @@ def allocate(partition: Partition, wanted: Allocate) -> InodeReply:
 
 def set_write_error(partition: Partition, request: SetWriteError) -> InodeReply:
     """Record or clear the error with which a mount has dropped writes to a file."""
-    inode = partition.inode(request.node)
+    inode = partition.inode(request.ino)
     inode.write_error = request.errno
-    partition.changed(inode)
+    partition.mark_changed(inode)
     return InodeReply(inode=inode)
 
 
@@ -108,7 +118,7 @@ def resize(partition: Partition, inode: Inode, size: int) -> bool:
     if not size:
         # Truncation would have removed the dropped writes anyway.
         inode.write_error = 0
-    inode.size = _clear(partition, inode, size, LARGEST, inode.size) if size < inode.size else size
+    inode.size = _zero_range(partition, inode, size, MAX_INT64, inode.size) if size < inode.size else size
     charge(partition, inode, before)
     return inode.size == size
 
@@ -116,17 +126,17 @@ def resize(partition: Partition, inode: Inode, size: int) -> bool:
 def _new_version(partition: Partition, inode: Inode) -> int:
     """Start a new content version of a regular file, and return its charged bytes so far, for `charge`."""
     if not inode.is_file:
-        refuse(errno.EISDIR if inode.is_directory else errno.EINVAL)
-    partition.changed(inode)
+        fail(errno.EISDIR if inode.is_directory else errno.EINVAL)
+    partition.mark_changed(inode)
     inode.version += 1
-    inode.origin = partition.lease
+    inode.version_lease = partition.lease
     return inode.charged_bytes
 
 
 def charge(partition: Partition, inode: Inode, before: int) -> None:
     """Charge the quotas for the change of `inode.charged_bytes` from `before`. Fails with ENOSPC beyond a quota."""
     if inode.links or inode.open_unlinked:
-        partition.count(inode, inode.charged_bytes - before)
+        partition.charge_quota(inode, inode.charged_bytes - before)
     # An unlinked file that grows must be open.
     elif inode.charged_bytes > before:
         charge_unlinked(partition, inode)
@@ -135,108 +145,118 @@ def charge(partition: Partition, inode: Inode, before: int) -> None:
 def charge_unlinked(partition: Partition, inode: Inode, *, checked: bool = True) -> None:
     """Start to count an unlinked file that is open. If `checked`, fails with ENOSPC beyond a quota."""
     if not inode.open_unlinked:
-        partition.count(inode, inode.charged_bytes, 1, checked=checked)
+        partition.charge_quota(inode, inode.charged_bytes, 1, checked=checked)
         inode.open_unlinked = True
-        partition.changed(inode)
+        partition.mark_changed(inode)
 
 
 def uncharge_unlinked(partition: Partition, inode: Inode) -> None:
     """Stop counting an unlinked file, if it was counted."""
     if inode.open_unlinked:
-        partition.count(inode, -inode.charged_bytes, -1)
+        partition.charge_quota(inode, -inode.charged_bytes, -1)
         inode.open_unlinked = False
-        partition.changed(inode)
+        partition.mark_changed(inode)
 
 
-def fits(record: Record) -> bool:
+def is_valid_slice(file_slice: Slice) -> bool:
     """Return whether a slice lies within one chunk and has either matching checksums or matching inline data."""
-    if record.end > LARGEST or record.offset // CHUNK != (record.end - 1) // CHUNK:
+    if file_slice.end > MAX_INT64 or file_slice.offset // CHUNK_SIZE != (file_slice.end - 1) // CHUNK_SIZE:
         return False
-    if record.objects is not None:
-        return not record.data and len(record.objects.checksums) == 4 * -(-record.length // PIECE)
-    return len(record.data) == record.length <= CARRIED
+    if file_slice.objects is not None:
+        return not file_slice.data and len(file_slice.objects.checksums) == 4 * -(-file_slice.length // PIECE_SIZE)
+    return len(file_slice.data) == file_slice.length <= MAX_JOURNALED_DATA
 
 
-def _add(partition: Partition, inode: Inode, records: list[Record]) -> None:
+def _add_slices(partition: Partition, inode: Inode, slices: list[Slice]) -> None:
     """Append slices, and remove recent slices that they overwrite completely."""
-    for chunk in sorted({record.offset // CHUNK for record in records if record.offset < inode.size}):
-        for key, value in partition.below(keys.key(keys.RECORD, inode.node, chunk), _LOOKED_AT, backwards=True):
-            old = decode_record(value)
-            if any(new.offset <= old.offset and old.end <= new.end for new in records):
-                _drop(partition, inode, key, old)
-    for record in records:
-        _put(partition, inode, record)
-        inode.stored += record.length
-        inode.size = max(inode.size, record.end)
+    for chunk in sorted({file_slice.offset // CHUNK_SIZE for file_slice in slices if file_slice.offset < inode.size}):
+        for key, value in partition.scan_prefix(
+            keys.key(keys.SLICE, inode.ino, chunk), _OVERWRITE_SCAN_LIMIT, backwards=True
+        ):
+            old = decode_slice(value)
+            if any(new.offset <= old.offset and old.end <= new.end for new in slices):
+                _remove_slice(partition, inode, key, old)
+    for file_slice in slices:
+        _put_slice(partition, inode, file_slice)
+        inode.stored_bytes += file_slice.length
+        inode.size = max(inode.size, file_slice.end)
 
 
-def _put(partition: Partition, inode: Inode, record: Record) -> None:
-    inode.records += 1
-    partition.put(keys.key(keys.RECORD, inode.node, record.offset // CHUNK, inode.records), encode(record))
+def _put_slice(partition: Partition, inode: Inode, file_slice: Slice) -> None:
+    inode.last_slice_seq += 1
+    partition.put(
+        keys.key(keys.SLICE, inode.ino, file_slice.offset // CHUNK_SIZE, inode.last_slice_seq), encode(file_slice)
+    )
 
 
-def _drop(partition: Partition, inode: Inode, key: bytes, record: Record) -> None:
+def _remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Slice) -> None:
     """Remove a slice and queue its objects for deletion."""
     partition.delete(key)
-    if not record.is_hole:
-        inode.stored -= record.length
-    if record.objects is not None:
-        order = keys.numbers(key, 3)[2]
-        time = AT_ONCE if partition.doomed(inode) else max(partition.state.clock, AT_ONCE + 1)
-        partition.put(keys.key(keys.GARBAGE, time, inode.node, order), encode(record))
+    if not file_slice.is_hole:
+        inode.stored_bytes -= file_slice.length
+    if file_slice.objects is not None:
+        seq = keys.unpack(key, 3)[2]
+        time = (
+            DUE_IMMEDIATELY
+            if partition.is_in_deleted_quota_dir(inode)
+            else max(partition.state.clock, DUE_IMMEDIATELY + 1)
+        )
+        partition.put(keys.key(keys.GARBAGE, time, inode.ino, seq), encode(file_slice))
 
 
-def _clear(partition: Partition, inode: Inode, start: int, end: int, size: int = LARGEST) -> int:
+def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: int = MAX_INT64) -> int:
     """Zero the range from `start` to `end`, chunk by chunk from the back, within the work limit of one command.
 
     Returns:
         The offset from which the range is now zero, but at most `size`. It equals `start` when the work is done.
     """
-    if start >= end or not inode.records:
+    if start >= end or not inode.last_slice_seq:
         return start
-    inode.cuts += 1
-    first = keys.key(keys.RECORD, inode.node, start // CHUNK)
-    before, dropped = (end - 1) // CHUNK + 1, 0
-    while last := partition.scan(first, keys.key(keys.RECORD, inode.node, before), 1, backwards=True):
-        if dropped >= STEP:
-            return min(before * CHUNK, size)
-        before = keys.numbers(last[0][0], 2)[1]
-        if start <= before * CHUNK and _end_of(before) <= end and _thin(partition, inode, before):
+    inode.truncations += 1
+    first = keys.key(keys.SLICE, inode.ino, start // CHUNK_SIZE)
+    before, dropped = (end - 1) // CHUNK_SIZE + 1, 0
+    while last := partition.scan(first, keys.key(keys.SLICE, inode.ino, before), 1, backwards=True):
+        if dropped >= MAX_SLICES_PER_STEP:
+            return min(before * CHUNK_SIZE, size)
+        before = keys.unpack(last[0][0], 2)[1]
+        if start <= before * CHUNK_SIZE and _chunk_end(before) <= end and _thin_out_chunk(partition, inode, before):
             # Do not return the start of the chunk, because the caller might mistake that for completion.
-            return min(before * CHUNK + 1, size)
-        dropped += _clear_chunk(partition, inode, before, max(start, before * CHUNK), min(end, (before + 1) * CHUNK))
+            return min(before * CHUNK_SIZE + 1, size)
+        dropped += _zero_in_chunk(
+            partition, inode, before, max(start, before * CHUNK_SIZE), min(end, (before + 1) * CHUNK_SIZE)
+        )
     return start
 
 
-def _end_of(chunk: int) -> int:
-    return min((chunk + 1) * CHUNK, LARGEST)
+def _chunk_end(chunk: int) -> int:
+    return min((chunk + 1) * CHUNK_SIZE, MAX_INT64)
 
 
-def _thin(partition: Partition, inode: Inode, chunk: int) -> bool:
+def _thin_out_chunk(partition: Partition, inode: Inode, chunk: int) -> bool:
     """If a chunk has too many slices for one command, remove the oldest, cover it with a hole and return True."""
-    found = partition.below(keys.key(keys.RECORD, inode.node, chunk), CROWD)
-    if len(found) < CROWD:
+    found = partition.scan_prefix(keys.key(keys.SLICE, inode.ino, chunk), MAX_SLICES_PER_CHUNK_STEP)
+    if len(found) < MAX_SLICES_PER_CHUNK_STEP:
         return False
     for key, value in found:
-        _drop(partition, inode, key, decode_record(value))
-    _put(partition, inode, Record(chunk * CHUNK, _end_of(chunk) - chunk * CHUNK))
+        _remove_slice(partition, inode, key, decode_slice(value))
+    _put_slice(partition, inode, Slice(chunk * CHUNK_SIZE, _chunk_end(chunk) - chunk * CHUNK_SIZE))
     return True
 
 
-def _clear_chunk(partition: Partition, inode: Inode, chunk: int, start: int, end: int) -> int:
+def _zero_in_chunk(partition: Partition, inode: Inode, chunk: int, start: int, end: int) -> int:
     """Zero a range within one chunk, and return the number of slices removed.
 
     Slices older than the newest MAX_SLICES_PER_CHUNK_STEP are only covered by a hole.
     """
-    found = partition.below(keys.key(keys.RECORD, inode.node, chunk), CROWD, backwards=True)
-    dropped, shows = 0, len(found) == CROWD
+    found = partition.scan_prefix(keys.key(keys.SLICE, inode.ino, chunk), MAX_SLICES_PER_CHUNK_STEP, backwards=True)
+    dropped, needs_hole = 0, len(found) == MAX_SLICES_PER_CHUNK_STEP
     for key, value in found:
-        record = decode_record(value)
-        if start <= record.offset and record.end <= end:
-            _drop(partition, inode, key, record)
+        file_slice = decode_slice(value)
+        if start <= file_slice.offset and file_slice.end <= end:
+            _remove_slice(partition, inode, key, file_slice)
             dropped += 1
-        elif record.offset < end and start < record.end and not record.is_hole:
-            shows = True
-    if shows:
-        _put(partition, inode, Record(start, end - start))
+        elif file_slice.offset < end and start < file_slice.end and not file_slice.is_hole:
+            needs_hole = True
+    if needs_hole:
+        _put_slice(partition, inode, Slice(start, end - start))
     return dropped

@@ -16,7 +16,7 @@ import apsw
 from curve_storage.errors import Corruption, Unavailable
 from curve_storage.fs.objectserver.volume_backend.device import Device
 from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT
-from curve_storage.fs.objectserver.volume_backend.page_journal import Pages
+from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
 from curve_storage.units import BLOCK_SIZE
 
 T = TypeVar("T")
@@ -28,7 +28,7 @@ _SETTINGS: Final = f"""
 """
 
 
-class _Missing(Exception):
+class _PageNotLoaded(Exception):
     """Aborts a transaction that needs a page which is not in memory."""
 
     def __init__(self, page: int) -> None:
@@ -38,7 +38,7 @@ class _Missing(Exception):
 class _File:
     """The database file as SQLite sees it. It implements the methods of `apsw.VFSFile`."""
 
-    def __init__(self, pages: Pages) -> None:
+    def __init__(self, pages: PageJournal) -> None:
         self._pages = pages
         self.writes = 0
 
@@ -48,7 +48,7 @@ class _File:
             return b""
         page = self._pages.get(number)
         if page is None:
-            raise _Missing(number)
+            raise _PageNotLoaded(number)
         return page[within : within + amount]
 
     def xWrite(self, data: memoryview, offset: int) -> None:
@@ -69,7 +69,7 @@ class _File:
     xClose = xLock = xUnlock = xSync = xTruncate = xFileControl = xCheckReservedLock = xDeviceCharacteristics = _nothing
 
 
-class _OneFile(apsw.VFS):
+class _SingleFileVfs(apsw.VFS):
     """An SQLite virtual file system that contains only the main database file."""
 
     def __init__(self, file: _File) -> None:
@@ -97,11 +97,11 @@ class Database:
     page.
     """
 
-    def __init__(self, device: Device, pages: Pages) -> None:
+    def __init__(self, device: Device, pages: PageJournal) -> None:
         self._device = device
         self._pages = pages
         self._file = _File(pages)
-        self._vfs = _OneFile(self._file)
+        self._vfs = _SingleFileVfs(self._file)
         self.sql = apsw.Connection("index", vfs=self._vfs.name)
         try:
             self.sql.execute(_SETTINGS).fetchall()
@@ -124,7 +124,7 @@ class Database:
                 self._device.check()
                 try:
                     return self._attempt(work)
-                except _Missing as missing:
+                except _PageNotLoaded as missing:
                     needed.append(missing.page)
                 # Pin the page, or the pages that one transaction needs could evict each other forever.
                 self._pages.pinned[needed[-1]] += 1
@@ -140,9 +140,9 @@ class Database:
     async def change(self, work: Callable[[], T]) -> T:
         """Run a modifying transaction like `run`, after waiting until the next journal record has space for it."""
         while True:
-            while self._pages.crowded:
-                await self._pages.settle()
-            done = await self.run(lambda: [] if self._pages.crowded else [work()])
+            while self._pages.is_backlogged:
+                await self._pages.sync()
+            done = await self.run(lambda: [] if self._pages.is_backlogged else [work()])
             if done:
                 return done[0]
 
@@ -155,7 +155,7 @@ class Database:
         except BaseException as error:
             # A partly written transaction must never reach the journal, so stop using the store.
             if self._file.writes != writes:
-                self._device.end(self._device.unusable(error))
+                self._device.fail(self._device.unusable(error))
             if self.sql.in_transaction:
                 self.sql.execute("ROLLBACK")
             raise

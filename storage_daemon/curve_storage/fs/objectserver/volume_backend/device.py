@@ -12,7 +12,7 @@ from curve_storage.units import BLOCK_SIZE
 T = TypeVar("T")
 
 
-class Blocks(Protocol):
+class BlockIO(Protocol):
     """The volume interface that the store needs. `BlockVolume` implements it.
 
     Offsets and lengths are in bytes, and are multiples of 4 KiB. A write is durable when it returns, and is atomic for
@@ -41,7 +41,7 @@ class Device:
         broken: The error that permanently ended the use of the device, or None.
     """
 
-    def __init__(self, blocks: Blocks, where: str) -> None:
+    def __init__(self, blocks: BlockIO, where: str) -> None:
         self._blocks = blocks
         self.where = where
         self.broken: CurveError | None = None
@@ -77,7 +77,7 @@ class Device:
         try:
             return await call()
         except Fenced as error:
-            self.end(error)
+            self.fail(error)
             raise
         except (NoSpace, Corruption, Unavailable):
             raise
@@ -100,28 +100,28 @@ class Device:
             self.check()
         loop = asyncio.get_running_loop()
         task = loop.create_task(work)
-        answer = self._running[task] = loop.create_future()
+        result_future = self._running[task] = loop.create_future()
         task.add_done_callback(self._done)
-        return answer
+        return result_future
 
     def _done(self, task: asyncio.Task[Any]) -> None:
         # A lower layer cancelled the task, for example by closing the volume, so it is unknown what was written.
         if task.cancelled():
-            self.end(Unavailable("the volume was closed", where=self.where, todo="Retry in a moment"))
-        answer = self._running.pop(task)
+            self.fail(Unavailable("the volume was closed", where=self.where, todo="Retry in a moment"))
+        result_future = self._running.pop(task)
         error = None if task.cancelled() else task.exception()
-        if answer.done():
+        if result_future.done():
             return
         if error is None:
-            answer.set_result(task.result())
+            result_future.set_result(task.result())
         else:
-            answer.set_exception(error)
+            result_future.set_exception(error)
 
-    def end(self, error: CurveError) -> None:
+    def fail(self, error: CurveError) -> None:
         """Permanently fail all running and future operations, without waiting. Only the first error is kept."""
         if self.broken is None:
             self.broken = error
-            for task, answer in self._running.items():
+            for task, result_future in self._running.items():
                 task.cancel()
-                if not answer.done():
-                    answer.set_exception(error)
+                if not result_future.done():
+                    result_future.set_exception(error)

@@ -21,7 +21,7 @@ def decode(data: bytes) -> list[Extent]:
     return list(_EXTENT.iter_unpack(data))
 
 
-def without(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
+def subtract(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
     """Yield the parts of `free` that are not in `held`. Both must be sorted; extents in `held` may overlap."""
     at = 0
     for start, count in free:
@@ -39,7 +39,7 @@ def without(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
             yield start, end - start
 
 
-def window(extents: Iterable[Extent], skip: int, count: int) -> list[Extent]:
+def slice_extents(extents: Iterable[Extent], skip: int, count: int) -> list[Extent]:
     """Return the extents that cover `count` blocks after the first `skip`, or fewer if the input ends earlier."""
     found: list[Extent] = []
     for start, length in extents:

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from curve_storage.fs.objectserver.volume_backend import extents
-from curve_storage.fs.objectserver.volume_backend.index import Entry
+from curve_storage.fs.objectserver.volume_backend.index import IndexEntry
 from curve_storage.units import BLOCK_SIZE
 
 MAGIC: Final = b"CURVEFTR"
@@ -36,10 +36,10 @@ class Footer(NamedTuple):
         order: The writer's epoch and a serial number. If two objects claim a block, the later one owns it.
     """
 
-    folder: int
+    namespace: int
     name: str
     order: tuple[int, int]
-    entry: Entry
+    entry: IndexEntry
 
 
 def blocks_needed(size: int, name: str, extent_count: int) -> int:
@@ -48,7 +48,7 @@ def blocks_needed(size: int, name: str, extent_count: int) -> int:
     return -(-(size + length + _ADDRESS_SIZE * _earlier_blocks(length) + _SEAL_SIZE) // BLOCK_SIZE)
 
 
-def address(entry: Entry) -> int:
+def address(entry: IndexEntry) -> int:
     """Return the address of the block that holds the seal."""
     return sum(entry.extents[-1]) - 1
 
@@ -56,10 +56,10 @@ def address(entry: Entry) -> int:
 def append(key: bytes, data: bytes, footer: Footer) -> bytes:
     """Return the content of all blocks of the object: its data, the padding and the footer."""
     entry, name = footer.entry, footer.name.encode()
-    fields = _FIELDS.pack(footer.folder, *footer.order, entry.size, entry.checksum, len(name))
+    fields = _FIELDS.pack(footer.namespace, *footer.order, entry.size, entry.checksum, len(name))
     description = fields + name + extents.encode(entry.extents)
     count, earlier = sum(length for _, length in entry.extents), _earlier_blocks(len(description))
-    runs = extents.window(entry.extents, count - 1 - earlier, earlier)
+    runs = extents.slice_extents(entry.extents, count - 1 - earlier, earlier)
     addresses = struct.pack(f"<{earlier}Q", *(block for start, n in runs for block in range(start, start + n)))
     signed = addresses + _SUMMARY.pack(len(description), _digest(description))
     tail = description + signed + _mac(key, address(entry), signed) + MAGIC
@@ -87,9 +87,9 @@ def decode(blocks: bytes) -> Footer | None:
     description = blocks[end - length : end]
     if _digest(description) != digest:
         return None
-    folder, epoch, serial, size, checksum, name_length = _FIELDS.unpack_from(description)
+    namespace, epoch, serial, size, checksum, name_length = _FIELDS.unpack_from(description)
     name, runs = description[_FIELDS.size :][:name_length], description[_FIELDS.size + name_length :]
-    return Footer(folder, name.decode(), (epoch, serial), Entry(size, checksum, extents.decode(runs)))
+    return Footer(namespace, name.decode(), (epoch, serial), IndexEntry(size, checksum, extents.decode(runs)))
 
 
 def without_seal(block: bytes) -> bytes:

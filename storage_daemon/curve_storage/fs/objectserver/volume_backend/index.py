@@ -26,7 +26,7 @@ _SCHEMA: Final = """
 """
 
 
-class Entry(NamedTuple):
+class IndexEntry(NamedTuple):
     """The index entry of an object: its size in bytes, the CRC-32C of its data, and its extents."""
 
     size: int
@@ -57,47 +57,49 @@ class Index:
 
     # ---- Namespaces and objects
 
-    def has_folder(self, folder: int) -> bool:
-        return bool(self._rows("SELECT 1 FROM folders WHERE id = ?", folder))
+    def has_namespace(self, namespace: int) -> bool:
+        return bool(self._rows("SELECT 1 FROM folders WHERE id = ?", namespace))
 
-    def add_folder(self, folder: int) -> None:
-        self._rows("INSERT OR IGNORE INTO folders VALUES (?)", folder)
+    def add_namespace(self, namespace: int) -> None:
+        self._rows("INSERT OR IGNORE INTO folders VALUES (?)", namespace)
 
-    def remove_folder(self, folder: int) -> None:
-        self._rows("DELETE FROM folders WHERE id = ?", folder)
+    def remove_namespace(self, namespace: int) -> None:
+        self._rows("DELETE FROM folders WHERE id = ?", namespace)
 
-    def find(self, folder: int, name: str) -> Entry | None:
-        rows = self._rows("SELECT size, checksum, extents FROM objects WHERE folder = ? AND name = ?", folder, name)
-        return Entry(rows[0][0], rows[0][1], extents.decode(rows[0][2])) if rows else None
+    def find(self, namespace: int, name: str) -> IndexEntry | None:
+        rows = self._rows("SELECT size, checksum, extents FROM objects WHERE folder = ? AND name = ?", namespace, name)
+        return IndexEntry(rows[0][0], rows[0][1], extents.decode(rows[0][2])) if rows else None
 
-    def names(self, folder: int, after: str, limit: int) -> list[tuple[str, int]]:
+    def names(self, namespace: int, after: str, limit: int) -> list[tuple[str, int]]:
         """Return the names and sizes of up to `limit` objects that sort after `after`."""
         statement = "SELECT name, size FROM objects WHERE folder = ? AND name > ? ORDER BY name LIMIT ?"
-        return self._rows(statement, folder, after, limit)
+        return self._rows(statement, namespace, after, limit)
 
-    def entries(self) -> list[tuple[int, str, Entry]]:
+    def entries(self) -> list[tuple[int, str, IndexEntry]]:
         """Return the namespace, name and entry of every object."""
         rows = self._rows("SELECT folder, name, size, checksum, extents FROM objects")
-        return [(folder, name, Entry(size, crc, extents.decode(runs))) for folder, name, size, crc, runs in rows]
+        return [
+            (namespace, name, IndexEntry(size, crc, extents.decode(runs))) for namespace, name, size, crc, runs in rows
+        ]
 
     def structural_problems(self) -> list[str]:
         return [text for (text,) in self._rows("PRAGMA integrity_check") if text != "ok"]
 
-    def add(self, folder: int, name: str, entry: Entry) -> None:
+    def add(self, namespace: int, name: str, entry: IndexEntry) -> None:
         """Insert an object. Its extents must be free, and its name must be unused."""
         for extent in entry.extents:
-            self._take(extent)
-        values = folder, name, entry.size, entry.checksum, extents.encode(entry.extents)
+            self._allocate(extent)
+        values = namespace, name, entry.size, entry.checksum, extents.encode(entry.extents)
         self._rows("INSERT INTO objects VALUES (?, ?, ?, ?, ?)", *values)
 
-    def remove(self, folder: int, name: str) -> list[Extent]:
+    def remove(self, namespace: int, name: str) -> list[Extent]:
         """Remove an object, and return the extents that became free. A missing object frees nothing."""
-        entry = self.find(folder, name)
+        entry = self.find(namespace, name)
         if entry is None:
             return []
-        self._rows("DELETE FROM objects WHERE folder = ? AND name = ?", folder, name)
+        self._rows("DELETE FROM objects WHERE folder = ? AND name = ?", namespace, name)
         for extent in entry.extents:
-            self._give(extent)
+            self._free(extent)
         return entry.extents
 
     # ---- Free space
@@ -109,7 +111,7 @@ class Index:
         """Return the lowest `count` free blocks that are not in the sorted list `held`, or fewer if space runs out."""
         with closing(self._sql.cursor()) as cursor:
             free: Any = cursor.execute("SELECT start, count FROM free ORDER BY start")
-            return extents.window(extents.without(free, held), 0, count)
+            return extents.slice_extents(extents.subtract(free, held), 0, count)
 
     def free_run(self, block: int) -> Extent:
         """Return the last free extent that starts at or before `block`, or (0, 0) if there is none."""
@@ -118,10 +120,10 @@ class Index:
 
     def extend(self, extent: Extent) -> None:
         """Add the next data extent above the high-water mark to the free space, and advance the mark."""
-        self._give(extent)
+        self._free(extent)
         self._rows("UPDATE totals SET used_up_to = ?", sum(extent))
 
-    def _take(self, extent: Extent) -> None:
+    def _allocate(self, extent: Extent) -> None:
         start, count = extent
         first, length = self.free_run(start)
         rest = first + length - start - count
@@ -135,7 +137,7 @@ class Index:
             self._rows("INSERT INTO free VALUES (?, ?)", start + count, rest)
         self._rows("UPDATE totals SET free = free - ?", count)
 
-    def _give(self, extent: Extent) -> None:
+    def _free(self, extent: Extent) -> None:
         start, end = extent[0], sum(extent)
         first, length = self.free_run(end - 1)
         if first + length > start:

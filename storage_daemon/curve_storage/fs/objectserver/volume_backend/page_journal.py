@@ -28,16 +28,16 @@ from curve_storage.fs.objectserver.volume_backend.device import Device
 from curve_storage.fs.objectserver.volume_backend.layout import REBUILD_HINT, Layout, Superblock
 from curve_storage.units import BLOCK_SIZE
 
-CACHED: Final = 8192
+MAX_CACHED_PAGES: Final = 8192
 """The maximum number of clean pages in the cache."""
-_READ_TOGETHER: Final = 16
+_READ_AHEAD_PAGES: Final = 16
 """The number of adjacent pages that one read loads."""
 _STRIPES_PROBED: Final = 16
 """The number of stripes whose first block is checked before a volume counts as blank."""
 _HEADER: Final = struct.Struct("<I16sQI")
 
 
-class Pages:
+class PageJournal:
     """The page cache and journal of the index. Create it with `open`.
 
     A failed journal write permanently fails the device.
@@ -63,10 +63,10 @@ class Pages:
         self._used = 0
         """The number of journal blocks that the current lap has used."""
         self._waiting: list[asyncio.Future[None]] = []
-        self._settling = False
+        self._syncing = False
 
     @classmethod
-    async def open(cls, device: Device, layout: Layout) -> Pages:
+    async def open(cls, device: Device, layout: Layout) -> PageJournal:
         """Read the superblock and replay the journal. A blank volume is formatted with `layout`.
 
         No other volume is written to. Raises the errors of `Superblock.decode` and of the device.
@@ -75,7 +75,7 @@ class Pages:
         block = bytes(first)
         if unreadable:
             block = bytes(await device.read(layout.backup, 1))
-        elif block == bytes(BLOCK_SIZE) and await _blank(device, layout):
+        elif block == bytes(BLOCK_SIZE) and await _is_blank(device, layout):
             block = Superblock(layout, os.urandom(16), 0, os.urandom(16)).encode()
             await _write_superblock(device, layout, block)
         superblock = Superblock.decode(block, device.where)
@@ -89,14 +89,14 @@ class Pages:
         return pages
 
     @classmethod
-    async def begin_rebuild(cls, device: Device, old: Superblock) -> Pages:
+    async def begin_rebuild(cls, device: Device, old: Superblock) -> PageJournal:
         """Discard the index. The store cannot be opened until `finish_rebuild` has returned."""
         superblock = replace(old, lap=os.urandom(16), pages=0, rebuilding=True)
         await _write_superblock(device, old.layout, superblock.encode())
         return cls(device, superblock)
 
     async def finish_rebuild(self) -> None:
-        await self.settle()
+        await self.sync()
         self._superblock = replace(self._superblock, rebuilding=False)
         await self._begin_lap()
 
@@ -148,15 +148,15 @@ class Pages:
         self.count = max(self.count, number + 1)
 
     @property
-    def crowded(self) -> bool:
+    def is_backlogged(self) -> bool:
         """Whether so many pages are dirty that further changes should wait for `sync`."""
         return len(self._dirty) >= self.layout.lap // 4
 
     async def load(self, number: int) -> None:
         """Read a page and its neighbors into the cache. A new lap can void the read, so check with `get` afterwards."""
         within = number % self.layout.index
-        before, first = self._superblock, number - within % _READ_TOGETHER
-        count = min(_READ_TOGETHER, self.layout.index - first % self.layout.index)
+        before, first = self._superblock, number - within % _READ_AHEAD_PAGES
+        count = min(_READ_AHEAD_PAGES, self.layout.index - first % self.layout.index)
         try:
             data = await self._device.read(self.layout.home(first), count)
         # The corrupt block may be one of the neighbors, so read this page alone.
@@ -165,25 +165,25 @@ class Pages:
             data = await self._device.read(self.layout.home(first), count)
         # If a new lap has begun, the home addresses were rewritten during the read and the data may be stale.
         if self._superblock is before:
-            self._keep({first + n: bytes(data[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE]) for n in range(count)})
+            self._add_to_cache({first + n: bytes(data[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE]) for n in range(count)})
 
-    def _keep(self, pages: dict[int, bytes]) -> None:
+    def _add_to_cache(self, pages: dict[int, bytes]) -> None:
         self._cached.update(pages)
         unwanted = (number for number in self._cached if number not in self.pinned)
-        for number in list(islice(unwanted, max(0, len(self._cached) - CACHED))):
+        for number in list(islice(unwanted, max(0, len(self._cached) - MAX_CACHED_PAGES))):
             del self._cached[number]
 
-    async def settle(self) -> None:
+    async def sync(self) -> None:
         """Make all changes so far durable, and confirm that this writer had not been fenced at the time of the call."""
         self._device.check()
-        if not self._settling:
-            self._settling = True
+        if not self._syncing:
+            self._syncing = True
             # This cancels only the result future, which has no waiter. The task continues.
-            self._device.start(self._serve()).cancel()
+            self._device.start(self._sync_loop()).cancel()
         self._waiting.append(waiter := asyncio.get_running_loop().create_future())
         await waiter
 
-    async def _serve(self) -> None:
+    async def _sync_loop(self) -> None:
         """Commit the dirty pages for all current waiters at once, until no waiter is left."""
         while self._waiting:
             waiting, self._waiting = self._waiting, []
@@ -198,7 +198,7 @@ class Pages:
             for waiter in waiting:
                 with suppress(asyncio.InvalidStateError):
                     waiter.set_exception(failure) if failure else waiter.set_result(None)
-        self._settling = False
+        self._syncing = False
 
     async def _check_not_fenced(self) -> None:
         """Read one block, which raises Fenced if another writer has taken the volume."""
@@ -217,7 +217,7 @@ class Pages:
                 await self._begin_lap()
             await self._device.write(1 + self._used, _record(self._superblock.lap, count, self._writing))
         except Exception as error:
-            self._device.end(error if isinstance(error, NoSpace) else self._device.unusable(error))
+            self._device.fail(error if isinstance(error, NoSpace) else self._device.unusable(error))
             self._device.check()
         self._journaled.update(self._writing)
         self._writing, self._journaled_count = {}, count
@@ -228,7 +228,7 @@ class Pages:
         await gather_all([self._device.write(self.layout.home(n), page) for n, page in self._journaled.items()])
         superblock = replace(self._superblock, lap=os.urandom(16), pages=self._journaled_count)
         await _write_superblock(self._device, self.layout, superblock.encode())
-        self._keep(self._journaled)
+        self._add_to_cache(self._journaled)
         self._superblock, self._journaled, self._used = superblock, {}, 0
 
     async def begin_stripe(self, stripe: int) -> None:
@@ -259,7 +259,7 @@ def _record(lap: bytes, count: int, pages: dict[int, bytes]) -> bytes:
     return crc32c(rest).to_bytes(4, "little") + rest + lap.ljust(BLOCK_SIZE, b"\0")
 
 
-async def _blank(device: Device, layout: Layout) -> bool:
+async def _is_blank(device: Device, layout: Layout) -> bool:
     """Return whether the volume has zeros wherever a store or other content would have left a trace."""
     if layout.next_data(0, device.size) is None:
         raise FailedPrecondition(

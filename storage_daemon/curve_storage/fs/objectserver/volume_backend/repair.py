@@ -14,16 +14,16 @@ from crc32c import crc32c
 from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, FailedPrecondition, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer
-from curve_storage.fs.objectserver.volume_backend.device import Blocks, Device
-from curve_storage.fs.objectserver.volume_backend.extents import Extent, window
+from curve_storage.fs.objectserver.volume_backend.device import BlockIO, Device
+from curve_storage.fs.objectserver.volume_backend.extents import Extent, slice_extents
 from curve_storage.fs.objectserver.volume_backend.footer import Footer
-from curve_storage.fs.objectserver.volume_backend.index import Entry
+from curve_storage.fs.objectserver.volume_backend.index import IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
-from curve_storage.fs.objectserver.volume_backend.store import VolumeObjects
-from curve_storage.objectstore.api import MARK
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
+from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.units import BLOCK_SIZE
 
-_STANDARD: Final = Layout()
+_DEFAULT_LAYOUT: Final = Layout()
 _SCAN_BLOCKS: Final = 1024
 _MAX_CONCURRENT_OBJECTS: Final = 16
 
@@ -45,7 +45,7 @@ class Report:
     unreadable_blocks: int = 0
 
 
-async def check(blocks: Blocks, where: str, layout: Layout = _STANDARD, *, data: bool = True) -> Report:
+async def check(blocks: BlockIO, where: str, layout: Layout = _DEFAULT_LAYOUT, *, data: bool = True) -> Report:
     """Check the index and, with `data`, read every object and its footer. This writes nothing.
 
     Raises FailedPrecondition if the volume holds no store.
@@ -53,7 +53,7 @@ async def check(blocks: Blocks, where: str, layout: Layout = _STANDARD, *, data:
     device = Device(blocks, where)
     key = (await _find_superblock(device, layout)).key
     try:
-        store = await VolumeObjects.open(blocks, where, layout)
+        store = await VolumeObjectStore.open(blocks, where, layout)
         try:
             entries, problems = await store.read_index()
         finally:
@@ -65,13 +65,13 @@ async def check(blocks: Blocks, where: str, layout: Layout = _STANDARD, *, data:
         return Report(index_problems=[error.what])
     report = Report(len(entries), problems)
 
-    async def verify(folder: int, name: str, entry: Entry) -> None:
+    async def verify(namespace: int, name: str, entry: IndexEntry) -> None:
         at = footer.address(entry)
         found = await _read_footer(device, key, at, bytes((await device.read_around_damage(at, 1))[0]))
-        if found is not None and (found.folder, found.name, found.entry) != (folder, name, entry):
-            report.index_problems.append(f"the entry of {folder}/{name} differs from the footer in its blocks")
+        if found is not None and (found.namespace, found.name, found.entry) != (namespace, name, entry):
+            report.index_problems.append(f"the entry of {namespace}/{name} differs from the footer in its blocks")
         elif found is None or not await _is_intact(device, entry):
-            report.damaged.append(f"{folder}/{name}")
+            report.damaged.append(f"{namespace}/{name}")
             report.objects -= 1
 
     for at in range(0, len(entries) if data else 0, _MAX_CONCURRENT_OBJECTS):
@@ -81,9 +81,9 @@ async def check(blocks: Blocks, where: str, layout: Layout = _STANDARD, *, data:
 
 
 async def rebuild(
-    blocks: Blocks,
+    blocks: BlockIO,
     where: str,
-    layout: Layout = _STANDARD,
+    layout: Layout = _DEFAULT_LAYOUT,
     *,
     epoch: int,
     marks: Mapping[int, bytes],
@@ -103,11 +103,11 @@ async def rebuild(
     device, report = Device(blocks, where), Report()
     superblock = await _find_superblock(device, layout)
     found = await _select(device, await _scan(device, superblock, report, progress), report)
-    store = await VolumeObjects.rebuild(device, superblock, found, epoch)
+    store = await VolumeObjectStore.rebuild(device, superblock, found, epoch)
     try:
-        unmarked = {each.folder for each in found} - {each.folder for each in found if each.name == MARK}
-        for folder in sorted(unmarked.intersection(marks)):
-            await store.folder(folder).put(MARK, marks[folder])
+        unmarked = {each.namespace for each in found} - {each.namespace for each in found if each.name == MARKER_NAME}
+        for namespace in sorted(unmarked.intersection(marks)):
+            await store.store_for(namespace).put(MARKER_NAME, marks[namespace])
     finally:
         await store.close()
     report.objects = len(found)
@@ -157,15 +157,15 @@ async def _select(device: Device, candidates: list[Footer], report: Report) -> l
     for at in range(0, len(candidates), _MAX_CONCURRENT_OBJECTS):
         batch = candidates[at : at + _MAX_CONCURRENT_OBJECTS]
         for each, intact in zip(batch, await gather_all([_is_intact(device, one.entry) for one in batch]), strict=True):
-            if (each.folder, each.name) in chosen or any(_overlaps(taken, extent) for extent in each.entry.extents):
+            if (each.namespace, each.name) in chosen or any(_overlaps(taken, extent) for extent in each.entry.extents):
                 continue
             if intact:
-                chosen[each.folder, each.name] = each
+                chosen[each.namespace, each.name] = each
                 for extent in each.entry.extents:
                     insort(taken, extent)
             else:
-                damaged.add((each.folder, each.name))
-    report.damaged = [f"{folder}/{name}" for folder, name in sorted(damaged.difference(chosen))]
+                damaged.add((each.namespace, each.name))
+    report.damaged = [f"{namespace}/{name}" for namespace, name in sorted(damaged.difference(chosen))]
     return list(chosen.values())
 
 
@@ -183,9 +183,9 @@ async def _read_footer(device: Device, key: bytes, at: int, block: bytes) -> Foo
     return footer.decode(b"".join([*earlier, block]))
 
 
-async def _is_intact(device: Device, entry: Entry) -> bool:
+async def _is_intact(device: Device, entry: IndexEntry) -> bool:
     try:
-        parts = [await device.read(*extent) for extent in window(entry.extents, 0, -(-entry.size // BLOCK_SIZE))]
+        parts = [await device.read(*extent) for extent in slice_extents(entry.extents, 0, -(-entry.size // BLOCK_SIZE))]
     except Corruption:
         return False
     return crc32c(memoryview(b"".join(parts))[: entry.size]) == entry.checksum

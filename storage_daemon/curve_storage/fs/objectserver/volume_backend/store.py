@@ -26,34 +26,34 @@ from curve_storage.aio.tasks import gather_all
 from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.fs.objectserver.volume_backend import footer
 from curve_storage.fs.objectserver.volume_backend.database import Database
-from curve_storage.fs.objectserver.volume_backend.device import Blocks, Device
-from curve_storage.fs.objectserver.volume_backend.extents import Extent, whole_chunks, window, without
-from curve_storage.fs.objectserver.volume_backend.index import Entry, Index
+from curve_storage.fs.objectserver.volume_backend.device import BlockIO, Device
+from curve_storage.fs.objectserver.volume_backend.extents import Extent, slice_extents, subtract, whole_chunks
+from curve_storage.fs.objectserver.volume_backend.index import Index, IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
-from curve_storage.fs.objectserver.volume_backend.page_journal import Pages
-from curve_storage.objectstore.api import MARK, RELEASED, ObjectStore
+from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
+from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore
 from curve_storage.units import BLOCK_SIZE
 
 T = TypeVar("T")
-PAGE: Final = 2000
+LISTING_PAGE_SIZE: Final = 2000
 """The maximum number of names in one page of a listing."""
-_BATCH: Final = 128
+_DELETE_BATCH_SIZE: Final = 128
 """The number of objects that are deleted in one batch, before other operations get to run."""
-_AT_ONCE: Final = 32
+_MAX_CONCURRENT_EXTENTS: Final = 32
 """The maximum number of concurrent I/Os for one object.
 
 An object can have a thousand extents, and that many simultaneous requests would stall the event loop.
 """
-_STANDARD: Final = Layout()
+_DEFAULT_LAYOUT: Final = Layout()
 
 
-class VolumeObjects:
+class VolumeObjectStore:
     """The object store on a volume. Create it with `open`.
 
     An operation runs to completion even if its caller is cancelled.
     """
 
-    def __init__(self, device: Device, pages: Pages, epoch: int) -> None:
+    def __init__(self, device: Device, pages: PageJournal, epoch: int) -> None:
         self._epoch = epoch
         self._serials = itertools.count()
         self._device = device
@@ -66,7 +66,9 @@ class VolumeObjects:
         self._extending = asyncio.Lock()
 
     @classmethod
-    async def open(cls, blocks: Blocks, where: str, layout: Layout = _STANDARD, *, epoch: int = 0) -> VolumeObjects:
+    async def open(
+        cls, blocks: BlockIO, where: str, layout: Layout = _DEFAULT_LAYOUT, *, epoch: int = 0
+    ) -> VolumeObjectStore:
         """Open the store. A blank volume is formatted with `layout`; any other volume is not written to.
 
         Every earlier writer must have been fenced, and must have had a lower `epoch`.
@@ -77,7 +79,7 @@ class VolumeObjects:
         """
         device, store = Device(blocks, where), None
         try:
-            pages = await Pages.open(device, layout)
+            pages = await PageJournal.open(device, layout)
             if pages.count:
                 await pages.load(0)
             store = cls(device, pages, epoch)
@@ -89,9 +91,11 @@ class VolumeObjects:
         return store
 
     @classmethod
-    async def rebuild(cls, device: Device, old: Superblock, found: list[footer.Footer], epoch: int) -> VolumeObjects:
+    async def rebuild(
+        cls, device: Device, old: Superblock, found: list[footer.Footer], epoch: int
+    ) -> VolumeObjectStore:
         """Replace the index with one that contains these objects, whose names and blocks must be distinct."""
-        store = cls(device, await Pages.begin_rebuild(device, old), epoch)
+        store = cls(device, await PageJournal.begin_rebuild(device, old), epoch)
         try:
             await store._begin()
             for each in sorted(found):
@@ -104,18 +108,18 @@ class VolumeObjects:
 
     async def _adopt(self, found: footer.Footer) -> None:
         def add() -> None:
-            self._index.add_folder(found.folder)
-            self._index.add(found.folder, found.name, found.entry)
+            self._index.add_namespace(found.namespace)
+            self._index.add(found.namespace, found.name, found.entry)
 
         end = max(sum(extent) for extent in found.entry.extents)
         while self._end < end or self._pages.count >= self._layout.pages(self._end) * 3 // 4:
             if not await self._extend():
                 break
         if self._pages.count >= self._layout.pages(self._end) * 15 // 16:
-            raise self._full("the rebuilt index does not fit into the volume")
+            raise self._no_space_error("the rebuilt index does not fit into the volume")
         await self._change(add)
 
-    async def read_index(self) -> tuple[list[tuple[int, str, Entry]], list[str]]:
+    async def read_index(self) -> tuple[list[tuple[int, str, IndexEntry]], list[str]]:
         """Return all entries and the inconsistencies in the index. Raises Unavailable if it cannot be read.
 
         The whole index stays in memory afterwards, so do not call this on a store that serves clients.
@@ -140,7 +144,7 @@ class VolumeObjects:
     async def _begin(self) -> None:
         if not self._pages.count:
             await self._database.change(self._index.create)
-            await self._pages.settle()
+            await self._pages.sync()
         self._end, self._free = await self._database.run(self._index.totals)
         if self._end > self._device.size:
             raise Corruption(
@@ -154,9 +158,9 @@ class VolumeObjects:
         """The error that every call raises after fencing, a failed index write or `close`, or None before that."""
         return self._device.broken
 
-    def folder(self, filesystem: int) -> ObjectStore:
+    def store_for(self, filesystem: int) -> ObjectStore:
         """Return the view of the store that contains one file system's objects."""
-        return _Folder(self, self._device, filesystem)
+        return _Namespace(self, self._device, filesystem)
 
     def space(self) -> tuple[int, int]:
         """Return the total and free bytes for objects. Each object and its footer occupy whole blocks of 4 KiB."""
@@ -165,24 +169,28 @@ class VolumeObjects:
 
     async def close(self) -> None:
         """Close the store without writing or waiting. Calls in progress raise Unavailable. This is idempotent."""
-        self._device.end(Unavailable("the store has been closed", where=self._device.where, todo="Retry in a moment"))
+        self._device.fail(Unavailable("the store has been closed", where=self._device.where, todo="Retry in a moment"))
         self._database.close()
 
     # ---- Operations, each of which runs through Device.start
 
-    async def _prepare(self, folder: int) -> None:
-        await self._change(partial(self._index.add_folder, folder))
-        await self._pages.settle()
+    async def _prepare(self, namespace: int) -> None:
+        await self._change(partial(self._index.add_namespace, namespace))
+        await self._pages.sync()
 
-    async def _put(self, folder: int, name: str, data: bytes) -> None:
+    async def _put(self, namespace: int, name: str, data: bytes) -> None:
         try:
-            extents = await self._with_room(partial(self._database.run, partial(self._choose, name, len(data))))
+            extents = await self._retry_with_more_space(
+                partial(self._database.run, partial(self._choose_extents, name, len(data)))
+            )
             with self._holding(extents):
-                entry, order = Entry(len(data), crc32c(data), extents), (self._epoch, next(self._serials))
-                content = footer.append(self._pages.key, data, footer.Footer(folder, name, order, entry))
+                entry, order = IndexEntry(len(data), crc32c(data), extents), (self._epoch, next(self._serials))
+                content = footer.append(self._pages.key, data, footer.Footer(namespace, name, order, entry))
                 await self._write(extents, memoryview(content))
                 try:
-                    replaced = await self._with_room(partial(self._change, partial(self._replace, folder, name, entry)))
+                    replaced = await self._retry_with_more_space(
+                        partial(self._change, partial(self._replace, namespace, name, entry))
+                    )
                 except NoSpace:
                     await self._erase_footers([extents])
                     raise
@@ -191,95 +199,97 @@ class VolumeObjects:
         except NoSpace:
             with suppress(NotFound, Corruption):
                 # A retry of a put that already succeeded needs no space.
-                if await self._get(folder, name, 0, len(data) + 1) == data:
-                    return await self._pages.settle()
+                if await self._get(namespace, name, 0, len(data) + 1) == data:
+                    return await self._pages.sync()
             raise
         with self._holding(replaced or []):
-            await self._pages.settle()
+            await self._pages.sync()
             await self._erase_footers([replaced or []])
         if replaced is None:
-            raise self._no_folder(folder)
+            raise self._missing_namespace_error(namespace)
 
-    async def _get(self, folder: int, name: str, offset: int, length: int) -> bytes:
-        entry, there = await self._database.run(partial(self._find, folder, name))
+    async def _get(self, namespace: int, name: str, offset: int, length: int) -> bytes:
+        entry, namespace_exists = await self._database.run(partial(self._find, namespace, name))
         if entry is None:
             # The service looks for a release marker before each request, which then finds out whether this writer
             # has been fenced. Waiting here too would add a round trip to every request.
-            if length or not there or not name.endswith(RELEASED):
-                await self._pages.settle()
-            if not there:
-                raise self._no_folder(folder)
-            raise NotFound("there is no such object", where=self._where(folder, name))
+            if length or not namespace_exists or not name.endswith(RELEASED_SUFFIX):
+                await self._pages.sync()
+            if not namespace_exists:
+                raise self._missing_namespace_error(namespace)
+            raise NotFound("there is no such object", where=self._where(namespace, name))
         end = min(entry.size, offset + length)
         if end <= offset:
             # An empty read of the marker precedes another call, which detects fencing itself.
-            if name != MARK or length:
-                await self._pages.settle()
+            if name != MARKER_NAME or length:
+                await self._pages.sync()
             return b""
         first, within = divmod(offset, BLOCK_SIZE)
-        extents = window(entry.extents, first, -(-end // BLOCK_SIZE) - first)
+        extents = slice_extents(entry.extents, first, -(-end // BLOCK_SIZE) - first)
         try:
             with self._holding(extents):
                 parts: list[memoryview] = []
-                for at in range(0, len(extents), _AT_ONCE):
-                    parts += await gather_all([self._device.read(*extent) for extent in extents[at : at + _AT_ONCE]])
+                for at in range(0, len(extents), _MAX_CONCURRENT_EXTENTS):
+                    parts += await gather_all(
+                        [self._device.read(*extent) for extent in extents[at : at + _MAX_CONCURRENT_EXTENTS]]
+                    )
             data = bytes((parts[0] if len(parts) == 1 else memoryview(b"".join(parts)))[within : within + end - offset])
             if len(data) == entry.size and crc32c(data) != entry.checksum:
-                await self._pages.settle()
+                await self._pages.sync()
                 raise Corruption(
                     "an object is corrupt: its checksum does not match",
-                    where=self._where(folder, name),
+                    where=self._where(namespace, name),
                     todo="Replace the files that `curve fs fsck --data` lists",
                 )
         except Corruption as error:
-            if name == MARK:
+            if name == MARKER_NAME:
                 raise self._device.unusable(error) from error
             raise
         return data
 
-    async def _delete(self, folder: int, names: list[str]) -> None:
-        if not await self._database.run(partial(self._index.has_folder, folder)):
-            await self._pages.settle()
-            raise self._no_folder(folder)
-        for at in range(0, len(names) or 1, _BATCH):
+    async def _delete(self, namespace: int, names: list[str]) -> None:
+        if not await self._database.run(partial(self._index.has_namespace, namespace)):
+            await self._pages.sync()
+            raise self._missing_namespace_error(namespace)
+        for at in range(0, len(names) or 1, _DELETE_BATCH_SIZE):
             freed: list[Extent] = []
             removed: list[list[Extent]] = []
             with self._holding(freed):
                 try:
-                    for name in names[at : at + _BATCH]:
-                        removed.append(await self._change(partial(self._index.remove, folder, name)))
+                    for name in names[at : at + _DELETE_BATCH_SIZE]:
+                        removed.append(await self._change(partial(self._index.remove, namespace, name)))
                         freed += removed[-1]
                 finally:
-                    await self._pages.settle()
+                    await self._pages.sync()
                     await self._erase_footers(removed)
             # The objects are deleted even if the discard fails.
             with suppress(CurveError):
                 await self._discard(freed)
 
-    async def _listing(self, folder: int, after: str) -> list[tuple[str, int]]:
-        names, there = await self._database.run(
-            lambda: (self._index.names(folder, after, PAGE), self._index.has_folder(folder))
+    async def _listing(self, namespace: int, after: str) -> list[tuple[str, int]]:
+        names, namespace_exists = await self._database.run(
+            lambda: (self._index.names(namespace, after, LISTING_PAGE_SIZE), self._index.has_namespace(namespace))
         )
-        await self._pages.settle()
-        if not there:
-            raise self._no_folder(folder)
+        await self._pages.sync()
+        if not namespace_exists:
+            raise self._missing_namespace_error(namespace)
         return names
 
-    async def _clear(self, folder: int) -> None:
+    async def _clear(self, namespace: int) -> None:
         def rest() -> list[str]:
-            names = [name for name, _ in self._index.names(folder, "", _BATCH)]
+            names = [name for name, _ in self._index.names(namespace, "", _DELETE_BATCH_SIZE)]
             if not names:
-                self._index.remove_folder(folder)
+                self._index.remove_namespace(namespace)
             return names
 
         while names := await self._change(rest):
             try:
-                await self._delete(folder, names)
+                await self._delete(namespace, names)
             except Unavailable:
                 # If the namespace is gone, a concurrent call has already cleared it.
-                if await self._database.run(partial(self._index.has_folder, folder)):
+                if await self._database.run(partial(self._index.has_namespace, namespace)):
                     raise
-        await self._pages.settle()
+        await self._pages.sync()
 
     # ---- Transactions
 
@@ -287,12 +297,12 @@ class VolumeObjects:
         result, (self._end, self._free) = await self._database.change(lambda: (work(), self._index.totals()))
         return result
 
-    def _find(self, folder: int, name: str) -> tuple[Entry | None, bool]:
+    def _find(self, namespace: int, name: str) -> tuple[IndexEntry | None, bool]:
         """Return the object's entry or None, and whether its namespace exists."""
-        entry = self._index.find(folder, name)
-        return entry, entry is not None or self._index.has_folder(folder)
+        entry = self._index.find(namespace, name)
+        return entry, entry is not None or self._index.has_namespace(namespace)
 
-    def _choose(self, name: str, size: int) -> list[Extent]:
+    def _choose_extents(self, name: str, size: int) -> list[Extent]:
         """Choose free extents for an object.
 
         This iterates, because more extents can make the footer need another block.
@@ -302,24 +312,24 @@ class VolumeObjects:
         while (needed := footer.blocks_needed(size, name, len(extents) or 1)) > count:
             count, extents = needed, self._index.lowest_free(needed, self._all_held())
             if sum(length for _, length in extents) < count:
-                raise self._full("the store is full")
+                raise self._no_space_error("the store is full")
         return extents
 
-    def _replace(self, folder: int, name: str, entry: Entry) -> list[Extent] | None:
+    def _replace(self, namespace: int, name: str, entry: IndexEntry) -> list[Extent] | None:
         """Insert an object and return the extents of the one that it replaced, or None if the namespace is missing."""
-        if not self._index.has_folder(folder):
+        if not self._index.has_namespace(namespace):
             return None
         # Reserve the last quarter of the index for deletes, each of which may add rows of free space.
         allowed = self._layout.pages(self._end) * 3 // 4
         if self._pages.count >= allowed and self._pages.count - self._index.spare_pages() >= allowed:
-            raise self._full("the store's index is full because it holds too many small objects")
-        replaced = self._index.remove(folder, name)
-        self._index.add(folder, name, entry)
+            raise self._no_space_error("the store's index is full because it holds too many small objects")
+        replaced = self._index.remove(namespace, name)
+        self._index.add(namespace, name, entry)
         return replaced
 
     # ---- Space management
 
-    async def _with_room(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_with_more_space(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Run `attempt`, putting more of the volume into use for as long as it raises NoSpace."""
         while True:
             end = self._end
@@ -365,8 +375,10 @@ class VolumeObjects:
     async def _write(self, extents: list[Extent], data: memoryview) -> None:
         offsets = accumulate((count * BLOCK_SIZE for _, count in extents), initial=0)
         parts = [(start, data[at : at + n * BLOCK_SIZE]) for (start, n), at in zip(extents, offsets, strict=False)]
-        for at in range(0, len(parts), _AT_ONCE):
-            await self._overwrite(extents, [self._device.write(*part) for part in parts[at : at + _AT_ONCE]])
+        for at in range(0, len(parts), _MAX_CONCURRENT_EXTENTS):
+            await self._overwrite(
+                extents, [self._device.write(*part) for part in parts[at : at + _MAX_CONCURRENT_EXTENTS]]
+            )
 
     async def _erase_footers(self, objects: list[list[Extent]]) -> None:
         """Erase the footers of objects that are not in the durable index. The caller must hold their extents.
@@ -380,8 +392,8 @@ class VolumeObjects:
                 await self._overwrite([(address, 1)], [self._device.write(address, block)])
 
         addresses = [sum(extents[-1]) - 1 for extents in objects if extents]
-        for at in range(0, len(addresses), _AT_ONCE):
-            await gather_all([erase(address) for address in addresses[at : at + _AT_ONCE]])
+        for at in range(0, len(addresses), _MAX_CONCURRENT_EXTENTS):
+            await gather_all([erase(address) for address in addresses[at : at + _MAX_CONCURRENT_EXTENTS]])
 
     async def _discard(self, freed: list[Extent]) -> None:
         """Discard the chunks that became entirely free with these extents, returning their space to the cluster."""
@@ -389,7 +401,7 @@ class VolumeObjects:
         def unused() -> list[Extent]:
             runs = ((self._index.free_run(extent[0]), extent) for extent in freed)
             chunks = {chunk for run, extent in runs for chunk in whole_chunks(run, extent, self._layout.chunk)}
-            return sorted(chunks.intersection(without(sorted(chunks), self._all_held())))
+            return sorted(chunks.intersection(subtract(sorted(chunks), self._all_held())))
 
         chunks = await self._database.run(unused)
         with self._holding(chunks):
@@ -397,35 +409,35 @@ class VolumeObjects:
 
     # ---- Errors
 
-    def _where(self, folder: int, name: str = "") -> str:
-        return f"{self._device.where}/{folder}/{name}".rstrip("/")
+    def _where(self, namespace: int, name: str = "") -> str:
+        return f"{self._device.where}/{namespace}/{name}".rstrip("/")
 
-    def _full(self, what: str) -> NoSpace:
+    def _no_space_error(self, what: str) -> NoSpace:
         todo = "Extend its volume (on Kubernetes: raise objectServer.size), or delete files"
         return NoSpace(what, where=self._device.where, todo=todo)
 
-    def _no_folder(self, folder: int) -> Unavailable:
+    def _missing_namespace_error(self, namespace: int) -> Unavailable:
         return Unavailable(
             "the volume does not contain this file system",
-            where=self._where(folder),
+            where=self._where(namespace),
             todo="Check that this is the volume on which the file system was created",
         )
 
 
-class _Folder:
+class _Namespace:
     """Implements `ObjectStore` for one file system. Only `prepare` creates the namespace, and `clear` removes it."""
 
-    def __init__(self, store: VolumeObjects, device: Device, folder: int) -> None:
+    def __init__(self, store: VolumeObjectStore, device: Device, namespace: int) -> None:
         self._store = store
         self._start = device.start
-        self._folder = folder
-        self.where = store._where(folder)
+        self._namespace = namespace
+        self.where = store._where(namespace)
 
     async def prepare(self) -> None:
-        await self._start(self._store._prepare(self._folder))
+        await self._start(self._store._prepare(self._namespace))
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
-        await self._start(self._store._put(self._folder, name, bytes(data)))
+        await self._start(self._store._put(self._namespace, name, bytes(data)))
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
         if offset < 0 or length < 0:
@@ -434,13 +446,13 @@ class _Folder:
                 where=name,
                 todo="Upgrade the client",
             )
-        return await self._start(self._store._get(self._folder, name, offset, length))
+        return await self._start(self._store._get(self._namespace, name, offset, length))
 
     async def delete(self, names: list[str]) -> None:
-        await self._start(self._store._delete(self._folder, names))
+        await self._start(self._store._delete(self._namespace, names))
 
     async def listing(self, after: str) -> list[tuple[str, int]]:
-        return await self._start(self._store._listing(self._folder, after))
+        return await self._start(self._store._listing(self._namespace, after))
 
     async def clear(self) -> None:
-        await self._start(self._store._clear(self._folder))
+        await self._start(self._store._clear(self._namespace))
