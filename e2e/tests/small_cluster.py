@@ -32,7 +32,7 @@ from curve_storage.client.config import load_client_config
 async def main(action, path):
     pattern = random.Random(path).randbytes(1 << 20)
     cluster = Cluster(load_client_config(Path("/tmp/client.yaml")))
-    volume = await BlockVolume.open(cluster, path=path, patience=60.0)
+    volume = await BlockVolume.open(cluster, path=path, timeout=60.0)
     if action == "write":
         await volume.write(0, pattern)
     same = bytes(await volume.read(0, len(pattern))) == pattern

@@ -20,6 +20,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from importlib import import_module
+from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -38,6 +39,25 @@ MOVED = {
     }
 }
 """For each release, the names that it uses for the modules that tests load by their present name."""
+RENAMED = {
+    "0.1.0": {
+        "chunkserver.chunk_directory": {"ChunkDirectory.missing_chunks": "hollow"},
+        "chunkserver.chunk_file": {"ChunkFile.is_blank": "blank"},
+        "chunkserver.copyset": {"Copyset.context": "around"},
+        "chunkserver.metadata_mark": {"MetadataMark.stored": "shown"},
+        "consensus.codec": {"BatchHeader": "BatchHead"},
+        "consensus.host": {"Host.member_id": "node_id"},
+        "consensus.log": {"SharedLog.reclaim_segments": "collect"},
+        "consensus.log_segment": {"SegmentPool.needs_more_files": "wants_more"},
+        "mds.daemon": {"MdsDaemon": "Daemon"},
+        "mds.health": {"count_copysets": "counts"},
+        "mds.term": {"Term.context": "core"},
+    }
+}
+"""For each release and module, the present names that tests read, and the release's names for them.
+
+The loader adds the present names as read-only aliases, so that a test can inspect objects of either version.
+"""
 _OWN = re.compile(rf"\b{PACKAGE}\b(?= import |\.)")
 _POOL = "_descriptor_pool.Default()"
 
@@ -70,25 +90,30 @@ def source(release: str) -> Path:
 
 
 def package(release: str, module: str = "") -> Any:
-    """Import a module of a release, such as `consensus.engine`, or its top-level package if none is given."""
+    """Import a module of a release, such as `mds.daemon`, or its top-level package if none is given."""
     alias = f"{PACKAGE}_{re.sub('[.-]', '_', release)}"
     if not any(isinstance(finder, _Finder) and finder.alias == alias for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder(alias, source(release)))
+        sys.meta_path.insert(0, _Finder(alias, release))
         sys.modules.update({f"{alias}.{name}": import_module(f"{PACKAGE}.{name}") for name in SHARED})
     return import_module(f"{alias}.{module}" if module else alias)
 
 
 def counterpart(release: str, module: str) -> Any:
     """Return a module, given by its present name, as it is in a release. An empty release means the present code."""
-    return package(release, MOVED[release].get(module, module)) if release else import_module(f"{PACKAGE}.{module}")
+    return (
+        package(release, MOVED.get(release, {}).get(module, module))
+        if release
+        else import_module(f"{PACKAGE}.{module}")
+    )
 
 
 class _Finder(importlib.abc.MetaPathFinder):
     """Finds the modules of a release under its aliased package name."""
 
-    def __init__(self, alias: str, root: Path) -> None:
+    def __init__(self, alias: str, release: str) -> None:
         self.alias = alias
-        self._root = root / PACKAGE
+        self._root = source(release) / PACKAGE
+        self._renamed = RENAMED.get(release, {})
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -104,7 +129,7 @@ class _Finder(importlib.abc.MetaPathFinder):
         return importlib.util.spec_from_file_location(
             fullname,
             file,
-            loader=_Loader(self.alias, fullname, str(file)),
+            loader=_Loader(self.alias, fullname, str(file), self._renamed.get(rest, {})),
             submodule_search_locations=[str(place)] if directory else None,
         )
 
@@ -112,9 +137,19 @@ class _Finder(importlib.abc.MetaPathFinder):
 class _Loader(importlib.machinery.SourceFileLoader):
     """Compiles a release's source with its package name replaced by the alias, without caching bytecode."""
 
-    def __init__(self, alias: str, fullname: str, path: str) -> None:
+    def __init__(self, alias: str, fullname: str, path: str, renamed: dict[str, str]) -> None:
         super().__init__(fullname, path)
         self._alias = alias
+        self._renamed = renamed
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        for present, old in self._renamed.items():
+            owner, _, name = present.rpartition(".")
+            if owner:
+                setattr(getattr(module, owner), name, property(attrgetter(old)))
+            else:
+                setattr(module, name, getattr(module, old))
 
     def get_code(self, fullname: str) -> Any:
         path = self.get_filename(fullname)

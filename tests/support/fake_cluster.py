@@ -37,9 +37,13 @@ LONG_AGO = "2020-01-01T00:00:00Z"
 COPYSETS = 24
 PROGRAM = """
 import sys
-from curve_operator import main, settings
+from curve_operator import main
+try:
+    from curve_operator.model.settings import ClusterSettings
+except ModuleNotFoundError:  # Release 0.1.0 has another layout.
+    from curve_operator.settings import Settings as ClusterSettings
 host = sys.argv.pop(1)
-settings.Settings.mds_host = lambda self, index: host
+ClusterSettings.mds_host = lambda self, index: host
 main.main()
 """
 """A script that runs the operator of any release, with the fake MDS's address instead of cluster DNS."""

@@ -25,8 +25,8 @@ cat kubelet/reader/file
 """
 PLUGIN = """
 import asyncio
-from curve_csi import mounts
-from curve_storage import mountinfo
+from curve_csi.host import mounts
+from curve_storage.system import mountinfo
 before = len(mountinfo.mounts())
 asyncio.run(mounts.bind("kubelet/staged", "kubelet/reader", True))
 asyncio.run(mounts.bind("kubelet/staged", "kubelet/writer", False))

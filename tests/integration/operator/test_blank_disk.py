@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.root, pytest.mark.etcd]
 MAIN = """
 import sys
 from curve_operator.disk_setup import main as disk
-disk.OWNER = disk.Path(sys.argv[1])
-disk.TERMINATION_LOG = disk.OWNER.with_name("message")
+disk.OWNER_FILE = disk.Path(sys.argv[1])
+disk.TERMINATION_LOG = disk.OWNER_FILE.with_name("message")
 sys.exit(disk.main(sys.argv[2:]))
 """
 SIZE = 16 << 20

@@ -32,7 +32,9 @@ def standbys_take_over_untested(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A standby does not forward the requests of a client that does not reach the holder", OBJECTS, "client")
 def standbys_do_not_forward(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(FailoverBackend, "_route", lambda self, ask: self._find(doubt=ask.suspect_holder))
+    patch.setattr(
+        FailoverBackend, "_route", lambda self, request: self._ensure_active(suspect_holder=request.suspect_holder)
+    )
 
 
 @mutation("An object is acknowledged before its index entry is in the journal", OBJECTS, "crashes")

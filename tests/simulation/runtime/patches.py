@@ -279,7 +279,7 @@ def _patch(release: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> N
     put(file_pool.ChunkPool, "_write_ahead", lambda pool, path: None)
     keyring = modules["wire.token"].Keyring
     put(keyring, "load", classmethod(lambda cls, path, clock=None: cls("k1", {"k1": b"k" * 32}, clock)))
-    put(modules["mds.daemon"], "create_server", SimGrpcServer)
+    put(modules["mds.daemon"], "make_server" if release == "0.1.0" else "create_server", SimGrpcServer)
     put(modules["mds.daemon"], "listen", lambda server, address, tls: server.listen(address))
     put(counterpart(release, "rpc.mds_client"), "tcp_channel", SimChannel)
     put(modules["coordination.etcd"], "aio", _Wrapped(aio, insecure_channel=SimChannel))

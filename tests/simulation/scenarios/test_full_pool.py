@@ -47,7 +47,7 @@ class Program(ClientMachine):
         for path in ("/old", "/new"):
             await retry_until_ready(
                 lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB), timeout=5)
-            )  # noqa: B023
+            )
         old = await BlockVolume.open(cluster, path="/old", timeout=20.0)
         for chunk in range(OLD):
             await old.write(chunk * CHUNK_SIZE, b"x" * 4096)
