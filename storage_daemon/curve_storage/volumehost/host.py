@@ -48,7 +48,7 @@ _MDS_TIMEOUT = 10.0
 _UPGRADE_RETRY_INTERVAL = 10.0
 """Seconds between attempts to replace the data processes of a previous volume host."""
 T = TypeVar("T")
-SupervisedT = TypeVar("ServedT", bound=SupervisedProcess)
+SupervisedT = TypeVar("SupervisedT", bound=SupervisedProcess)
 
 
 class VolumeHost:

@@ -46,7 +46,7 @@ class Program(ClientMachine):
         await retry_until_ready(lambda: mds.topology.CreatePool(pool, timeout=10))
         for path in ("/old", "/new"):
             await retry_until_ready(
-                lambda: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB), timeout=5)
+                lambda path=path: mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=GiB), timeout=5)
             )
         old = await BlockVolume.open(cluster, path="/old", timeout=20.0)
         for chunk in range(OLD):

@@ -196,7 +196,7 @@ def _data_paths(settings: ClusterSettings, observed: ObservedCluster) -> dict[st
                 found.setdefault(node, []).append(("--device" if path.startswith("/dev/") else role.WIPE_OPTION, path))
     for each in member_list.load_or_rebuild(settings, observed).former:
         if each.node and observed.get("StatefulSet", each.name) is None:
-            found.setdefault(each.node, []).append((etcd.WIPE, member_list.directory(settings, each.name)))
+            found.setdefault(each.node, []).append((etcd.WIPE_OPTION, member_list.directory(settings, each.name)))
     return found
 
 

@@ -204,7 +204,7 @@ def _members_trust(observed: ObservedCluster, authority: tls.Authority) -> bool:
 
     Elapsed time cannot show this, because the rolling restart pauses while any member is down.
     """
-    trust = etcd.trust_of(authority.bundle())
+    trust = etcd.trust_hash(authority.bundle())
     return all(
         (item["spec"]["template"]["metadata"].get("annotations") or {}).get(names.ANNOTATION_TRUST, "") == trust
         and not is_restarting(item)
@@ -216,7 +216,7 @@ def _is_etcd_ca_distributed(settings: ClusterSettings, observed: ObservedCluster
     """Return whether every member trusts both CAs and every MDS mounts its dedicated etcd client certificate."""
     members = _members(observed)
     servers = observed.workloads("mds")
-    trust, secret = etcd.trust_of(etcd_ca.bundle()), settings.tls_secret(names.ETCD_CLIENT)
+    trust, secret = etcd.trust_hash(etcd_ca.bundle()), settings.tls_secret(names.ETCD_CLIENT)
     annotations = [item["spec"]["template"]["metadata"].get("annotations") or {} for item in members]
     volumes = [item["spec"]["template"]["spec"]["volumes"] for item in servers]
     return (

@@ -44,7 +44,7 @@ def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, memb
         elif not each.node:
             plan.add(Delete("v1", "PersistentVolumeClaim", rosters.claim_name(each.name), reason))
         elif each.node in ready and observed.get("Job", job) is None:
-            places = [(etcd.WIPE, rosters.directory(settings, each.name))]
+            places = [(etcd.WIPE_OPTION, rosters.directory(settings, each.name))]
             manifest = wipe_job(settings, observed, each.node, places, job)
             manifest["spec"]["ttlSecondsAfterFinished"] = WIPE_RETRY_SECONDS
             plan.add(Apply(manifest, reason))

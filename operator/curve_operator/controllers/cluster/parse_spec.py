@@ -81,10 +81,14 @@ class _ClusterReader(SpecReader):
             confirm_deletion=wipe or annotations.get(names.ANNOTATION_CONFIRM) == metadata["name"],
             wipe_data=wipe,
             paused=names.is_paused(annotations),
-            etcd=etcd.read(self, annotations),
-            mds=mds.read(self),
-            storage=(storage := chunkserver.none(self) if kind == names.CURVEFS_KIND else chunkserver.read(self)),
-            metaserver=metaserver.read(self, storage),
+            etcd=etcd.parse_spec(self, annotations),
+            mds=mds.parse_spec(self),
+            storage=(
+                storage := chunkserver.disabled_settings(self)
+                if kind == names.CURVEFS_KIND
+                else chunkserver.parse_spec(self)
+            ),
+            metaserver=metaserver.parse_spec(self, storage),
             backup=spec.etcd.backup,
             kind=kind,
         )

@@ -26,7 +26,7 @@ class LoopDetacher:
         """
         try:
             async with asyncio.timeout(deadline):
-                await asyncio.wrap_future(self._thread.submit(loop.detach, device, patience=busy_timeout))
+                await asyncio.wrap_future(self._thread.submit(loop.detach, device, timeout=busy_timeout))
         except TimeoutError:
             todo = "Check `curve status`, or detach with force, which discards data that has not been written yet"
             raise InUse("cannot detach the loop device: its I/O is stalled", where=where, todo=todo) from None
