@@ -69,13 +69,13 @@ build/compiled/ready: .venv/ready setup.py $(shell find storage_daemon operator 
 
 CLUSTERS := $(and $(SEEDS),$(filter cluster,$(KIND)))
 sim: setup $(if $(CLUSTERS),compiled) ## Run the simulations and crash sweeps; SEEDS=100000 [KIND=consensus] runs that many seeds, resumably
-	$(if $(SEEDS),python -m tests.simulation.run_seeds --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)) $(if $(CLUSTERS),--compiled),$(SUITE) sim)
+	$(if $(SEEDS),python -m tests.simulation.run_seeds --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)) $(if $(CLUSTERS),--compiled),$(SUITE) simulation)
 
 integration: tools ## Run the tests with real processes: etcd, FUSE, loop devices, playgrounds, the file system, csi-sanity
-	$(SUITE) services real files
+	$(SUITE) services integration files
 
 e2e: tools ## Run the end-to-end tests on a local three-node Kubernetes cluster
-	$(SUITE) box
+	$(SUITE) e2e
 
 test: check tools compiled ## Run everything that CI runs; ALL=1 runs all slow tests instead of one shard
 	$(SUITE)

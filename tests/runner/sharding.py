@@ -1,7 +1,7 @@
 """A pytest plugin that shards slow tests, so that each `make test` runs only one in n of them.
 
-On a function, `@pytest.mark.turns(n)` shards its parametrized cases. As a module's `pytestmark`, it keeps the module's
-tests together so that they can share fixtures. `suite.Stage.turns` sets n for the unmarked modules of a stage.
+On a function, `@pytest.mark.shard(n)` shards its parametrized cases. As a module's `pytestmark`, it keeps the module's
+tests together so that they can share fixtures. `suite.Stage.shards` sets n for the unmarked modules of a stage.
 
 The shard is derived from a hash of the code, so the same code always runs the same tests, and each change selects
 again. Tests that the change affects always run. The mark can list additional files and directories after n whose
@@ -27,7 +27,8 @@ from tests.runner import seeds
 
 VARIABLE = "CURVE_TEST_TURN"
 """The environment variable with the path of the file that `Shard.save` wrote for this pytest run."""
-CODE = ("storage_daemon", "operator", "csi", "e2e", "tests")
+CODE = ("storage_daemon", "operator", "csi")
+"""The code that selects the shard. Tests are left out, so that the fix for a failed test runs that test again."""
 TESTS = ("tests", "e2e/tests")
 LARGE_CHANGE = 60
 """The most changed files that still force affected tests to run. A larger change affects too many for CI."""
@@ -153,17 +154,17 @@ def select_tests(tests: Sequence[Case], shard: Shard) -> list[bool]:
 
 
 def _case(item: pytest.Item) -> Case:
-    """Read a test's `turns` mark, and raise UsageError if it has no valid n or lists a path that does not exist."""
+    """Read a test's `shard` mark, and raise UsageError if it has no valid n or lists a path that does not exist."""
     file = item.path.relative_to(item.config.rootpath).as_posix()
-    node, mark = next(item.iter_markers_with_node("turns"), (item, None))
+    node, mark = next(item.iter_markers_with_node("shard"), (item, None))
     if mark is None:
         return Case(file, file)
     match mark.args:
         case (int(every), *named) if every > 0 and not mark.kwargs:
             if missing := [name for name in named if not (item.config.rootpath / str(name)).exists()]:
-                raise pytest.UsageError(f"{item.nodeid}: its mark `turns` names {missing[0]}, which is not there")
+                raise pytest.UsageError(f"{item.nodeid}: its mark `shard` names {missing[0]}, which is not there")
             return Case(file, node.nodeid, every, tuple(named))
-    raise pytest.UsageError(f"{item.nodeid}: say how many turns there are: @pytest.mark.turns(3)")
+    raise pytest.UsageError(f"{item.nodeid}: say how many turns there are: @pytest.mark.shard(3)")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -19,9 +19,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
 
-from tests.runner import retry
+from tests.runner import retry, sharding
 from tests.runner import seeds as new_seeds
-from tests.runner import sharding as turns
 from tests.runner.background import Background
 from tests.runner.sharding import Shard
 
@@ -46,7 +45,7 @@ class Stage:
         seeds: Whether new simulation seeds run after the tests.
         compiled: Whether to use the compiled modules from `make compiled`.
         retry_timeouts: Whether tests that fail with a timeout are retried.
-        turns: The number of shards for test files that have no `turns` mark.
+        shards: The number of shards for test files that have no `shard` mark.
         in_background: Whether the stage runs at low priority alongside later stages. It must not depend on real time.
     """
 
@@ -59,7 +58,7 @@ class Stage:
     seeds: bool = False
     compiled: bool = False
     retry_timeouts: bool = False
-    turns: int = 1
+    shards: int = 1
     in_background: bool = False
 
 
@@ -80,7 +79,7 @@ PLAYGROUNDS = tuple(f"tests/integration/{part}" for part in ("chaos", "docs", "p
 STAGES = (
     Stage("unit", "fast tests, without root", ("tests/unit",), 1500, 2),
     Stage(
-        "sim",
+        "simulation",
         "simulations, crash sweeps, mutation tests, new seeds",
         ("tests/simulation",),
         4200,
@@ -97,10 +96,10 @@ STAGES = (
         whole=True,
         compiled=True,
         retry_timeouts=True,
-        turns=3,
+        shards=3,
     ),
     Stage("services", "etcd, MDS, chunkservers, FUSE, csi-sanity", SERVICES, 2400, 2, whole=True, retry_timeouts=True),
-    Stage("real", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 3000, retry_timeouts=True),
+    Stage("integration", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 3000, retry_timeouts=True),
     Stage(
         "files",
         "the shared file system, in two mounts",
@@ -109,7 +108,7 @@ STAGES = (
         compiled=True,
         retry_timeouts=True,
     ),
-    Stage("box", "a real Kubernetes of three nodes", ("e2e/tests",), 2400, retry_timeouts=True),
+    Stage("e2e", "a real Kubernetes of three nodes", ("e2e/tests",), 2400, retry_timeouts=True),
 )
 
 
@@ -184,9 +183,9 @@ def run_tests(
     if stage.workers:
         command += ["-n", str(stage.workers), "--dist", "loadfile" if stage.whole else "load"]
     environment = {**os.environ, **(COMPILED if stage.compiled else {})}
-    environment.pop(turns.VARIABLE, None)
+    environment.pop(sharding.VARIABLE, None)
     if shard is not None:
-        environment[turns.VARIABLE] = str(shard)
+        environment[sharding.VARIABLE] = str(shard)
     process = start(command, environment)
     return finish(process, what, limit), report
 
@@ -196,12 +195,12 @@ def run(stage: Stage, shard: Shard | None = None) -> Outcome:
     print(f"\n==== {stage.name}: {stage.what}", flush=True)
     saved = BUILD / f"turn-{stage.name}.json" if shard else None
     if shard and saved:
-        replace(shard, every=stage.turns).save(saved)
+        replace(shard, every=stage.shards).save(saved)
     started = time.monotonic()
     code, report = run_tests(stage, stage.name, stage.paths, stage.limit, saved)
     outcome = Outcome(stage, code, time.monotonic() - started)
-    if saved and turns.deselected_file(saved).exists():
-        outcome.left = len(turns.deselected_file(saved).read_text().splitlines())
+    if saved and sharding.deselected_file(saved).exists():
+        outcome.left = len(sharding.deselected_file(saved).read_text().splitlines())
     if report.exists():
         for suite in ET.parse(report).getroot().iter("testsuite"):
             failed = int(suite.get("failures", 0)) + int(suite.get("errors", 0))
@@ -289,7 +288,7 @@ def left(outcome: Outcome) -> str:
 
 def announce_shard() -> Shard | None:
     """Determine this checkout's shard, print it, and return it."""
-    shard = turns.current_shard(ROOT)
+    shard = sharding.current_shard(ROOT)
     if shard is None:
         print("cannot determine the changed files from git; running all tests without sharding", flush=True)
     else:
@@ -316,7 +315,9 @@ def main() -> None:
     print("\n==== summary")
     for outcome in outcomes:
         verdict = "ok" if outcome.code == 0 else "FAILED"
-        print(f"{outcome.stage.name:8} {verdict:6} {outcome.seconds:6.0f} s  {format_counts([outcome])}{left(outcome)}")
+        print(
+            f"{outcome.stage.name:11} {verdict:6} {outcome.seconds:6.0f} s  {format_counts([outcome])}{left(outcome)}"
+        )
     print(f"{format_counts(outcomes)} in {time.monotonic() - began:.0f} s")
     raise SystemExit(0 if all(outcome.code == 0 for outcome in outcomes) else 1)
 

@@ -61,7 +61,7 @@ def verdict(output: str) -> str:
     return "\n".join(line for line in output.splitlines() if line.startswith(("seed ", "PROBLEM: ", "error: ")))
 
 
-@pytest.mark.turns(4)
+@pytest.mark.shard(4)
 @pytest.mark.timeout(LIMIT + 120)
 def test_chaos_run_loses_no_data(directory: Path) -> None:
     seed = ["--seed", os.environ["CURVE_TEST_SEED"]] if "CURVE_TEST_SEED" in os.environ else []
@@ -81,7 +81,7 @@ def test_chaos_run_loses_no_data(directory: Path) -> None:
     assert_nothing_left(directory)
 
 
-@pytest.mark.turns(4)
+@pytest.mark.shard(4)
 @pytest.mark.timeout(600)
 def test_clean_option_removes_leftovers_of_killed_chaos_run(directory: Path) -> None:
     process = chaos(directory, "--minutes", "5")

@@ -50,7 +50,7 @@ from tests.support.waiting import WaitTimeout
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(400),
-    pytest.mark.turns(
+    pytest.mark.shard(
         3, "csi/curve_csi/recovery", "storage_daemon/curve_storage/mds/volumes/node_liveness.py", "charts/curve-csi"
     ),
 ]

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]
 Mode = csi.VolumeCapability.AccessMode
 Code = grpc.StatusCode
 FILESYSTEM = "claims"
-SHARDED = pytest.mark.turns(3, "csi/curve_csi", "storage_daemon/curve_storage/volumehost")
+SHARDED = pytest.mark.shard(3, "csi/curve_csi", "storage_daemon/curve_storage/volumehost")
 
 
 def capability(mode: int = Mode.MULTI_NODE_MULTI_WRITER, **mount: Any) -> csi.VolumeCapability:
@@ -135,7 +135,7 @@ def driver(files: FsPlayground) -> Iterator[Driver]:
     files.on_cluster(lambda cluster: lifecycle.delete(cluster, FILESYSTEM))
 
 
-@pytest.mark.turns(2, "csi/curve_csi")
+@pytest.mark.shard(2, "csi/curve_csi")
 @pytest.mark.parametrize("dedicated", ["false", "true"])
 def test_csi_sanity_suite_passes(driver: Driver, dedicated: str) -> None:
     cache = os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve"

@@ -26,7 +26,7 @@ from tests.integration.fs.cluster import KEYS, FsPlayground
 
 pytestmark = [
     pytest.mark.timeout(600),
-    pytest.mark.turns(
+    pytest.mark.shard(
         3, "storage_daemon/curve_storage/mds/restore", "storage_daemon/curve_storage/cli/commands/metadata.py"
     ),
 ]

@@ -209,7 +209,7 @@ def test_postgresql_recovers_on_the_other_mount_after_kill_9(files: FsPlayground
         server.verify_checksums(1)
 
 
-@pytest.mark.turns(2)
+@pytest.mark.shard(2)
 @pytest.mark.parametrize("wal", ["shared", "local"])
 @pytest.mark.parametrize("what", ["claim", "store"])
 def test_postgresql_loses_no_commit_when_space_runs_out(files: FsPlayground, what: str, wal: str) -> None:

@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.etcd,
     pytest.mark.root,
     pytest.mark.timeout(400),
-    pytest.mark.turns(
+    pytest.mark.shard(
         2,
         "storage_daemon/curve_storage/fs/metaserver",
         "storage_daemon/curve_storage/fs/metadata",

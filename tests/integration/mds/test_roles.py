@@ -31,7 +31,7 @@ from tests.support.etcd_cluster import EtcdCluster
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(180),
-    pytest.mark.turns(3, "storage_daemon/curve_storage/rpc", "operator/curve_operator/pki/authority.py"),
+    pytest.mark.shard(3, "storage_daemon/curve_storage/rpc", "operator/curve_operator/pki/authority.py"),
 ]
 NAMES = {
     "mds": [SERVER_NAME, "curve:administrator"],

@@ -20,7 +20,7 @@ from tests.support.waiting import WaitTimeout
 pytestmark = [
     pytest.mark.etcd,
     pytest.mark.timeout(300),
-    pytest.mark.turns(3, "charts/curve-cluster", "charts/curve-operator/templates/protection.yaml"),
+    pytest.mark.shard(3, "charts/curve-cluster", "charts/curve-operator/templates/protection.yaml"),
 ]
 CHART = Path(__file__).resolve().parents[3] / "charts" / "curve-cluster"
 

@@ -35,7 +35,7 @@ from tests.support.fake_kubelet import FakeKubelet
 from tests.support.waiting import WaitTimeout
 
 GUARDED = ("operator/curve_operator/etcd", "operator/curve_operator/components/etcd.py")
-pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.turns(3, *GUARDED)]
+pytestmark = [pytest.mark.etcd, pytest.mark.timeout(900), pytest.mark.shard(3, *GUARDED)]
 NAMESPACE, NODES = "members", ["e0", "e1", "e2"]
 
 

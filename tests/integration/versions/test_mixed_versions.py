@@ -187,7 +187,7 @@ async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[MixedVers
 
 
 @pytest.mark.etcd
-@pytest.mark.turns(
+@pytest.mark.shard(
     2,
     "storage_daemon/curve_storage/feature_level.py", "storage_daemon/curve_storage/mds/feature_level.py",
     "storage_daemon/curve_storage/mds/state/records.py", "storage_daemon/curve_storage/proto/mds.proto",

@@ -80,7 +80,7 @@ def in_turn(mutation: Mutation) -> Any:
     One that no longer applies always runs and fails.
     """
     try:
-        marks = [pytest.mark.turns(4, *mutation.files())]
+        marks = [pytest.mark.shard(4, *mutation.files())]
     except AttributeError:
         marks = []
     return pytest.param(mutation, marks=marks, id=mutation.name)
@@ -100,14 +100,14 @@ def test_mutation_is_detected(planted: Mutation, monkeypatch: pytest.MonkeyPatch
     raise AssertionError(f"{planted.check} did not notice: {planted.description}")
 
 
-@pytest.mark.turns(4)
+@pytest.mark.shard(4)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, CLUSTERS, FILES])
 def test_checks_pass_without_a_mutation(kind: str) -> None:
     check(kind)
 
 
-@pytest.mark.turns(4)
+@pytest.mark.shard(4)
 def test_lock_contention_alone_is_not_reported_as_a_violation() -> None:
     for seed in range(1, 5):
         files_simulation.run(seed, focus="locks")

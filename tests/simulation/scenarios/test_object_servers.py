@@ -56,7 +56,7 @@ async def lasting_fault(fault: str, scenario: Scenario) -> None:
         assert scenario.attachment() == (first, epoch), "the volume has moved"
 
 
-@pytest.mark.turns(2, *SOURCES)
+@pytest.mark.shard(2, *SOURCES)
 @pytest.mark.parametrize("fault", [*CUTS, *OTHER_FAULTS])
 def test_puts_continue_during_a_lasting_fault(fault: str) -> None:
     run(partial(lasting_fault, fault))
@@ -171,13 +171,13 @@ async def random_faults(scenario: Scenario) -> None:
     assert not report.index_problems and not report.damaged, report
 
 
-@pytest.mark.turns(3, *SOURCES)
+@pytest.mark.shard(3, *SOURCES)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_acknowledged_objects_survive_random_faults(seed: int) -> None:
     run(random_faults, seed)
 
 
-@pytest.mark.turns(2, *SOURCES)
+@pytest.mark.shard(2, *SOURCES)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_mounts_keep_their_data_on_real_object_servers(seed: int) -> None:
     life = simulation.run(seed, focus=simulation.OBJECT_SERVERS)

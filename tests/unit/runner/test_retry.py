@@ -71,9 +71,9 @@ def test_only_stages_with_real_processes_allow_retries() -> None:
     assert [stage.name for stage in suite.STAGES if stage.retry_timeouts] == [
         "compiled",
         "services",
-        "real",
+        "integration",
         "files",
-        "box",
+        "e2e",
     ]
 
 

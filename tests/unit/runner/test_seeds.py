@@ -74,3 +74,11 @@ def test_printed_seed_command_matches_executed_command(
     assert arguments[-2] == "--seconds", "the only thing that a repetition leaves out"
     assert f"python {' '.join(arguments[:-2])}\n" in said and f"{seeds.COUNT} new seeds" in said and base in said
     assert outcome.passed == 1
+
+
+def test_comments_and_docstrings_do_not_change_the_seeds(checkout: Path) -> None:
+    file = checkout / "storage_daemon/curve_storage/a.py"
+    file.write_text("def f():\n    return 1\n")
+    before = seeds.base(checkout)
+    file.write_text('"""A module."""\n\ndef f():\n    """A function."""\n    return 1  # A comment.\n')
+    assert seeds.base(checkout) == before

@@ -142,7 +142,7 @@ def test_without_history_everything_runs(
 SLOW = """
 import pytest
 
-@pytest.mark.turns(3)
+@pytest.mark.shard(3)
 @pytest.mark.parametrize("number", range(6))
 def test_slow(number):
     if number == 4:
@@ -153,7 +153,7 @@ def test_always():
 """
 WHOLE = """
 import pytest
-pytestmark = pytest.mark.turns(2)
+pytestmark = pytest.mark.shard(2)
 def test_a(): pass
 def test_b(): pass
 """
@@ -173,7 +173,7 @@ def collected(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Cal
 
     def collected(turn: Shard | None, **files: str) -> list[str]:
         pytester.makepyfile(**files)
-        pytester.makeini("[pytest]\nmarkers = turns(n)\nasyncio_default_fixture_loop_scope = function")
+        pytester.makeini("[pytest]\nmarkers = shard(n)\nasyncio_default_fixture_loop_scope = function")
         monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
         monkeypatch.delenv(sharding.VARIABLE, raising=False)
         if turn is not None:
@@ -203,12 +203,12 @@ def test_marker_overrides_shard_count_of_stage(collected: Callable[..., list[str
     assert collected(Shard(1, (), every=2), test_slow=SLOW) == ["test_slow[1]", "test_slow[4]"]
 
 
-@pytest.mark.parametrize("mark", ["turns", "turns(0)", "turns('often')", "turns(2, 'gone.py')"])
+@pytest.mark.parametrize("mark", ["shard", "shard(0)", "shard('often')", "shard(2, 'gone.py')"])
 def test_invalid_shard_marker_is_rejected(
     collected: Callable[..., list[str]], mark: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert not collected(None, test_bad=f"import pytest\n@pytest.mark.{mark}\ndef test_bad(): pass\n")
-    assert "turns" in capfd.readouterr().err
+    assert "shard" in capfd.readouterr().err
 
 
 def test_sharded_run_counts_skipped_tests_and_retries_failures(
@@ -217,7 +217,7 @@ def test_sharded_run_counts_skipped_tests_and_retries_failures(
     """All xdist workers must select the same tests, and retried tests are not sharded again."""
     for name in [name for name in os.environ if name.startswith("PYTEST_")]:
         monkeypatch.delenv(name)
-    (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = {suite.ROOT}\nmarkers = turns(n)")
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\npythonpath = {suite.ROOT}\nmarkers = shard(n)")
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["tests.runner.retry", "tests.runner.sharding"]')
     (tmp_path / "test_slow.py").write_text(SLOW)
     monkeypatch.setattr(suite, "ROOT", tmp_path)
