@@ -297,6 +297,19 @@ async def test_allocation_without_copyset_leaders_raises_unavailable(pooled: Clu
         await allocate(pooled, opened)
 
 
+async def test_pool_name_does_not_turn_unavailable_into_no_space(cluster: Cluster) -> None:
+    await cluster.add_disks(3, capacity=100 * GiB)
+    await cluster.term.topology.create_pool("full-flash", copysets=6)
+    await cluster.beats(3)
+    await cluster.term.namespace.create_volume("/a", GiB)
+    opened = await open_(cluster, "/a")
+    for disk in cluster.disks:
+        disk.up = False
+    cluster.clock.advance(20)
+    with pytest.raises(Unavailable, match="no copyset of pool full-flash has a leader"):
+        await allocate(cluster, opened)
+
+
 async def test_deallocated_segments_are_deleted_with_the_volume(pooled: Cluster) -> None:
     term = pooled.term
     made = await term.namespace.create_volume("/a", 2 * GiB)

@@ -139,6 +139,7 @@ class Segments:
         now = self._context.clock.monotonic()
         best: tuple[float, PoolRecord, dict[CopysetKey, float]] | None = None
         waiting: list[str] = []
+        any_full = False
         for pool in self._context.require_pools(entry.poolset):
             all_copysets = list(self._context.tables.pool_copysets.get(pool.id, ()))
             sample = (
@@ -150,6 +151,7 @@ class Segments:
             if not weights and len(sample) < len(all_copysets):
                 weights, full = self._weigh(all_copysets, now)
             if not weights:
+                any_full = any_full or bool(full)
                 waiting.append(
                     f"every disk of pool {pool.name} is full"
                     if full
@@ -160,7 +162,7 @@ class Segments:
             if best is None or total > best[0]:
                 best = (total, pool, weights)
         if best is None:
-            if any("full" in reason for reason in waiting):
+            if any_full:
                 raise NoSpace(
                     f"a segment of {format_size(SEGMENT_SIZE)} cannot be allocated: {'; '.join(waiting)}",
                     where=where,
