@@ -26,7 +26,7 @@ from tests.simulation.seed_kinds import FAILED, KINDS
 ROOT = Path(__file__).resolve().parents[2]
 STATE = ROOT / "build" / "sim-seeds.json"
 EVERY = 10.0
-"""Seconds between lines of progress."""
+"""The interval between progress lines, in seconds."""
 
 Failure = tuple[str, str]
 
@@ -146,7 +146,7 @@ class Runner:
 
 
 def fresh(kinds: list[str], base: int, until: float = math.inf, limit: int | None = None) -> Iterator[tuple[str, int]]:
-    """Yield random seeds for each kind in turn, up to `most` of each or until the monotonic time `until`."""
+    """Yield random seeds for each kind in turn, up to `limit` of each or until the monotonic time `until`."""
     rng = random.Random(base)
     for _ in itertools.count() if limit is None else range(limit):
         if time.monotonic() >= until:
@@ -156,7 +156,7 @@ def fresh(kinds: list[str], base: int, until: float = math.inf, limit: int | Non
 
 
 def run_new(runner: Runner, kinds: list[str], base: int, seconds: float | None, limit: int | None) -> None:
-    """New seeds within the given bounds, None for no bound."""
+    """Run random seeds for at most `seconds`, and at most `limit` of each kind. None means no limit."""
     bounds = [f"{limit} of each"] * (limit is not None) + [f"{seconds or 0:.0f} s"] * (seconds is not None)
     print(f"new seeds of {', '.join(kinds)}, {' or '.join(bounds)}, base {base}", flush=True)
     until = math.inf if seconds is None else time.monotonic() + seconds

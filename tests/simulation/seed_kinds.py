@@ -49,7 +49,11 @@ KINDS: dict[str, Callable[[int], None]] = {
 
 
 def stored() -> list[tuple[str, int, str]]:
-    """(kind, seed, reason) of every stored seed. Raises ValueError naming the line."""
+    """Return the (kind, seed, reason) of each seed in failed_seeds.txt.
+
+    Raises:
+        ValueError: A line is malformed. The message names the line.
+    """
     found = []
     for number, line in enumerate(FAILED.read_text().splitlines(), 1):
         if not line.strip() or line.startswith("#"):

@@ -22,9 +22,9 @@ MAX_UNCHECKED_SHARE = 0.1
 """The share of units that may have too many possible orders to be checked to the end."""
 
 Writer = tuple[int, int]
-"""(epoch, number of the opening)"""
+"""A writer's identity: its epoch and the sequence number of its open call. A larger tuple is a newer writer."""
 Unit = tuple[str, int, int]
-"""(volume, block, sector); sector -1: the whole block"""
+"""The (volume, block, sector) whose history is checked on its own. Sector -1 means the whole block."""
 
 
 @dataclass(eq=False, slots=True)
@@ -38,7 +38,8 @@ class Operation:
     units: tuple[Unit, ...]
     begun: int
     since: float
-    """The time at which it began; `begun` and `done` are lines of the trace."""
+    """The simulated time at which the operation began. In contrast, `begun` and `done` are line numbers of the trace.
+    """
     values: dict[Unit, int] = field(default_factory=dict)
     done: int = -1
 
@@ -161,7 +162,8 @@ class History:
     def check(self) -> int:
         """Check all operations so far, and return the number of units that were checked to the end.
 
-        Raises Broken if no order explains a unit, or if the share of unchecked units exceeds MAX_UNCHECKED_SHARE.
+        Raises:
+            LinearizabilityError: No order explains a unit, or the share of unchecked units exceeds MAX_UNCHECKED_SHARE.
         """
         unchecked = [unit for unit, events in sorted(self._events.items()) if not _check_unit(unit, events)]
         if len(unchecked) > MAX_UNCHECKED_SHARE * len(self._events):
@@ -180,6 +182,11 @@ _Config = tuple[int, Writer, frozenset[int]]
 
 
 def _check_unit(unit: Unit, events: list[tuple[str, Any, int]]) -> bool:
+    """Search for a linearization of one unit's events, and return False if there are too many orders to try.
+
+    Raises:
+        LinearizabilityError: No order explains the events.
+    """
     seen = {op.values[unit] for kind, op, _ in events if kind == "end" and op.reading}
     pending: dict[int, tuple[bool, int, Writer]] = {}
     configs: set[_Config] = {(0, (0, 0), frozenset())}

@@ -22,6 +22,7 @@ _ETCD_SWAP_SECONDS = 1.0
 """Seconds of etcd downtime while its data is swapped. The MDS's lease is longer, so it may remain the leader."""
 
 _MAX_TOTAL = 15
+"""The weight of the fault that a run focuses on. It exceeds the weight of every other fault."""
 
 
 class Faults:
@@ -91,7 +92,7 @@ class Faults:
         return [*self.world.processes(), *(node.process for node in self.director.nodes)]
 
     def _victim(self) -> Process:
-        """Choose a process, preferring chunkservers because they have the most states."""
+        """Choose the process for a fault, preferring chunkservers because they have the most complex state."""
         if self.rng.random() < 0.6:
             return self.rng.choice(self.world.chunkservers).process
         return self.rng.choice(self.processes())
@@ -165,10 +166,10 @@ class Faults:
     # --- metadata ----------------------------------------------------------------------------------------------------
 
     def older_metadata(self) -> None:
-        """Roll etcd back to an outdated backup.
+        """Take a backup of etcd or, if one exists, roll etcd back to it.
 
-        Either the newest data is put back later, in which case the MDS must have changed nothing meanwhile, or it is
-        lost and the backup is restored.
+        In some runs the newest data is lost and the director restores the backup. In the others the newest data is put
+        back six seconds later, and the MDS must not have changed any volume in the meantime.
         """
         world, etcd = self.world, self.world.etcd
         if self.lull_until > world.scheduler.time or not etcd.process.alive or self.director.wanted is not None:
@@ -185,7 +186,8 @@ class Faults:
             return
         if self._restores and not world.releases:
             self.director.wanted = Restore(self.director, self._backup, self._backup_stamp)
-            self._backup = self.rng.choice((None, self._backup))  # the same one may be restored twice
+            # Sometimes keep the backup, so that the same one is restored twice.
+            self._backup = self.rng.choice((None, self._backup))
             return
         marks = [machine.mark for machine in world.chunkservers if machine.serving]
         if len(marks) < len(world.chunkservers) or min(marks) <= self._backup_stamp:
@@ -286,7 +288,7 @@ class Faults:
         self.world.scheduler.later(self.rng.choice((0.5, 3.0, 20.0)), lambda: process.hang(False))
 
     def disk_error(self) -> None:
-        """Fail some disk writes, which makes the process exit and restart."""
+        """Make the next writes to a disk fail, so that its chunkserver exits and is restarted."""
         machine = self.rotten
         if machine.disk.refuses:
             return

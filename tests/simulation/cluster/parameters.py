@@ -40,12 +40,12 @@ class RunParameters:
             self.lasting = focus in LASTING
         self.servers = 5 if self.lasting and rng.random() < 0.5 else rng.choice((3, 4, 4, 5))
         self.crowded = not self.lasting and rng.random() < 0.35
-        """Enough space for the volumes that stay, too little for a flood of new chunks."""
+        """Whether the disks have enough space for the long-lived volumes but not for a flood of new chunks."""
         self.pool_files = 26 if self.crowded else rng.choice((32, 40))
         self.spare_files = (0, 2, 6) if self.crowded else (1000,)
         self.log_segments = rng.choice(((4,), (6, 12), (6, 12), (16,)))
         self.bulk = rng.choice((0.0, 0.05, 0.3))
-        """Share of writes that are long enough to fill the log."""
+        """The share of operations that are large writes, which fill the WAL."""
         self.consensus: dict[str, Any] = {
             "snapshot_bytes_per_second": rng.choice((200 * MiB, 200 * MiB, MiB, 128 * KiB)),
             "checkpoint_interval": rng.choice((60.0, 10.0, 2.0)),

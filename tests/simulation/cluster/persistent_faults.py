@@ -12,13 +12,13 @@ from tests.simulation.cluster.workload import PER_CHUNK, Director
 from tests.simulation.cluster.world import SMALL_FILES, StorageMachine, World
 
 MAX_IO_WAIT = 10.0
-"""Seconds that a read or write may wait."""
+"""The maximum time that a read or write may wait, in seconds."""
 MAX_ATTACH_WAIT = 20.0
-"""Seconds until a volume has moved to another node."""
+"""The maximum time that attaching a volume to another node may take, in seconds."""
 MIN_SECONDS, AT_MOST = 30.0, 45.0
 """The minimum and maximum duration of the fault, in seconds."""
 MINUTES = (130.0, 200.0)
-"""The fault's duration in one of twenty runs, in seconds: longer than daemons and clients cache peer state."""
+"""The range of the fault's duration in one of twenty runs, in seconds. It outlasts all cached peer state."""
 
 
 class PersistentFault:
@@ -65,7 +65,8 @@ class PersistentFault:
         waited, operation = self.history.longest_wait(self.began, self._is_healthy if lost_majority else lambda _: True)
         if waited > MAX_IO_WAIT:
             self.world.fail(f"{self.name}: {operation} waited {waited:.1f} s")
-        if lost_majority:  # an attachment fences every copyset of its volume, so it may wait
+        # An attachment fences every copyset of its volume, so it may wait for the lost majority.
+        if lost_majority:
             return
         director, now = self.director, self.world.scheduler.time
         attached = max(director.longest_attachment, now - (now if director.attaching is None else director.attaching))
@@ -157,7 +158,7 @@ class PersistentFault:
         fail()
 
     def lost_majority(self) -> None:
-        """Stop two chunkservers. Copysets that lose their majority must not block the others."""
+        """Stop two chunkservers. Copysets that lose their majority must not block the other copysets."""
         awaited = self._awaited()
         if not awaited and self.world.scheduler.time < self.began + 5.0:
             self.world.scheduler.later(0.002, self.lost_majority)
@@ -186,6 +187,7 @@ class PersistentFault:
         return []
 
     def _watch_logs(self, full_since: dict[str, float]) -> None:
+        """Fail the run if a chunkserver's WAL stays full for longer than MAX_IO_WAIT."""
         if self.over:
             return
         self._excuse_copysets()

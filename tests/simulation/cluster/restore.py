@@ -84,6 +84,7 @@ class Restore:
             self._director.history.refused(session.writer, session.volume.name)
 
     async def _restore(self, cluster: Cluster, rng: random.Random) -> metadata_pb2.State:
+        """Restore the backup into an etcd that is intact, empty or rolled back, and return the MDS's resulting state."""
         world, etcd, director = self._world, self._world.etcd, self._director
         pairs = records(self._backup)
         ways = ["in service"]
@@ -116,6 +117,10 @@ class Restore:
         return await self._director.persist(lambda: cluster.mds.metadata.GetState(metadata_pb2.Empty(), timeout=5))
 
     def _judge(self, lost: list[EtcdRecord], state: metadata_pb2.State, late: int) -> None:
+        """Fail the run if the restore would reuse an ID, has lost data or does not report the volume `late`.
+
+        `lost` holds the MDS records as they were just before the restore.
+        """
         world = self._world
         now = [decode(key, value) for key, value in records(world.etcd.backup()).items()]
         counters = {each.name: each.reserved for each in now if isinstance(each, CounterRecord)}

@@ -18,7 +18,7 @@ from tests.simulation.runtime.patches import simulated
 CHUNKS = 16
 WRITE = 64 * KiB
 PAUSE = 0.5
-"""Seconds between writes. At this rate the WAL wraps around in less than half a minute."""
+"""The interval between writes, in seconds. At this rate the WAL wraps around in less than half a minute."""
 
 
 class Script(ClientMachine):

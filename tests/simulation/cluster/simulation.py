@@ -66,6 +66,7 @@ class ClusterRun:
         return [self.director.process, *(node.process for node in self.director.nodes)]
 
     def live(self) -> None:
+        """Start the cluster, apply load and faults, let it recover and check the history."""
         world, scheduler = self.world, self.world.scheduler
         for process in world.processes():
             process.start()
@@ -125,7 +126,7 @@ class ClusterRun:
             if process.alive:
                 process.resume()
             else:
-                # A machine that died in the middle of its work loses power like any other.
+                # The process may have crashed mid-operation. `restart` then treats the crash as a power loss.
                 faults.restart(process)
 
     def _settle(self) -> None:
@@ -144,9 +145,9 @@ class ClusterRun:
         self._until(self._equal, _CALM_WITHIN, "the replicas do not become equal")
 
     def _make_room_for_a_majority(self) -> None:
-        """Enlarge a disk if a copyset has a corrupt replica and a Raft snapshot does not fit on another member.
+        """Enlarge a disk if a copyset has a corrupt replica and another member lacks space for a Raft snapshot.
 
-        Continuing would mean writing to a single disk, so an administrator has to add space.
+        The copyset could only continue by writing to a single disk, so an administrator has to add space.
         """
         serving = [machine for machine in self.world.chunkservers if machine.serving]
         damaged = {group for machine in serving for group in machine.server.copysets.damaged}
@@ -165,6 +166,7 @@ class ClusterRun:
                 self.world.kill(machine.process, power=False)
 
     def _until(self, condition: Any, seconds: float, what: str) -> None:
+        """Advance time until `condition` returns True, and fail the run with the message `what` after `seconds`."""
         world = self.world
         deadline = world.scheduler.time + seconds
         look = 0.0
@@ -292,7 +294,11 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> ClusterRun:
 
 
 def execute_run(make: Callable[[], RunT], patches: Callable[[Any], Any]) -> RunT:
-    """Create and execute a run inside the context that `patches` returns for its world. Raises like `run`."""
+    """Create a run and execute it inside the context manager that `patches` returns for its world.
+
+    Raises:
+        Violation: A check failed, or the run raised an unexpected exception.
+    """
     with _rare_collections():
         return _live(make(), patches)
 

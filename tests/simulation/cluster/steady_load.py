@@ -19,7 +19,7 @@ CHUNKS = 12
 COPYSETS = 6
 PAUSE = 0.25
 GROWS_EVERY = 2.0
-"""Seconds between writes to segments that the volume did not have yet: they need the MDS."""
+"""The interval in seconds between writes to unallocated segments, which need the MDS."""
 T = TypeVar("T")
 
 

@@ -33,7 +33,7 @@ Block 3 is written in sectors, and large writes start at BULK.
 """
 _MAX_BACKGROUND_OPERATIONS = 30
 _RECOVERY_INTERVAL = 0.2
-"""Seconds between operations while replicas recover, which may take long."""
+"""The minimum mean interval between operations, in seconds, when no random faults are being injected."""
 T = TypeVar("T")
 
 
@@ -277,7 +277,7 @@ class Director(ClientMachine):
         self.longest_attachment = 0.0
         """The duration of the slowest attachment, in seconds."""
         self.mending = False
-        """The faults have ended."""
+        """Whether the faults have ended and the cluster is recovering."""
         self.wanted: Callable[[Cluster, random.Random], Awaitable[None]] | None = None
         """The next action to run, set by a fault that needs an administrator."""
         self.restoring = False
@@ -335,7 +335,8 @@ class Director(ClientMachine):
             await self.wanted(cluster, rng)
             self.wanted = None
             return
-        if self._floods and self.world.storm and rng.random() < self._floods:  # a rebuild needs space
+        # Flood only while faults are injected, because the rebuilds that follow need the space.
+        if self._floods and self.world.storm and rng.random() < self._floods:
             await self._flood(cluster, rng)
             return
         if self.world.counts["ended by disk errors"] and rng.random() < 0.2:
@@ -455,13 +456,15 @@ class Director(ClientMachine):
             try:
                 await cluster.mds.namespace.DeleteVolume(delete, timeout=5)
             except NotFound:
-                pass  # an earlier attempt took effect
+                # An earlier attempt has already deleted the volume.
+                pass
 
         while True:
             try:
                 await self.persist(remove)
                 break
-            except FailedPrecondition:  # its session has not run out yet
+            # The writer's session has not expired yet.
+            except FailedPrecondition:
                 await asyncio.sleep(0.5)
         self.world.counts["deleted"] += 1
 

@@ -38,9 +38,9 @@ KEYRING = Path("/keyring")
 _MOMENT = 0.01
 SEGMENT = 256 * KiB
 SMALL_FILES = SEGMENT // 2
-"""Free bytes that suffice for checkpoints but not for another WAL segment."""
+"""An amount of free space, in bytes, that is enough for checkpoints but not for another WAL segment."""
 LOG_MARGIN = 4 * SEGMENT
-"""Bytes by which the WAL may exceed its limit, so that uncommitted entries can be resolved."""
+"""The number of bytes by which the WAL may exceed its limit, so that uncommitted entries can be resolved."""
 
 
 class Violation(AssertionError):
@@ -61,15 +61,15 @@ class World:
         self.scheduler = Scheduler()
         self.events = 0
         self.calm = False
-        """Clients and faults have ended."""
+        """Whether the faults have ended and the clients have been told to stop."""
         self.storm = True
         """Whether random faults are being injected."""
         self.bulk = 0.0
-        """Share of clients' operations that are long writes."""
+        """The share of client operations that are large writes."""
         self.paces: tuple[float, ...] = (0.01, 0.05, 0.2)
         """The choices for a client's mean interval between operations, in seconds."""
         self.pool_files = 40
-        """Chunk files of each disk."""
+        """The number of chunk files in each disk's file pool."""
         self.spare_files: tuple[int, ...] = (1000,)
         """The choices for how many more chunk files fit on a disk."""
         self.log_segments: tuple[int, ...] = (6, 12)
@@ -77,7 +77,7 @@ class World:
         self.releases: tuple[str, ...] = ()
         """The earlier releases that machines may run."""
         self.feature_level_delay = 86400.0
-        """Seconds until the feature level rises."""
+        """The delay in seconds before the MDS raises the feature level."""
         self.is_new_cluster = False
         """Whether the feature level rises with the first pool. Otherwise the cluster behaves like an upgraded one."""
         self.counts: Counter[str] = Counter()
@@ -148,6 +148,7 @@ class World:
         self.fell(process, power=power, silent=silent)
 
     def fell(self, process: Process, *, power: bool, silent: float = 0.0) -> None:
+        """Apply the effects of a process's death to the network and, with `power`, to its disk."""
         process.told = process.lives
         self.network.process_died(process.name, silent=silent)
         if process is self.etcd.process:
@@ -218,6 +219,8 @@ class World:
 
 
 class MdsMachine:
+    """The machine of one MDS."""
+
     def __init__(self, world: World, address: str) -> None:
         self.process = Process(world, address.partition(":")[0], self._boot)
         self.daemon: MdsDaemon | None = None
@@ -318,7 +321,8 @@ class StorageMachine:
 
     def report_disk_failure(self, error: BaseException) -> None:
         daemon = getattr(self.server, "daemon", None)
-        if hasattr(daemon, "report_disk_failure"):  # not in 0.1.0
+        # Release 0.1.0 does not report disk failures.
+        if hasattr(daemon, "report_disk_failure"):
             daemon.report_disk_failure(error if isinstance(error, CurveError) else disk_failed(error, Path("/data")))
 
     @property
@@ -357,8 +361,9 @@ class StorageMachine:
         return 0 if self._runs else max(0, self._log_bytes() - max(self._log_size, self._inherited) - LOG_MARGIN)
 
     def _held_by_its_format(self) -> bool:
-        """Return whether the WAL is pinned by unapplied entries, which feature level 1 relocates only within one
-        segment.
+        """Return whether the WAL is pinned by more unapplied entries than feature level 1 can relocate.
+
+        That level relocates only entries that fit into one segment.
         """
         return self.serving and not self.host.level.allows(Feature.LOG_COPIES) and self._held_by_much()
 

@@ -46,7 +46,7 @@ class Point:
 
 
 class Workload:
-    """Runs a seeded mix against a member, and keeps a copy of its disk ahead of each operation."""
+    """Drives a replica with seeded random actions, and copies its disk before each disk operation."""
 
     def __init__(self, rng: random.Random, os: SweepOs) -> None:
         self.rng = rng
@@ -54,7 +54,8 @@ class Workload:
         self.points: list[Point] = []
         self.states: dict[tuple[int, int], State] = {(0, 0): State()}
         self.verdicts: dict[tuple[int, int], str] = {}
-        self.entries: list[LogEntry] = []  # of the leader's log, from index 1
+        # The leader's log, starting at index 1.
+        self.entries: list[LogEntry] = []
         self.commit = 0
         self.sent = 0
         self.term = 1
@@ -182,14 +183,16 @@ class Workload:
                 source.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
                 source.flush_applied()
             snapshot_ = await source.snapshot()
-            if len(self.entries) % 4:  # else as if the sender were of an earlier version
+            # In one case of four, send everything, as a sender of an earlier release would.
+            if len(self.entries) % 4:
                 snapshot_.exclude_existing(sink.held)
             pieces = [SnapshotPiece(each.name, each.offset, bytes(each.data)) async for each in snapshot_.pieces()]
         engine, group = member.engine, member.engine.groups[GROUP]
         for piece in pieces:
             try:
                 await sink.piece(piece)
-            except NoSpace:  # until the pool's worker has cleaned what was deleted
+            # Deleted files become available again only after the pool's worker has cleaned them.
+            except NoSpace:
                 while member.pool.step():
                     pass
                 await sink.piece(piece)
@@ -216,6 +219,7 @@ def expect(verdict: str, result: Any, index: int) -> None:
 
 
 async def recover(point: Point, workload: Workload, rng: random.Random, all_kept: bool) -> None:
+    """Recover a replica from a copy of its disk and verify it. Unless `all_kept` is set, the disk first loses power."""
     machine = Machine("m")
     disk = mounted(machine)
     disk.root, disk._journal = copy.deepcopy((point.root, point.journal))
@@ -258,6 +262,7 @@ def compare(copyset_: Copyset, state: State) -> None:
 
 
 def differing(copyset_: Copyset, state: State, chunk: int, *, may_be_bad: bool = False) -> str:
+    """Describe how a chunk differs from the model, or return an empty string if it matches."""
     file = copyset_.chunks.get(chunk)
     data, bad = bytearray(SPAN * BLOCK_SIZE), []
     if file is not None:
@@ -298,7 +303,8 @@ def check_corruption_is_detected(disk: Disk, copyset_: Copyset, state: State, rn
 def on_simulated_disks(os: SweepOs) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         os.replace_real(patch.setattr)
-        patch.setattr(state_machine, "write_back", lambda _: None)  # no descriptor of this machine
+        # Simulated file descriptors must not be passed to the real kernel.
+        patch.setattr(state_machine, "write_back", lambda _: None)
         try:
             yield
         finally:

@@ -36,7 +36,7 @@ class Loss(AssertionError):
 
 
 class SweepOs(SimOs):
-    """Calls `before` ahead of everything that changes the disk."""
+    """A simulated `os` that calls `before` ahead of every write, sync, rename and link."""
 
     before: Callable[[], None] = staticmethod(lambda: None)
 
@@ -130,7 +130,7 @@ class Member:
         if self.copysets.damaged:
             raise Loss(f"the replica is damaged: {self.copysets.damaged}")
 
-    # --- what Copysets asks of the consensus host; Waiter; DiskSpace ------------------------------
+    # --- callbacks: the Raft host for Copysets, Waiter and DiskSpace ------------------------------
 
     def known_groups(self) -> list[int]:
         return sorted(self.log.groups)
@@ -157,7 +157,7 @@ class Member:
     def machine(self) -> Copyset:
         return self.copysets.by_group[GROUP]
 
-    # --- turns ------------------------------
+    # --- event loop ------------------------------
 
     def turn(self) -> None:
         """Flush the engine and sync the WAL until idle, recording what the member acknowledges to the leader."""
@@ -171,7 +171,8 @@ class Member:
             self.engine.outgoing.clear()
             if self.log.pool.needs_more_files():
                 self.log.pool.prepare()
-            if self.log.stalled and not self.log.pool.free:  # as the host does where a checkpoint frees nothing
+            # Grow the WAL beyond its limit, as the Raft host does when a checkpoint frees nothing.
+            if self.log.stalled and not self.log.pool.free:
                 self.log.pool.prepare(beyond_limit=True)
             if self.log.stalled:
                 self.log.resume()

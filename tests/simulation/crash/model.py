@@ -11,11 +11,13 @@ from curve_storage.wire.messages import EXTENT, VECTOR, ChunkMeta
 
 CHUNKS = 5
 SPAN = 24
-"""Blocks of each chunk that are written."""
+"""The number of blocks at the start of each chunk that the workload writes."""
 
 
 @dataclass
 class Volume:
+    """The expected fencing epoch, current writer and deduplication state of one volume."""
+
     fence: int = 0
     writer: tuple[int, int] = (0, 0)
     low: int = 0
@@ -45,7 +47,7 @@ class State:
         return verdict
 
     def after(self, command: Command) -> tuple[State, str]:
-        """The next state, and what `apply` must answer: "apply", "again", "fenced" or "stale"."""
+        """Return the state after the command, and the expected decision: "apply", "again", "fenced" or "stale"."""
         state = State(dict(self.blocks), dict(self.volumes))
         if command.parts:
             refusal = "apply"
@@ -74,6 +76,8 @@ class State:
 
 @dataclass
 class Command:
+    """An encoded copyset command, together with the details that the model needs to apply it."""
+
     header: bytes
     payload: bytes = b""
     meta: ChunkMeta | None = None
@@ -89,7 +93,7 @@ def content(number: int) -> bytes:
 
 
 class Clients:
-    """Seeded writers of two volumes: writes, discards, deletes, repeats, late ones, takeovers, fences."""
+    """Generates seeded commands for two volumes: writes, discards, deletes, retries, takeovers and fences."""
 
     def __init__(self, rng: random.Random, group: int) -> None:
         self.rng = rng
@@ -103,7 +107,8 @@ class Clients:
         rng = self.rng
         kind = rng.random()
         if self.past and kind < 0.12:
-            return rng.choice(self.past[-16:])  # sent again, or late
+            # Repeat an earlier command, as a retry or a delayed message would.
+            return rng.choice(self.past[-16:])
         volume = rng.choice((5, 6))
         if kind < 0.16:
             epoch, generation = self.writer[volume]
@@ -135,7 +140,8 @@ class Clients:
         else:
             what = meta(0, CHUNK_SIZE)
             made = Command(commands.DELETE_PREFIX + what.pack(), b"", what)
-        self.past += [made, *made.parts]  # those of a vector may be sent again one by one
+        # The parts of a vectored write may be retried individually.
+        self.past += [made, *made.parts]
         return made
 
     def _write(self, meta: ChunkMeta) -> Command:

@@ -13,7 +13,7 @@ from tests.simulation.fs.history import NEVER, Call, FileHistory
 from tests.simulation.fs.kernel import PAGE
 
 PLACES = (*range(0, 7 * PAGE, PAGE), CHUNK_SIZE - PAGE, CHUNK_SIZE)
-"""Offsets of the pages in use: inline ones, those in objects, and both sides of a chunk's end."""
+"""The offsets of the pages in use. They cover inline data, data in objects, and both sides of a chunk boundary."""
 _MARK = Struct("<II")
 
 
@@ -36,7 +36,11 @@ def marks(data: bytes) -> list[int] | None:
 
 
 Facts = dict[tuple[str, int], int]
-"""("data", offset) → the number of the write, 0 for zeros; ("within", offset) → whether the file has that page."""
+"""What a change establishes, or an observation finds, about the pages of a file.
+
+("data", offset) maps to the number of the write, or to 0 for zeros. ("within", offset) maps to whether the file is long
+enough to contain that page.
+"""
 
 
 @dataclass(eq=False)
@@ -80,6 +84,7 @@ class Hold:
     writes: list[Change] = field(default_factory=list)
 
     def meets(self, other: Hold) -> bool:
+        """Return whether the two locks conflict."""
         mine, theirs = self.span, other.span
         if mine is None or theirs is None:
             return mine is theirs and (self.exclusive or other.exclusive)
@@ -103,7 +108,10 @@ class SharedFile:
                 change.sent, change.by = by.done, by
 
     def unlocked(self, by: Call, changes: list[Change]) -> None:
-        """Record an unlock. It guarantees as much as a close, except after an outage, whose loss only close reports."""
+        """Record an unlock, which guarantees as much as a close.
+
+        After an outage of the mount it guarantees nothing, because only close reports lost changes.
+        """
         if not any(self.history.silent(by.mount)):
             self.sent(by, changes)
 
@@ -184,7 +192,7 @@ class Log:
         self.reads: list[Call] = []
 
     def check(self) -> None:
-        """Raises Broken."""
+        """Raise LinearizabilityError if an append is missing, duplicated or out of order, or if two reads disagree."""
         appends = {call.arguments[0]: call for call in self.appends}
         reads = [call for call in self.reads if call.succeeded]
         longest = max((call.result or [] for call in reads), key=len, default=[])

@@ -16,6 +16,8 @@ from tests.simulation.runtime.loop import RUNNING
 
 
 class Batch:
+    """A stand-in for rocksdict.WriteBatch."""
+
     def __init__(self, raw_mode: bool) -> None:
         self.steps: list[tuple[bytes, bytes | None, bytes | None]] = []
         """The (key, end of a deleted range, value) of each operation."""
@@ -31,6 +33,8 @@ class Batch:
 
 
 class Bounds:
+    """A stand-in for rocksdict.ReadOptions."""
+
     end: bytes | None = None
 
     def set_iterate_upper_bound(self, end: bytes) -> None:
@@ -77,7 +81,7 @@ class Cursor:
 
 
 class Database:
-    """Stands for rocksdict.Rdict."""
+    """A stand-in for rocksdict.Rdict that keeps its data in memory and writes all of it to one file on each flush."""
 
     def __init__(self, path: str, options: Any, families: Any, access: Any) -> None:
         self._path = SimPath(path)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Editor:
-    """What one program does with one open file."""
+    """Performs one program's random operations on one open file, and records them for the checker."""
 
     def __init__(self, program: Program, file: SharedFile, handle: Handle, since: int) -> None:
         self.program = program
@@ -61,7 +61,7 @@ class Editor:
         return self.program.call(kind, self.handle.node, *arguments)
 
     def _places(self) -> tuple[int, ...]:
-        """Adjacent ones."""
+        """Choose the offsets of one or more adjacent pages."""
         among = PLACES[:-2] if self.rng.random() < 0.85 else PLACES[-2:]
         first = self.rng.randrange(len(among))
         return among[first : first + self.rng.choice((1, 2, 7))]

@@ -15,9 +15,9 @@ from tests.simulation.cluster.checker import LinearizabilityError
 
 NEVER = math.inf
 LEASE = LEASE_TTL * 2 / 3
-"""Seconds without contact after which a mount may lose unsent changes.
+"""The length of an outage, in seconds, after which a mount may lose unsent changes.
 
-Its last command may not have renewed its lease.
+It is shorter than the lease, because the mount's last command may not have renewed the lease.
 """
 
 
@@ -42,7 +42,7 @@ class Call:
     line: int = 0
     synced: bool = False
     time: float = 0.0
-    """Seconds of the world when it began."""
+    """The simulated time at which the call began, in seconds."""
 
     @property
     def succeeded(self) -> bool:
@@ -65,21 +65,23 @@ class Silence:
     end: float
     seconds: float
     time: float = NEVER
-    """Seconds of the world at its start."""
+    """The simulated time at which the period began, in seconds."""
 
 
 class FileHistory:
+    """The fsyncs, unexplained failures and outages of all mounts in a run."""
+
     def __init__(self, world: Any) -> None:
         self.world = world
         self.silences: list[Silence] = []
         self.syncs: list[Call] = []
-        """Of files and directories; the argument is the tag."""
+        """All fsync calls on files and directories. The argument of each identifies the inode."""
         self.failures: list[Call] = []
         """Calls that failed for a reason that the workload does not explain."""
         self.last_heard: dict[int, int] = {}
-        """By mount: when its last command took effect."""
+        """For each mount, the moment at which its last command took effect."""
         self.lost: dict[int, int] = {}
-        """By mount: when its node was lost."""
+        """For each lost mount, the moment at which its node was lost."""
         self._moment = 0
 
     def now(self) -> int:
@@ -137,7 +139,7 @@ class FileHistory:
         return call.kind == "close" and call.error == errno.EIO and self.excused(call) and not told
 
     def check(self) -> None:
-        """Raises Broken."""
+        """Raise LinearizabilityError if a call failed although no outage explains it."""
         for call in self.failures:
             if not self.excused(call):
                 raise call.broken("a call fails without a reason")

@@ -27,7 +27,7 @@ _TIMEOUT = 3.0
 
 
 class HostileClient:
-    """Creates the tree as the administrator, and then attacks until the faults end.
+    """Creates the quota directory as the administrator, and then sends unauthorized requests until the faults end.
 
     Args:
         retry: Repeats a call until it succeeds.

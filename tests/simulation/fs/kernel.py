@@ -66,13 +66,20 @@ class Device:
         self._calling: ProcessLoop | None = None
         self._ended = False
         self.traps: list[tuple[frozenset[int], Callable[[], None]]] = []
-        """Each is called once, just before a request with one of its opcodes is answered with success."""
+        """Pairs of opcodes and a callback.
+
+        Each callback runs once, just before the next successful reply to one of them.
+        """
 
     def waiting(self) -> list[str]:
         return [f"{Opcode(head[0]).name} of {head[1]}" for head, _, _ in self._requests.values()]
 
     async def request(self, opcode: int, node: int, body: bytes, gid: int = 0, pid: int = 0) -> bytes:
-        """Raises OSError."""
+        """Send a request to the data process and return the body of its reply.
+
+        Raises:
+            OSError: The reply carries an errno.
+        """
         unique, answer = next(self._uniques), asyncio.get_running_loop().create_future()
         self._requests[unique] = (opcode, node, gid, pid), body, answer
         self._unread.append(unique)
@@ -87,7 +94,7 @@ class Device:
         self._ended = True
         self._wake()
 
-    # --- for the data process ----------------------------------------------------------------------------------------
+    # --- called by the data process ----------------------------------------------------------------------------------
 
     def watch(self, loop: ProcessLoop, callback: Callable[[], None] | None) -> None:
         self._reader = None if callback is None else (loop, callback)
@@ -147,7 +154,10 @@ class Device:
 
 
 class Kernel:
-    """Calls raise OSError. Offsets and sizes of `read`, `write` and `truncate` are multiples of PAGE."""
+    """The system calls of one mount, translated to FUSE requests. A failed call raises OSError.
+
+    The offsets and sizes passed to `read`, `write` and `truncate` must be multiples of PAGE.
+    """
 
     def __init__(self, process: Process) -> None:
         self.device = Device(process, self._notice)
@@ -201,7 +211,7 @@ class Kernel:
             return _seen(await self._request(Opcode.LOOKUP, parent, name + b"\0"), abi.ENTRY_OUT_HEAD.size)
 
     async def listing(self, node: int) -> dict[bytes, Seen]:
-        """Of a directory that fits into one answer."""
+        """Return the entries of a directory, which must be small enough to fit into one reply."""
         async with self._locked(node, shared=True):
             reply = await self._request(Opcode.READDIRPLUS, node, abi.IO_IN.pack(0, 0, 4 * PAGE, 0, 0, 0, 0))
         found, at = {}, 0
@@ -272,7 +282,8 @@ class Kernel:
         async with self._locked(seen.node):
             try:
                 await self._set(seen.node, abi.SetAttr.MODE, mode=stat.S_IFMT(seen.mode) | mode)
-            except OSError as error:  # a file without a name has got the mode, although the kernel is to look again
+            # For an unlinked file the mount applies the mode but replies ESTALE, so that the kernel repeats the lookup.
+            except OSError as error:
                 if error.errno != errno.ESTALE or (await self.stat(seen.node)).mode & 0o777 != mode:
                     raise
 
@@ -322,7 +333,8 @@ class Kernel:
     async def read(self, handle: Handle, offset: int, size: int) -> bytes:
         if handle.flags & os.O_DIRECT:
             return await self.read_through(handle, offset, size)
-        async with self._locked(handle.node, shared=True):  # for the locks of its pages
+        # The shared inode lock stands in for the kernel's page locks.
+        async with self._locked(handle.node, shared=True):
             pages, wanted = self._pages.setdefault(handle.node, {}), range(offset, offset + size, PAGE)
             if all(at in pages for at in wanted):
                 self._process.world.counts["reads of pages"] += 1
@@ -354,14 +366,17 @@ class Kernel:
             await self._request(Opcode.FSYNC, handle.node, abi.FSYNC_IN.pack(handle.number, 0, 0))
 
     async def flush(self, handle: Handle) -> None:
-        """What close(2) waits for. Each handle is a process of its own, which owns its locks."""
+        """Send the FLUSH that close(2) waits for. Each handle acts as a separate process that owns its locks."""
         await self._request(Opcode.FLUSH, handle.node, abi.FLUSH_IN.pack(handle.number, 0, 0, handle.number))
 
     async def release(self, handle: Handle) -> None:
         await self._request(Opcode.RELEASE, handle.node, abi.RELEASE_IN.pack(handle.number, handle.flags, 0, 0))
 
     async def lock(self, handle: Handle, kind: int, span: range | None, *, wait: bool = False) -> None:
-        """kind: fcntl.F_RDLCK and so on. span: of bytes; None for flock(2)."""
+        """Acquire or release a file lock.
+
+        `kind` is fcntl.F_RDLCK, F_WRLCK or F_UNLCK. `span` is the byte range, or None for flock(2).
+        """
         assert kind in (fcntl.F_RDLCK, fcntl.F_WRLCK, fcntl.F_UNLCK)
         start, last, flags = (0, _LARGEST, abi.LK_FLOCK) if span is None else (span.start, span.stop - 1, 0)
         body = abi.LK_IN.pack(handle.number, handle.number, start, last, kind, 1, flags, 0)

@@ -24,10 +24,11 @@ from curve_storage.fs.protocol.requests import (
 from tests.simulation.fs.history import FileHistory, Silence
 
 _NOTED = 5.0
-"""Seconds: a shorter silence excuses nothing."""
+"""The minimum length of a recorded outage, in seconds. A shorter one excuses no failure."""
 _COMPARED_EVERY = 20
+"""The interval, in commands, at which the complete databases of the replicas are compared."""
 _STAMP = 9
-"""Bytes of a command's header before its head."""
+"""The offset of the request header within a command's header, in bytes."""
 
 
 class Ledger:
@@ -39,14 +40,18 @@ class Ledger:
         self.filesystem = 0
         self.named: set[str] = set()
         self.after_command: Callable[[Partition], None] = lambda _: None
-        """Is called with the state after each new command."""
+        """Called with the partition after each command that is applied for the first time."""
         self._results: dict[int, Any] = {}
         self._heard: dict[int, tuple[int, float]] = {}
-        """By mount: the partition's clock and the world's at its last command."""
+        """For each mount, the partition's clock (in milliseconds) and the simulated time at its last command."""
         self._records: list[tuple[bytes, bytes]] = []
         world.store.on_delete = self._deleted
 
     def applied(self, machine: Any, index: int, header: bytes, payload: memoryview, result: Any) -> None:
+        """Check a command that a replica has just applied.
+
+        All replicas must return the same result, and every object that a slice references must exist.
+        """
         if not header:
             return
         result = result if isinstance(result, bytes) else type(result)

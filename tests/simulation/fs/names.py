@@ -17,12 +17,16 @@ from tests.simulation.cluster.checker import LinearizabilityError
 from tests.simulation.fs.history import LEASE, NEVER, Call, FileHistory, Silence
 
 State = dict[tuple[Any, Any], int]
-"""(directory, name) → node; ("mode", node) → its permissions once they were changed; ("filled", node) → 1."""
+"""The model's state, in which each inode is identified by its tag.
+
+(directory, name) maps to an inode. ("mode", inode) maps to its permissions once they have been changed. ("filled",
+inode) is present once the file has been written.
+"""
 
 _GONE = frozenset({ENOENT, ESTALE})
 _CHANGES = frozenset({"make", "link", "remove", "rename", "chmod", "fill"})
 _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
-"""Places that are tried."""
+"""The maximum numbers of states that a short search and a long search visit."""
 
 
 class Outcome(NamedTuple):
@@ -91,7 +95,8 @@ class Model:
             return Outcome(gone)
         if (there := state.get((parent, name))) is None:
             return Outcome(set(), {**state, (parent, name): node}, node)
-        if or_open:  # ESTALE: the kernel is to look again
+        # With ESTALE the mount asks the kernel to repeat the lookup.
+        if or_open:
             return Outcome({ESTALE}, state if self.kinds[there] == "file" else None, there)
         return Outcome({EEXIST})
 
@@ -167,11 +172,16 @@ class _Search(NamedTuple):
 
 
 _Place = tuple[int, State, frozenset[Silence], tuple[tuple[Silence, int], ...]]
-"""The steps that are done, one bit each; the model's state; the losses that have begun; the steps that these hold back
-and that may still come."""
+"""A state of the search.
+
+It consists of a bitmap of the completed steps, the model's state, the outages in which changes have been lost, and the
+steps that those outages have delayed and that may still take effect.
+"""
 
 
 class Names:
+    """Records the namespace calls of all mounts and checks that they are linearizable."""
+
     def __init__(self, history: FileHistory) -> None:
         self.history = history
         self.model = Model()
@@ -235,7 +245,8 @@ class Names:
                 continue
             fill = fills.get(call.arguments[0]) if call.kind == "read" else None
             if fill is not None and fill.mount == call.mount and not (fill.succeeded and fill.done < call.begun):
-                continue  # a mount reads what it has not sent yet
+                # Skip this read, because a mount can see its own data before it has sent it.
+                continue
             until = call.done
             if unknown:
                 until = max(call.begun, history.lost.get(call.mount, 0), history.last_heard.get(call.mount, 0)) + 0.5
@@ -243,7 +254,8 @@ class Names:
             losses = history.losses(call)
             if call.done < arrived.get(call.mount, 0):
                 losses = [loss for loss in losses if loss.end != NEVER]
-            if call.kind not in _CHANGES:  # by then no lease is of any use
+            # Once its lease has expired, a mount that is cut off must no longer answer from local state.
+            if call.kind not in _CHANGES:
                 losses = [loss for loss in losses if call.time < loss.time + LEASE or call.done > loss.end]
             unmet = call.kind == "make" and call.result == call.arguments[2] and call.begun > arrived.get(call.mount, 0)
             doubted = unmet and any(loss.end == NEVER for loss in losses)

@@ -32,7 +32,7 @@ SERVERS, CHUNKSERVERS, MDS_MEMBERS = ("os1", "os2"), ("cs1", "cs2", "cs3"), ("md
 
 
 class ObjectServers:
-    """The servers' machines, and the load balancer that leads each connection to one that runs."""
+    """The machines of the object servers, and a load balancer that sends each connection to a running one."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -56,7 +56,7 @@ class ObjectServers:
         return self.servers[process.name].start()
 
     async def create(self, cluster: Cluster) -> None:
-        """Creates the pool and the volume, and starts the servers."""
+        """Create the pool and the volume, and start the object servers."""
         pool = pb.CreatePoolRequest(name="pool", replicas=3, copysets=2)
         await retry_until_ready(lambda: cluster.mds.topology.CreatePool(pool, timeout=10))
         volume = pb.CreateVolumeRequest(path="/store", size=GiB, labels={VOLUME_LABEL: "x"})
@@ -65,14 +65,14 @@ class ObjectServers:
             self.world.scheduler.later(0, process.start)
 
     def holder(self) -> Process:
-        """Returns the machine to which the volume is attached, or the first one if that is not known."""
+        """Return the machine to which the volume is attached, or the first machine if that is not known."""
         term = self.world.term()
         node = term.namespace.find("/store", 0).attached_node if term else ""
         return self.machines[address_of(node).partition(":")[0] or SERVERS[0]]
 
 
 def patch_servers(patch: pytest.MonkeyPatch) -> None:
-    """To be called inside `simulated`, whose substitute for the metrics has no gauges."""
+    """Give the object servers the real metrics module. Call this inside `simulated`, whose substitute has no gauges."""
     patch.setattr(daemon, "metrics", metrics)
 
 
@@ -105,7 +105,7 @@ class Scenario(ClientMachine):
         self.outcome.append(None)
 
     async def longest_wait(self, puts: int) -> float:
-        """Puts objects at intervals of five seconds, and returns how long the slowest put took."""
+        """Upload `puts` objects five seconds apart, and return the duration of the slowest upload in seconds."""
         longest = 0.0
         for _ in range(puts):
             name, began = f"{1:016x}/o{len(self.objects)}", self.world.scheduler.time
@@ -116,7 +116,7 @@ class Scenario(ClientMachine):
         return longest
 
     def attachment(self) -> tuple[str, int]:
-        """Returns the holder's machine and the volume's epoch."""
+        """Return the name of the machine to which the volume is attached, and the volume's epoch."""
         entry = self.world.term().namespace.find("/store", 0)
         return address_of(entry.attached_node).partition(":")[0], entry.epoch
 
@@ -133,7 +133,7 @@ async def retry(call: Callable[..., Awaitable[Any]]) -> Any:
 
 
 def run(script: Callable[[Scenario], Awaitable[None]], seed: int = 5, limit: float = 500.0) -> None:
-    """Runs the script, and fails if it has not finished after `limit` simulated seconds."""
+    """Run the script, and fail if it has not finished after `limit` simulated seconds."""
     world = World(seed)
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
     scenario = Scenario(world, script)

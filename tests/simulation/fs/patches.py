@@ -35,7 +35,7 @@ from tests.simulation.runtime.operating_system import SimOs
 from tests.simulation.runtime.patches import simulated
 
 _JIFFY = 4_000_000
-"""Nanoseconds: files' times are no finer."""
+"""The resolution of file timestamps, in nanoseconds."""
 
 
 class NodeOs(SimOs):
@@ -60,7 +60,9 @@ class NodeOs(SimOs):
         return self._devices[fd].write(bytes(data)) if fd in self._devices else super().write(fd, data)
 
     def writev(self, fd: int, buffers: Any) -> int:
-        if isinstance(buffers[-1], mmap.mmap):  # `Session.extend_size`; the simulated kernel caches no sizes.
+        # This call comes from `FuseSession.extend_size`. The simulated kernel caches no sizes, so it only returns the
+        # expected error.
+        if isinstance(buffers[-1], mmap.mmap):
             raise OSError(errno.EFAULT, os.strerror(errno.EFAULT))
         return self.write(fd, b"".join(buffers))
 
@@ -118,8 +120,9 @@ def _disk_usage(path: SimPath) -> Any:
 
 @contextmanager
 def simulated_files(world: Any) -> Iterator[None]:
-    """Metaservers and mounts on the simulated machines of `world`, whose `ledger` sees every command applied."""
-    cached_file.CachedFile.__del__.__defaults__ = (close,)  # for good, as `os.close`
+    """Run metaservers and mounts on the simulated machines of `world`, and pass each applied command to its ledger."""
+    # This patch is never undone, like that of `os.close`, because files may be garbage-collected after the run.
+    cached_file.CachedFile.__del__.__defaults__ = (close,)
     apply = state_machine.MetadataStateMachine.apply
 
     def watched(self: Any, index: int, term: int, header: bytes, payload: memoryview) -> Any:
@@ -134,7 +137,8 @@ def simulated_files(world: Any) -> Iterator[None]:
         world.counts["dumps installed"] += 1
 
     with simulated(world), pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "coroutine .* was never awaited")  # by a process that was killed
+        # Killed processes leave coroutines behind that never started.
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         disk = NodeOs(world)
         for name in disk.SIMULATED:
             patch.setattr(os, name, _inside(getattr(disk, name), getattr(os, name)))

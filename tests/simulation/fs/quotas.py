@@ -1,6 +1,6 @@
-"""A workload that keeps a small tree full, and the checks of its accounting.
+"""A workload that keeps a small quota directory full, and the checks of its accounting.
 
-Each mount works in a directory of its own, so that it holds leases while the mounts compete for the quota.
+Each mount works in a subdirectory of its own, so that it holds leases while the mounts compete for the quota.
 """
 
 from __future__ import annotations
@@ -43,17 +43,22 @@ class WrittenFile:
 
 
 class QuotaWorkload(Workload):
+    """Fills a quota directory from all mounts, and recounts its usage after every command."""
+
     def __init__(self, world: FilesWorld, nodes: int, *, patient: bool, busy: bool) -> None:
         super().__init__(world, nodes, patient=patient, busy=busy)
         self.written: dict[int, WrittenFile] = {}
-        """By inode number. A file is taken out before a program removes it."""
+        """The files to verify at the end, by inode number.
+
+        A file's entry is deleted before a program unlinks the file.
+        """
         self.charged: set[int] = set()
         """The inodes that count towards the quota after the newest command."""
         world.ledger.after_command = self._recount
 
     @property
     def undisturbed(self) -> bool:
-        """Whether no mount has been silent for so long that its share of the quota went to others."""
+        """Whether no mount has had an outage long enough to lose its share of the quota to other mounts."""
         return not any(self.world.history.silent(mount) for mount in self.world.history.last_heard)
 
     async def work(self, node: FileNode) -> None:
@@ -71,10 +76,12 @@ class QuotaWorkload(Workload):
         self.verified.add(node.mount)
 
     def check(self) -> None:
-        """All checks of this workload run while it does."""
+        """Do nothing, because this workload makes all its checks while it runs."""
 
     def _recount(self, partition: Partition) -> None:
-        """Count the tree from its keys, without the counters for links and attributes that the inodes keep."""
+        """Recompute the quota directory's usage from the stored keys, and compare it with the recorded usage and the
+        limits.
+        """
         names = Counter(int.from_bytes(value[:8]) for _, value in partition.scan_prefix(keys.POSITION))
         xattrs: Counter[int] = Counter()
         for key, value in partition.scan_prefix(keys.XATTR):
@@ -112,7 +119,7 @@ class _Program:
         self._unlinked_at: dict[int, float] = {}
 
     async def prepare(self) -> None:
-        """Create the directory, or find it with what an earlier mount of this node has left."""
+        """Create this node's directory, or find the existing one and the files that an earlier mount left in it."""
         kernel = self._kernel
         while not self._home:
             await asyncio.sleep(0.2)
@@ -141,7 +148,8 @@ class _Program:
         except OSError:
             if file.synced:
                 raise
-            return  # it was in a journal that was lost
+            # The file was never synced, so it may have been lost with a journal.
+            return
         for offset, data in file.synced:
             if await self._kernel.read_through(handle, offset, len(data)) != data:
                 self._world.fail(f"the synced write at {offset} of inode {file.node} is lost")
@@ -151,7 +159,7 @@ class _Program:
         await self._close(handle)
 
     async def _try(self, what: str, work: Awaitable[Any], node: int = 0) -> tuple[int, Any]:
-        """Return the errno and the result. Only ENOSPC is expected, unless a journal may have been lost."""
+        """Run a call and return its errno and result. Only ENOSPC is expected, unless a journal may have been lost."""
         error, result = 0, None
         try:
             result = await work
@@ -164,7 +172,10 @@ class _Program:
         return error, result
 
     def _may_be_swept(self, node: int) -> bool:
-        """A data process that keeps crashing cannot report its open files, and KEEP is short in the simulation."""
+        """Return whether the inode was unlinked so long ago that garbage collection may have removed it.
+
+        A data process that keeps crashing cannot report its open files, and KEEP is short in the simulation.
+        """
         now = self._world.scheduler.time
         return now - self._unlinked_at.get(node, now) > KEEP / 2
 
@@ -226,7 +237,8 @@ class _Program:
     async def _remove_open(self, name: bytes, node: int) -> None:
         error, handle = await self._try(f"open {node}", self._kernel.open(node, os.O_RDONLY))
         if not error:
-            await self._try(f"fsync {node}", self._kernel.sync(handle))  # the metaservers know the inode now
+            # The fsync ensures that the metaservers know the inode.
+            await self._try(f"fsync {node}", self._kernel.sync(handle))
             await self._remove(name, node)
             await self._try("fsync of the directory", self._kernel.sync_directory(self._home))
             if node not in self._linked:

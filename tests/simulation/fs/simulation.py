@@ -34,16 +34,18 @@ from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld, MetaMach
 from tests.simulation.runtime.loop import Process
 
 EVENTS = 300
-"""Pieces of work of programs in a life."""
+"""The number of workload steps that the programs perform in a run."""
 OBJECT_SERVERS = "object servers"
-"""The focus in which real object servers keep the data, and are killed and paused."""
+"""The focus in which real object servers store the data and are killed and paused."""
 _WITHIN = 120.0
 _LOAD_WITHIN = 90.0
 _MAX_TOTAL = 12
+"""The weight of the fault that a run focuses on."""
 _OF_CLUSTERS = {
     "crash": 5, "crash in the middle": 6, "power": 1, "pause": 3, "partition": 3, "one-way": 3, "heal": 9, "reset": 4,
     "slow disk": 1, "wall clock": 1, "hang": 1, "lose a disk": 1,
 }  # fmt: skip
+"""The weights of the faults that are shared with the block storage simulation."""
 _OF_NODES = ("takeover", "node lost", "node cut off")
 _CHANGES = frozenset(
     {Opcode.CREATE, Opcode.MKDIR, Opcode.LINK, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2}
@@ -60,7 +62,7 @@ class Administrator(Director):
         self.made = False
         self._object_servers = world.object_servers
         self.also: Callable[[Cluster], Awaitable[None]] | None = None
-        """What the administrator does in a simulation without volumes."""
+        """An additional task that the administrator performs in a run without block volumes."""
         if not volumes:
             self.nodes.clear()
 
@@ -83,6 +85,8 @@ class Administrator(Director):
 
 
 class FileFaults(Faults):
+    """Injects the cluster's faults, and also faults of mounts, client nodes and the object store."""
+
     world: FilesWorld
 
     def __init__(self, world: FilesWorld, director: Director, focus: str, busy: bool) -> None:
@@ -245,6 +249,8 @@ class FileFaults(Faults):
 
 
 class FilesLife(ClusterRun):
+    """One simulation run of a shared file system."""
+
     world: FilesWorld
 
     def __init__(self, seed: int, events: int, focus: str = "") -> None:
@@ -255,7 +261,7 @@ class FilesLife(ClusterRun):
         quotas = focus == "quotas"
         workload = {"quotas": QuotaWorkload, "stale lease": StaleLeaseWorkload}.get(focus, Workload)
         focus = "" if patient or workload is not Workload else focus
-        # A busy run has leases, which need a cluster that mostly works.
+        # In a busy run the mounts hold leases, which requires a cluster that works most of the time.
         busy = rng.random() < 0.5 or workload is not Workload or focus in _OF_NODES
         volumes, nodes = rng.random() < 0.3 and not busy, rng.choice((2, 3))
         world.lease_settings = {
@@ -368,7 +374,16 @@ class FilesLife(ClusterRun):
 
 
 def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
-    """focus: a kind of fault that comes most, "locks", "open files" (some are held for long), "quotas" (a full
-    tree and a hostile client) or "stale lease" (see `files_stale_lease`).
-    Raises Violation with the seed and the last 100 events."""
+    """Run the file system simulation for one seed.
+
+    `focus` is the kind of fault to inject most often, or one of these workloads:
+
+    - "locks": the mounts compete for locks on a few files.
+    - "open files": some unlinked files are held open for a long time.
+    - "quotas": a quota directory is kept full while a hostile client attacks.
+    - "stale lease": the scenario in `stale_lease` runs first.
+
+    Raises:
+        Violation: A check failed. The error includes the seed and the last 100 events.
+    """
     return simulation.execute_run(lambda: FilesLife(seed, events, focus), simulated_files)

@@ -1,4 +1,4 @@
-"""Scripted scenario: a mount that is cut off must stop answering from its lease, and report its refused journal."""
+"""A scenario in which a partitioned mount must stop using its expired lease and report its rejected journal."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _NEW_MODE = 0o711
 
 
 class StaleLeaseWorkload(Workload):
-    """Before the random faults begin, a second mount changes a directory that the first one, cut off, has leased."""
+    """Before the random faults begin, one mount changes a directory that another, partitioned mount has leased."""
 
     async def work(self, node: FileNode) -> None:
         if node is self.world.nodes[0] and 0 not in self.prepared:
@@ -34,7 +34,8 @@ class StaleLeaseWorkload(Workload):
         links |= {(target, source) for source, target in links}
         world.network.set_cut(world.network.cut | links)
         await holder.kernel.mkdir(leased.node, b"lost", program._tag("directory"))
-        await other.kernel.chmod(leased, _NEW_MODE)  # this waits until the lease has expired
+        # This call waits until the partitioned mount's lease has expired.
+        await other.kernel.chmod(leased, _NEW_MODE)
         world.scheduler.later(1.0, lambda: world.network.set_cut(world.network.cut - links))
         if (await holder.kernel.stat(leased.node)).mode & 0o777 != _NEW_MODE:
             world.fail("a mount that is cut off has answered from a lease that had expired")

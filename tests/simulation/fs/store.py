@@ -91,7 +91,7 @@ class Store:
 
 
 class RecordedRemoteStore(ObjectServerClient):
-    """The client of real object servers. It records their objects in `record`, where the ledger looks for them."""
+    """A client of the real object servers that also records each object in `record`, for the ledger's checks."""
 
     def __init__(self, record: Store, *arguments: Any) -> None:
         super().__init__(*arguments)

@@ -24,10 +24,10 @@ from tests.simulation.fs.names import Names
 from tests.simulation.fs.world import FileNode, FilesWorld
 
 KEEP = 20
-"""Seconds for which files without a name stay."""
+"""The retention period of unlinked files, in seconds."""
 _FILES, _DIRECTORIES = (b"a", b"b", b"c"), (b"x", b"y")
 _SIZES = (64, 5000, 20000, 20000)
-"""Of what is written at once: the last makes an object."""
+"""The sizes of single writes, in bytes. The largest is too big to be stored inline, so it creates an object."""
 _MADE_WITH = (0o644, 0o755, 0o777)
 
 
@@ -57,14 +57,14 @@ class Workload:
         self.logs = {home: Log() for home in self.homes}
         self.numbers = itertools.count(1)
         self.nodes: dict[int, int] = {}
-        """By tag."""
+        """The inode number of each tag."""
         self.prepared: set[int] = set()
         self.idle: set[int] = set()
         self.verified: set[int] = set()
-        """Mounts."""
+        """The IDs of the mounts that have finished their final verification."""
 
     def crowd_locks(self) -> None:
-        """All mounts take turns at the same few files, always under a lock."""
+        """Make all mounts compete for the same few files, always under a lock."""
         self.pace, self.share_of_names, self.strangers, self.share_of_locks = 0.1, 0.05, 0.6, 1.0
 
     @property
@@ -89,7 +89,7 @@ class Workload:
         self.verified.add(node.mount)
 
     def check(self) -> None:
-        """Raises Broken."""
+        """Run all checkers, and raise LinearizabilityError for the first violation."""
         for judge in (self.world.history, *self.logs.values(), *self.files.values(), self.names):
             judge.check()
 
@@ -343,10 +343,11 @@ class Program:
             self.world.fail(f"a file has what was not written to it: {read}")
         else:
             self.history.end(call, bool(data))
-            call.done = call.done if data else opened  # it was empty then, too
+            # A file that is empty now was also empty when it was opened, so the call can be ordered earlier.
+            call.done = call.done if data else opened
         await self.close(handle)
 
-    # --- files that stay ---------------------------------------------------------------------------------------------
+    # --- long-lived files --------------------------------------------------------------------------------------------
 
     async def _open(self, home: int, name: bytes, flags: int) -> Handle | None:
         async def open_() -> Handle:
@@ -398,7 +399,7 @@ class Program:
             else:
                 await editor.run((0.0, 0.0, 0.2))
 
-    # --- the end -----------------------------------------------------------------------------------------------------
+    # --- final verification ------------------------------------------------------------------------------------------
 
     async def verify(self) -> None:
         """Inspect every file and acquire every lock. Locks of lost nodes must be released eventually."""

@@ -40,7 +40,10 @@ class FilesWorld(World):
         super().__init__(seed)
         self.store = Store(self)
         self.object_servers: ObjectServers | None = None
-        """If there are any, they keep the data, and `store` only records what they have acknowledged."""
+        """The real object servers, if the run has any.
+
+        They store the data, and `store` only records what they acknowledge.
+        """
         self.history = FileHistory(self)
         self.ledger = Ledger(self, self.history)
         self.devices: dict[int, Device] = {}
@@ -48,9 +51,9 @@ class FilesWorld(World):
         self.mounts = itertools.count(1)
         self.checkpoint_seconds = 60.0
         self.lease_settings: dict[str, float] = {}
-        """Constants of write-behind by name, in place of those that a life is too short to reach."""
+        """Overrides for write-behind constants, by name, because a run is too short to reach the real limits."""
         self.unasked_flushes = 0.0
-        """Share of writes after which a database flushes by itself."""
+        """The share of writes after which a database flushes spontaneously."""
 
     @property
     def metaservers(self) -> list[MetaMachine]:
@@ -58,6 +61,8 @@ class FilesWorld(World):
 
 
 class MetaMachine(StorageMachine):
+    """A metaserver and its disk."""
+
     def __init__(self, world: World, number: int) -> None:
         super().__init__(world, number, "ms")
         del self._settings["open_chunks"]
@@ -110,7 +115,8 @@ class FileNode:
         world, history = self.world, self.world.history
         history.lost[self.mount] = now = history.now()
         history.silences.append(Silence(self.mount, now, NEVER, NEVER))
-        if world.rng.random() < 0.8:  # else it is as if it never came back
+        # Usually the lost mount is recovered later. Otherwise the run behaves as if its node had never returned.
+        if world.rng.random() < 0.8:
             self.unsaved[self.mount] = self._generation
         self.programs.kill()
         self.process.kill()
@@ -140,7 +146,8 @@ class FileNode:
 
     async def _salvage(self, cluster: Cluster, lost: int) -> None:
         self.unsaved[lost] += 1
-        with suppress(NotFound):  # it was lost before the MDS knew of it
+        # The mount may have been lost before it was registered with the MDS.
+        with suppress(NotFound):
             mount = await self._open(cluster, lost, self.unsaved[lost], again=True)
             await mount.recover_after_crash(self._folder(lost))
             await mount.close()

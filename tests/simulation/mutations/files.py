@@ -1,4 +1,4 @@
-"""Mistakes that simulated file systems must find."""
+"""Mutations of the shared file system, which the file system simulation must detect."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""All mutations, each with the check that must detect it. docs/development/simulation.md has the same list.
+"""The registry of all mutations, each with the check that must detect it.
 
-A mutation patches the product for one test; `checked by` names the check whose failure is expected. Without a mutation
-the same checks pass (test_mutations.py).
+A mutation patches the product for one test. `scenarios/test_mutations.py` verifies that the check then fails, and that
+it passes without the mutation. docs/development/simulation.md lists the same mutations.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ class Mutation:
     """A deliberate bug, and the check that must detect it.
 
     Attributes:
-        what: The bug, in one sentence.
+        description: The bug, in one sentence.
         check: The check that detects it, one of the constants above.
-        plant: The function that patches the product.
-        focus: The kind of fault that the simulation needs to expose the bug.
+        apply: The function that patches the product.
+        focus: The kind of fault or the scenario that the check needs to expose the bug.
     """
 
     description: str
@@ -78,6 +78,8 @@ MUTATIONS: list[Mutation] = []
 
 
 def mutation(what: str, check: str, focus: str = "") -> Callable[[ApplyMutation], ApplyMutation]:
+    """Return a decorator that registers its function as a mutation with the description `what`."""
+
     def add(plant: ApplyMutation) -> ApplyMutation:
         MUTATIONS.append(Mutation(what, check, plant, focus))
         return plant

@@ -20,6 +20,8 @@ TICK = 0.06
 
 
 class Simulation:
+    """One simulation run of a Raft group, with two spare nodes for membership changes."""
+
     def __init__(self, seed: int, members: int, events: int) -> None:
         self.seed = seed
         self.rng = rng = random.Random(seed)
@@ -102,7 +104,8 @@ class Simulation:
 
     def _deliver(self, message: Message) -> None:
         if message.kind != HEARTBEAT and message.kind != HEARTBEAT_REPLY:
-            self.events += 1  # as are faults and client requests; ticks, heartbeats and syncs are not counted
+            # Messages, faults and client requests count as events. Ticks, heartbeats and syncs do not.
+            self.events += 1
         node = self.nodes.get(message.dst)
         if node is None or node.engine is None or (message.src, message.dst) in self.cut:
             return
@@ -144,7 +147,7 @@ class Simulation:
             self._visit(node)
 
     def _visit(self, node: Node) -> None:
-        """Reads and proposes at a node that may believe itself the leader."""
+        """Send reads and proposals to a node if it believes that it is the leader."""
         if self.calm or node.engine is None or node.paused_until > self.time:
             return
         if node.group is None or node.group.raft is None or node.group.raft.role is not Role.LEADER:
@@ -166,7 +169,7 @@ class Simulation:
         node.flush()
 
     def check_leases(self, elected: Node) -> None:
-        """Nobody may still serve reads by lease at the moment another member is elected."""
+        """Raise Violation if a leader of an earlier term still holds its lease when `elected` wins an election."""
         assert elected.group is not None and elected.group.raft is not None
         for node in self.nodes.values():
             group = node.group
@@ -226,7 +229,7 @@ class Simulation:
                 if rng.random() < 0.6:
                     self.cut |= {(node.number, other), (other, node.number)}
         elif fault == "isolate" and leader is not None:
-            # The old leader does not know yet, the others elect another, and clients reach both.
+            # The old leader keeps its role for a while, the others elect a new one, and clients reach both.
             for other in self.nodes:
                 self.cut |= {(leader.number, other), (other, leader.number)}
             self.hint(leader)
@@ -307,7 +310,7 @@ class Simulation:
             node.start()
 
     def _wipe(self, node: Node) -> None:
-        """A replica that the committed membership no longer has is removed, and may come back empty."""
+        """Delete a replica that the committed membership no longer includes, and recreate it empty."""
         engine, leader = node.engine, self.leader()
         if engine is None or leader is None or leader.group is None or leader.group.raft is None:
             return

@@ -50,7 +50,7 @@ class SimFile:
         pass
 
     def crash(self, rng: random.Random) -> None:
-        """Every unsynced write survives, is lost, is cut short, or survives in some of its sectors."""
+        """Simulate a power loss. Each unsynced write is kept, lost, truncated, or kept only in some of its sectors."""
         for offset, data in self.unsynced:
             fate = rng.random()
             if fate < 0.25:

@@ -66,7 +66,7 @@ class InvariantChecker:
             del self.votes[key]
 
     def check(self, node: int, raft: Raft, seen: CheckedState) -> None:
-        """Called after every step of a member."""
+        """Check election safety, leader completeness, log matching and the commit rule after a member's step."""
         log = raft.log
         if raft.role is Role.LEADER and (raft.term != seen.led_term):
             seen.led_term = raft.term
@@ -80,7 +80,7 @@ class InvariantChecker:
                     f"leader completeness: node {node} leads term {raft.term} without entry {self.top} of term "
                     f"{self.committed[self.top]}"
                 )
-        # Log matching: new entries only.
+        # Check log matching, only for the entries that have changed since the last step.
         last = log.last
         if last != seen.last or log.last_term != seen.last_term:
             start = min(seen.last, last)
@@ -151,7 +151,7 @@ class CheckedState:
 
 
 class Machine:
-    """Its state is a digest of its history; `durable` survives crashes."""
+    """A state machine whose state is a digest of the applied commands. Only `durable` survives a crash."""
 
     def __init__(self, node: int, truth: InvariantChecker) -> None:
         self.node = node

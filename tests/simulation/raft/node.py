@@ -30,7 +30,7 @@ class Node:
         self.disk = SimDisk()
         self.machine = Machine(number, sim.truth)
         self.membership = sim.initial
-        """What a new replica here starts with."""
+        """The membership with which a new replica on this node starts."""
         self.offset = sim.rng.uniform(0, 1000)
         self.rate = 1 + sim.rng.uniform(-0.03, 0.03)
         self.life = 0
@@ -44,12 +44,12 @@ class Node:
         """The Raft snapshot transfer in progress, by receiving member."""
         self.seen = CheckedState()
         self.claimed = (0, 0)
-        """Index and term that were reported durable before the crash."""
+        """The index and term that this node had reported as durable before its last crash."""
 
     def now(self) -> float:
         return self.offset + self.sim.time * self.rate
 
-    # --- life ------------------------------------------------------------------------------------------------------
+    # --- start and crash ---------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         self.life += 1
@@ -92,7 +92,7 @@ class Node:
         return self.engine.groups.get(GROUP) if self.engine else None
 
     def later(self, delay: float, action: Callable[[], None]) -> None:
-        """Runs unless this process has crashed meanwhile."""
+        """Run the action after `delay` seconds, unless this process has crashed in the meantime."""
         life = self.life
 
         def run() -> None:
@@ -108,7 +108,7 @@ class Node:
     def disk_delay(self) -> float:
         return max(self.sim.disk_delay(), self.hangs_until - self.sim.time)
 
-    # --- one turn of the host ----------------------------------------------------------------------------------------
+    # --- one iteration of the host's event loop ----------------------------------------------------------------------
 
     def flush(self) -> None:
         engine = self.engine
@@ -148,7 +148,10 @@ class Node:
         self._write(batch, 0)
 
     def _write(self, batch: WalBatch, part: int) -> None:
-        """Each part is written and synced before the next; a crash may come at any moment between."""
+        """Write and sync the batch's parts one after another, starting at `part`.
+
+        A crash may occur between any two steps.
+        """
         if part < len(batch.parts):
             file, offset, buffers = batch.parts[part]
             file.write(offset, buffers)
@@ -263,7 +266,8 @@ class Node:
             self.machine.durable = state
             self.machine.index, self.machine.digest = state
             self.sim.counts["snapshots"] += 1
-            if not self.sim.calm and self.sim.rng.random() < 0.2:  # the worst moment
+            # Sometimes crash after the state was replaced but before the WAL records the completed installation.
+            if not self.sim.calm and self.sim.rng.random() < 0.2:
                 self.sim.at(self.sim.time + self.sim.rng.uniform(0, 0.02), lambda: self.sim.crash(self))
             self.later(self.disk_delay(), finish)
 

@@ -22,7 +22,7 @@ from tests.simulation.runtime.loop import RUNNING, Killed, Process
 
 _LARGE = 1 << 20
 MOUNTS: dict[str, Disk] = {}
-"""Machine → its disk; paths are /<machine>/…"""
+"""The disk of each machine, by machine name. The first component of a simulated path is that name."""
 
 
 class Directory:
@@ -44,7 +44,7 @@ close them.
 
 
 def close(fd: int, real: Callable[[int], None] = real_os.close) -> None:
-    """Replace `os.close` after the first simulation, ignoring simulated descriptors."""
+    """Close a real file descriptor, and ignore a simulated one. This replaces `os.close` from the first simulation on."""
     if fd < FIRST_HANDLE:
         real(fd)
 
@@ -158,7 +158,8 @@ class Disk:
         self._journal.clear()
         self._forget(self.root)
         for _, file in sorted(self.files(self.root), key=lambda pair: pair[0]):
-            if id(file) not in before:  # its removal was lost
+            # The power loss has undone this file's removal, so its unsynced writes have not been handled yet.
+            if id(file) not in before:
                 file.lose_power(rng)
 
     def _forget(self, directory: Directory) -> None:
@@ -175,7 +176,7 @@ class Disk:
                 yield prefix + name, item
 
     def wipe(self) -> None:
-        """A new, empty disk in its place."""
+        """Discard the disk's contents, as if it had been replaced with an empty one."""
         self.room = None
         self.root = Directory()
         self._journal.clear()

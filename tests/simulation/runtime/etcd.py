@@ -36,13 +36,15 @@ class _Refused(Exception):
 
 
 class Etcd:
+    """A single etcd server that supports ranges, transactions, leases and watches."""
+
     def __init__(self, world: Any) -> None:
         self.world = world
         self.process = Process(world, "etcd", self._boot)
         self.revision = 1
         self.pairs: dict[bytes, _Value] = {}
         self._leases: dict[int, tuple[float, float]] = {}
-        """id → (ttl, expiry in the world's time)"""
+        """For each lease ID, the TTL and the simulated time at which the lease expires, in seconds."""
         self._next_lease = 1000
         self._watches: list[tuple[SimStream, bytes, bytes]] = []
         self._events: list[tuple[int, str, bytes, _Value]] = []
@@ -220,7 +222,8 @@ class Etcd:
 
     def _changed(self, kind: str, key: bytes, value: _Value) -> None:
         if b"leader/" not in key:
-            return  # nobody watches anything else
+            # The product watches only the keys of the leader election.
+            return
         self._events.append((self.revision, kind, key, value))
         for stream, start, end in self._watches:
             if start <= key < end and not stream.cancelled:

@@ -24,7 +24,7 @@ class File:
         """Pages that are marked clean although the cache is newer than the disk."""
 
     def __deepcopy__(self, memo: object) -> File:
-        """For `copy.deepcopy` of a disk: pages never change, so copies share them."""
+        """Copy the file for `copy.deepcopy` of a disk. Pages are immutable, so the copies share them."""
         twin = File()
         twin.size, twin.durable_size, twin.errors, twin.told = self.size, self.durable_size, self.errors, self.told
         twin.pages, twin.durable = dict(self.pages), dict(self.durable)
@@ -91,7 +91,7 @@ class File:
         }
 
     def forget_cached(self) -> None:
-        """Clean pages are read from the disk again."""
+        """Drop the cached pages whose writeback failed, so that reads return what is really on the disk."""
         if not self.lost:
             return
         for page in self.lost - self._dirty():

@@ -27,7 +27,7 @@ _set_running_loop: Final[Any] = asyncio._set_running_loop
 
 
 class Killed(BaseException):
-    """Unwinds a process that was killed in the middle of a callback; what it does from here on has no effect."""
+    """Unwinds the stack of a process that was killed during a callback. Nothing it does afterwards has any effect."""
 
 
 class Scheduler:
@@ -71,7 +71,8 @@ class Call:
 
     def cancel(self) -> None:
         self.gone = True
-        self.callback = self.args = None  # what they hold is freed now, as asyncio does
+        # Release the callback and its arguments immediately, as asyncio does.
+        self.callback = self.args = None
 
     def cancelled(self) -> bool:
         return self.gone
@@ -81,7 +82,7 @@ class Call:
 
 
 class SimExecutor:
-    """Stands for a ThreadPoolExecutor: `ProcessLoop.run_in_executor` runs the work."""
+    """A placeholder for ThreadPoolExecutor. `ProcessLoop.run_in_executor` runs the submitted work itself."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         pass
@@ -127,11 +128,12 @@ class Process:
         self.told = 0
         """The last incarnation whose death was propagated to its peers and its disk."""
         self.crash_after = 0
-        """Steps (callbacks, file operations) until it is killed; 0: not armed."""
+        """The number of steps (callbacks and file operations) until the process is killed, or 0 if no crash is planned.
+        """
         self.consensus: dict[str, Any] = {}
-        """Settings of the product's ConsensusConfig."""
+        """Additional arguments for the product's ConsensusConfig."""
         self.slow = 1.0
-        """Factor on the time that its disk takes."""
+        """The factor by which the disk's latency is multiplied."""
         self.hangs = False
         """Whether disk operations never complete."""
         self.threaded = False
@@ -140,7 +142,7 @@ class Process:
         self.on_kill: list[Callable[[], object]] = []
         self._buried: list[ProcessLoop] = []
 
-    # --- its clock -------------------------------------------------------------------------------------------------
+    # --- clocks ----------------------------------------------------------------------------------------------------
 
     def monotonic(self) -> float:
         return self.offset + self.scheduler.time * self.rate
@@ -148,7 +150,7 @@ class Process:
     def wall(self) -> float:
         return WALL + self.scheduler.time + self.wall_offset
 
-    # --- life ------------------------------------------------------------------------------------------------------
+    # --- start and kill --------------------------------------------------------------------------------------------
 
     @property
     def alive(self) -> bool:
@@ -180,7 +182,7 @@ class Process:
             action()
 
     def step(self) -> None:
-        """Counts one step of this process; it may be its last. Raises Killed."""
+        """Count one step of this process, and raise Killed if a planned crash is due."""
         if self.crash_after:
             self.crash_after -= 1
             if not self.crash_after:
@@ -257,7 +259,7 @@ class ProcessLoop:
     def alive(self) -> bool:
         return self.process.loop is self
 
-    # --- turns -----------------------------------------------------------------------------------------------------
+    # --- loop iterations -------------------------------------------------------------------------------------------
 
     def _wake(self, when: float) -> None:
         if when < self._woken:

@@ -17,8 +17,9 @@ from curve_storage.wire.frame import HEADER, HEADER_SIZE
 from tests.simulation.runtime.loop import ProcessLoop, Scheduler
 
 _HIGH: Final = 8 << 20
+"""The default high-water mark of a connection's write buffer, in bytes."""
 _NO_SPACE: Final = (14, 18)
-"""Statuses of replies: see `wire.status`."""
+"""The reply statuses with which a server rejects a write for lack of space (see `wire.status`)."""
 
 
 class Network:
@@ -93,7 +94,7 @@ class Network:
         return transport, transport.protocol
 
     def reset(self, connection: Connection) -> None:
-        """Both ends see the connection break."""
+        """Reset a connection at both ends."""
         for end in connection.ends:
             end.break_(ConnectionResetError(104, "Connection reset by peer"))
 
@@ -145,7 +146,7 @@ class Connection:
 
 
 class SimTransport:
-    """One end of a connection: as much of asyncio.Transport as the product uses."""
+    """One end of a connection, with the part of asyncio.Transport that the product uses."""
 
     other: SimTransport
 
@@ -200,7 +201,7 @@ class SimTransport:
             self._send(chunk)
 
     def _whole_frames(self, chunk: bytes) -> bool:
-        """Follows the frames of the stream; True when `chunk` begins and ends between two of them."""
+        """Track the stream's frame boundaries, and return whether `chunk` consists of whole frames."""
         began = not self._in_frame
         position = self._in_frame
         while position < len(chunk):
@@ -279,7 +280,7 @@ class SimTransport:
     def is_reading(self) -> bool:
         return self._reading
 
-    # --- ends ----------------------------------------------------------------------------------------------------
+    # --- closing -------------------------------------------------------------------------------------------------
 
     def break_(self, error: Exception | None) -> None:
         if self.dead:

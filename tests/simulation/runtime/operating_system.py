@@ -20,14 +20,14 @@ def _disk_of(fd: int) -> Disk:
 
 
 class SimOs:
-    """The functions of `os` that chunkserver and consensus use, on the disk of the running process."""
+    """The functions of `os` that the chunkserver and the WAL use, applied to the running process's simulated disk."""
 
     SIMULATED = (
         "urandom", "open", "close", "pread", "preadv", "pwrite", "write", "pwritev", "fsync", "fdatasync",
         "posix_fallocate", "posix_fadvise", "rename", "replace", "link", "unlink", "listdir", "statvfs",
     )  # fmt: skip
     MISSING = ("chmod", "ftruncate", "makedirs", "mkdir", "read", "remove", "rmdir", "symlink", "truncate")
-    """What would reach the real machine."""
+    """Functions that are not simulated. They are made to fail, because they would affect the real machine."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -40,7 +40,8 @@ class SimOs:
 
     def replace_real(self, put: Callable[[Any, str, Any], None]) -> None:
         """Patch the real `os` module, which compiled code also uses. Nothing else runs in this process meanwhile."""
-        real_os.close = close  # for good: handles may be collected after their disk
+        # This patch is never undone, because file objects may be garbage-collected after the simulation has ended.
+        real_os.close = close
         for name in self.SIMULATED:
             put(real_os, name, getattr(self, name))
         for name in self.MISSING:
@@ -132,7 +133,8 @@ class SimOs:
         else:
             raise OSError(errno.EBADF, "Bad file descriptor")
         if disk.process.hangs and not disk.process.threaded:
-            disk.process.paused_until = float("inf")  # until the disk answers
+            # An fsync on the event loop's thread blocks the whole process until the disk responds again.
+            disk.process.paused_until = float("inf")
 
     fdatasync = fsync
 

@@ -61,7 +61,7 @@ class SimSync:
                 error = failed
             finally:
                 process.threaded = False
-            # The disk is done; the loop hears of it later.
+            # The write is complete, but the event loop is notified only after a short delay.
             self._loop.later(process.rng.uniform(0, 1e-3), partial(self._finished, batch, error, delay))
 
         process.on_disk(write, delay)
@@ -90,7 +90,7 @@ class SimEvent:
         self._set = False
 
     def then(self, waiter: Callable[[], None], loop: ProcessLoop, timeout: float) -> None:
-        """Stands for `wait`."""
+        """Call `waiter` when the event is set or after `timeout` seconds. This replaces the blocking `wait`."""
         self._waiter = waiter
         loop.later(0.0 if self._set else timeout, lambda: self.set() if self._waiter is waiter else None)
 
@@ -118,7 +118,8 @@ def start_pool(pool: Any) -> None:
             process.threaded = False
         if busy:
             go_on()
-        else:  # a thread that is woken may be kept waiting for a processor
+        # A thread that has been woken may have to wait for a CPU.
+        else:
             pool._wake.then(lambda: loop.later(process.rng.uniform(0.0, 0.1), go_on), loop, 1.0)
 
     def go_on() -> None:
@@ -140,7 +141,7 @@ class SimHttp:
 
 
 class _Wrapped:
-    """A module with some names replaced."""
+    """A proxy for a module in which some attributes are replaced."""
 
     def __init__(self, module: Any, **names: Any) -> None:
         self.__dict__.update(names)
@@ -152,7 +153,7 @@ class _Wrapped:
 
 @contextmanager
 def simulated(world: Any) -> Iterator[None]:
-    """The product on the simulated machines of `world`, and the earlier releases that some of them run."""
+    """Patch the present code and the earlier releases so that they run on the simulated machines of `world`."""
     undo: list[tuple[Any, str, Any]] = []
 
     def put(target: Any, name: str, value: Any) -> None:
@@ -181,7 +182,8 @@ def simulated(world: Any) -> Iterator[None]:
             logger_factory=structlog.ReturnLoggerFactory(),
             cache_logger_on_first_use=False,
         )
-        sys.set_asyncgen_hooks(firstiter=None, finalizer=lambda _: None)  # those of killed processes are never closed
+        # Never finalize async generators, because those of killed processes must not run any more code.
+        sys.set_asyncgen_hooks(firstiter=None, finalizer=lambda _: None)
         yield
     finally:
         sys.set_asyncgen_hooks(*hooks)
@@ -267,7 +269,7 @@ def _patch(release: str, disk: SimOs, put: Callable[[Any, str, Any], None]) -> N
         failure_record = modules["replica_server.disk.failure_record"]
         put(failure_record, "threading", SimpleNamespace(Thread=_InlineThread))
         put(failure_record.DiskFailureReporter, "_report", _report_to_all)
-    # The product's own would keep the servers of killed processes for ever.
+    # Use a new collector, because the product's global one would keep the servers of killed processes alive.
     put(modules["wire.metrics"], "collector", modules["wire.metrics"].WireCollector())
     write_back = counterpart(release, "block.chunkserver.disk.writeback")
     put(write_back, "_libc", SimpleNamespace(sync_file_range=disk.sync_file_range))

@@ -18,7 +18,7 @@ from curve_storage.rpc.errors import grpc_code, to_metadata
 from tests.simulation.runtime.loop import RUNNING, Process, ProcessLoop
 
 Answer = Callable[[grpc.StatusCode, bytes, str, Any], None]
-"""status, reply, details, trailing metadata"""
+"""The callback that completes a call. Its arguments are the status, reply, details and trailing metadata."""
 
 
 def failure(code: grpc.StatusCode, details: str, trailing: Any = ()) -> aio.AioRpcError:
@@ -65,7 +65,8 @@ class Rpc:
             process = found[0]
             run = process.loop
             if future.done():
-                return  # the call was cancelled by its deadline before it left
+                # The deadline has already expired, so the request is treated as never sent.
+                return
             found[1](method, request, timeout, answer)
 
             def died() -> None:
@@ -207,7 +208,7 @@ class _Aborted(Exception):
 
 
 class SimContext:
-    """As much of a ServicerContext as servicers use."""
+    """A stand-in for the part of grpc.aio.ServicerContext that the servicers use."""
 
     def __init__(self, deadline: float, loop: ProcessLoop) -> None:
         self._deadline = deadline
@@ -221,7 +222,7 @@ class SimContext:
 
 
 class SimGrpcServer:
-    """grpc.aio.Server for the generated add_…Servicer_to_server functions; `listen` gives it an address."""
+    """A stand-in for grpc.aio.Server that accepts the generated servicers. `listen` gives it an address."""
 
     def __init__(self, *, interceptors: Sequence[object] = ()) -> None:
         assert not interceptors, "there is no TLS here"
@@ -247,7 +248,8 @@ class SimGrpcServer:
 
     def serve(self, method: str, request: bytes, timeout: float, answer: Answer) -> None:
         loop = self._loop
-        if method not in self._handlers:  # a service of a later release
+        # The caller runs a later release, which has methods that this server lacks.
+        if method not in self._handlers:
             answer(grpc.StatusCode.UNIMPLEMENTED, b"", "Method not found!", ())
             return
         loop.call_soon(lambda: loop.create_task(self._serve(self._handlers[method], request, timeout, answer)) and None)

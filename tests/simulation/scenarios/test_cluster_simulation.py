@@ -103,7 +103,8 @@ def test_checker_accepts_linearizable_histories() -> None:
     _read(history, first.number)
     history.end("c", first)
     _read(history, first.number)
-    lost = history.begin("c", "write", (1, 1), [UNIT])  # never answered, takes effect late
+    # This write is never answered, and takes effect late.
+    lost = history.begin("c", "write", (1, 1), [UNIT])
     _read(history, first.number)
     _read(history, lost.number)
     zeros = history.begin("c", "discard", (1, 1), [UNIT], zeros=True)

@@ -89,7 +89,8 @@ def test_the_target_of_a_move_without_a_leader_is_not_retired(monkeypatch: pytes
         miss_the_last_step(script, monkeypatch)
         term = script.world.term()
         records = term.context.tables.chunkservers
-        records[2] = msgspec.structs.replace(records[2], admin=PENDING)  # the script's own orders wait for a write
+        # Change the record directly, because the script runs its orders only after a write, and writes are blocked.
+        records[2] = msgspec.structs.replace(records[2], admin=PENDING)
         script.within(5, lambda: False)
         assert records[2].admin == PENDING
         new.process.start()

@@ -90,7 +90,7 @@ def test_simulated_database_behaves_like_rocksdb(tmp_path: Path) -> None:
     assert simulated == real
 
 
-# --- the judges themselves -------------------------------------------------------------------------------------------
+# --- the checkers themselves -----------------------------------------------------------------------------------------
 
 
 class Story:

@@ -19,7 +19,7 @@ from tests.simulation.runtime.patches import simulated
 
 WRITERS = 64
 OLD = 20
-"""Chunks of the volume that is deleted; the disks have 40."""
+"""The number of chunks of the volume that is deleted. Each disk has space for 40."""
 CHUNKS = 32
 TIMEOUT = 600.0
 
@@ -29,7 +29,7 @@ def content(writer: int) -> bytes:
 
 
 def place(writer: int) -> int:
-    """Each chunk has two writers."""
+    """Return the offset at which a writer writes. Each chunk has two writers."""
     return (writer % CHUNKS) * CHUNK_SIZE + (writer // CHUNKS) * 8192
 
 

@@ -1,4 +1,4 @@
-"""A client uses the token of its own volume against the chunks of other volumes."""
+"""Test that a client cannot use its own volume's token to read or change the chunks of other volumes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SECRET = b"precious" * (BLOCK_SIZE // 8)
 
 @contextmanager
 def refused(*errors: type[CurveError]) -> Iterator[None]:
-    """Like `pytest.raises`, but fails with an AssertionError, which a simulated machine reports."""
+    """Expect one of the errors. Unlike `pytest.raises`, fail with an AssertionError, which the simulator reports."""
     try:
         yield
     except errors:
@@ -64,7 +64,7 @@ def run(scenario: Callable[[Script, Cluster], Awaitable[T]], *, level: int = 1, 
 
 
 async def create(cluster: Cluster, path: str) -> tuple[BlockVolume, int, int]:
-    """Return a new volume, and the copyset and id of its first chunk, which is written."""
+    """Create a volume and write to its first chunk. Return the volume, and that chunk's copyset and ID."""
     await retry_until_ready(lambda: cluster.mds.namespace.CreateVolume(pb.CreateVolumeRequest(path=path, size=2 * GiB)))
     volume = await BlockVolume.open(cluster, path=path, timeout=30.0)
     await volume.write(0, SECRET)
@@ -73,7 +73,7 @@ async def create(cluster: Cluster, path: str) -> tuple[BlockVolume, int, int]:
 
 
 async def race_with_first_writes(kind: MessageType, _script: Script, cluster: Cluster) -> int:
-    """Return the number of acknowledged writes that were lost."""
+    """Race hostile requests against a victim's first writes, and return how many acknowledged writes were lost."""
     attacker, _, _ = await create(cluster, "/attacker")
     victim, group, first = await create(cluster, "/victim")
     payload = bytes(BLOCK_SIZE) if kind is MessageType.CHUNK_WRITE else b""
@@ -222,7 +222,10 @@ async def attack_volume(attacker: BlockVolume, victim: BlockVolume) -> None:
 
 
 def test_token_reaches_only_chunks_that_are_allocated_to_its_volume() -> None:
-    """One victim is older than the feature level. The protection survives new replicas, power loss and MDS outages."""
+    """One victim was created before the feature level was raised, and the other afterwards.
+
+    The protection must survive a replaced replica, a power loss and an MDS outage.
+    """
     with scripted(4) as script:
         world = script.world
         old, _, _ = perform(script, lambda _, cluster: create(cluster, "/old"))
@@ -290,7 +293,7 @@ def test_claim_names_only_segments_that_were_allocated_to_its_volume() -> None:
 
 
 def test_unclaimed_volume_can_write_all_its_chunks_after_a_restore() -> None:
-    """The backup is older than the feature level, and the restore moves unwritten chunks to other copysets."""
+    """The backup predates the raised feature level, and the restore moves unwritten chunks to other copysets."""
 
     async def scenario(script: Script, cluster: Cluster) -> None:
         pairs = restore.records(script.world.etcd.backup())
@@ -313,7 +316,7 @@ CHECKS: dict[str, Callable[[], None]] = {
     "claim": test_claim_names_only_segments_that_were_allocated_to_its_volume,
     "counter": test_invented_ids_neither_exhaust_the_counter_nor_can_be_claimed_after_a_restore,
 }
-"""The scenarios that must detect the mutations in mutations_of_clusters.py, by the mutation's focus."""
+"""The scenarios that must detect the mutations in `mutations/clusters.py`, by the mutation's focus."""
 
 
 def test_new_cluster_isolates_volumes_without_waiting_for_the_feature_level() -> None:

@@ -27,11 +27,11 @@ CONFIG_ = LogConfig(segment_size=32 * 1024, max_size=32 * 1024 * 8)
 MEMBERS = Membership(voters=(1, 2, 3))
 
 State = dict[int, tuple[int, int, int, tuple[tuple[int, int, bytes], ...], Membership]]
-"""Group → term, vote, last index, entries (index, term, header), membership."""
+"""For each group: the term, vote, last index, entries as (index, term, header), and membership."""
 
 
 class Model:
-    """The groups' states after every single record."""
+    """The expected state of all groups after each WAL record."""
 
     def __init__(self) -> None:
         self.groups: dict[int, tuple[int, int, int, dict[int, tuple[int, bytes]], list[tuple[int, Membership]]]] = {}
@@ -52,21 +52,24 @@ class Model:
 
 
 class Workload:
-    """Runs a seeded mix of everything against a log, and keeps a copy of the disk around every operation."""
+    """Runs seeded random operations on a WAL, and copies the disk before and after each write and sync."""
 
     def __init__(self, seed: int, batches: int) -> None:
         self.rng = random.Random(seed)
         self.chance = random.Random(~seed)
         self.slow = 0
-        """The group whose entries stay needed, see `_relocate`."""
+        """The group whose entries are not released, so that they must be relocated (see `_relocate`)."""
         self.relocated = 0
         self.replaced: dict[int, int] = {}
-        """Of groups, the last entry ahead of those that wait to take the place of others: no checkpoint holds more."""
+        """For each group with replacement entries that wait for space, the last index before them.
+
+        A checkpoint cannot cover more than this index.
+        """
         self.luck = random.Random(f"copies {seed}")
         self.in_steps = False
         self.copied = 0
         self.readable = 0
-        """What lies before this place is on the disk."""
+        """The WAL position up to which all records have been written to the disk."""
         self.disk = SimDisk()
         self.model = Model()
         self.points: list[tuple[dict[str, SimFile], int, int, dict[int, int]]] = []
@@ -177,7 +180,8 @@ class Workload:
             self.log.remove_group(group)
             del model.groups[group]
             model.note()
-            self._commit()  # as hosts do: durable before the group may come back
+            # Like the Raft host, make the removal durable before the group can be created again.
+            self._commit()
         elif action < 0.08:
             index, membership = (
                 last + rng.randrange(1, 50),
@@ -187,12 +191,14 @@ class Workload:
             model.note()
             self._commit()
             if self.chance.random() < 0.3:
-                return  # given up: the log goes on
+                # Abandon the Raft snapshot, so that the group continues with its old log.
+                return
             self.log.restore(log, index, term, membership, None)
             model.groups[group] = (term, vote, index, {}, [(index, membership)])
             model.note()
             if self.chance.random() < 0.5:
-                self._commit()  # else it is completed at a start, and entries may come at once
+                # Without this commit, new entries share the batch, or recovery completes the installation.
+                self._commit()
         else:
             self._save(group)
 
@@ -279,7 +285,7 @@ def cut(file: SimFile, rng: random.Random) -> None:
 
 
 def tail_first(file: SimFile, rng: random.Random) -> None:
-    """The end of the write reached the disk, its beginning did not."""
+    """Persist only the end of each unsynced write."""
     for offset, data in file.unsynced:
         start = rng.randrange(len(data) + 1)
         file.durable[offset + start : offset + len(data)] = data[start:]
@@ -322,7 +328,7 @@ def sweep(seed: int, batches: int) -> int:
             recoveries += 1
             if not log.groups:
                 continue
-            # And on: what is appended now must be there after the next start, and nothing else.
+            # An entry that is appended after recovery must survive the next restart, and nothing else may change.
             group = sorted(log.groups)[0]
             state = log.groups[group]
             entry = LogEntry(state.last_index + 1, state.term + 1, COMMAND, b"after the crash", rng.randbytes(300))
@@ -369,7 +375,8 @@ def test_segment_freed_by_a_killed_process_stays_free_after_power_loss() -> None
         log.finish(batch)
     state.released = 30
     oldest = log.reclaim_segments()[0][0]
-    erase(oldest)  # killed before the sync
+    # The process is killed before it syncs the erased segment.
+    erase(oldest)
     log = begun()
     log.groups[11].released = 30
     files, _ = log.reclaim_segments()
@@ -381,7 +388,7 @@ def test_segment_freed_by_a_killed_process_stays_free_after_power_loss() -> None
 
 
 def test_segment_renamed_by_a_killed_process_keeps_its_name_after_power_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next process finds the file, and may write to it before the name is on the disk."""
+    """The next process finds the file and may write to it although its directory entry is not yet durable."""
     for seed in range(8):
         os = SweepOs(random.Random(seed))
         with on_simulated_disks(os):
@@ -406,7 +413,8 @@ def test_segment_renamed_by_a_killed_process_keeps_its_name_after_power_loss(mon
             log.create_group(11, MEMBERS)
             put(log, 1)
             with monkeypatch.context() as patch:
-                patch.setattr(RealDisk, "_sync_directory", lambda _: None)  # killed before
+                # The process is killed before it syncs the directory.
+                patch.setattr(RealDisk, "_sync_directory", lambda _: None)
                 log.pool.prepare()
             log = opened()
             while len(log.segments) < 2:

@@ -1,4 +1,4 @@
-"""A full log may grow beyond its limit only if no space is about to become free."""
+"""Test that a full WAL grows beyond its limit only if no space is about to become free."""
 
 from __future__ import annotations
 

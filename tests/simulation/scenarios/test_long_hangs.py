@@ -22,7 +22,8 @@ def test_hung_full_disk_delays_new_chunks_no_longer_than_a_dead_disk() -> None:
         machine = script.machine(a_follower(script))
         pool = machine.server.pool
         machine.process.hang(True)
-        pool._reserve = pool.free  # only the reserve is left
+        # Declare all free files to be the reserve, so that the disk counts as full.
+        pool._reserve = pool.free
         assert not script.goes_on()
         writes = script.writes
         assert script.within(NOTICE_RETENTION_SECONDS, lambda: script.writes > writes)

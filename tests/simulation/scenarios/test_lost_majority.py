@@ -1,4 +1,4 @@
-"""Copysets that have lost their majority must not delay the I/O of the other copysets."""
+"""Test that copysets that have lost their majority do not delay the I/O of the other copysets."""
 
 from __future__ import annotations
 

@@ -36,14 +36,16 @@ CLUSTER_RUNS = 16
 CLUSTER_EVENTS = 300
 FILE_RUNS = 16
 MUTATION_RUNS = 48
-"""Seeds of clusters and file systems that a mutation gets. The first detection ends the test, so the later seeds cost
-time only when a change of the code has altered the course of the earlier ones."""
+"""The number of seeds that the cluster and file system simulations get to detect a mutation.
+
+The first detection ends the test, so later seeds cost time only when a code change has altered the earlier runs.
+"""
 LOG_SEEDS = (2, 5, 6)
 COPYSET_SEEDS = (1, 2, 3, 4)
 STEPS = 40
 EVERY = 7
 UNFIT = ("TypeError", "AttributeError", "NameError")
-"""What a plant raises by itself when the product has changed: such a failure is nothing that a check has found."""
+"""The errors that a mutation itself raises when it no longer fits the product. They do not count as detection."""
 
 
 def check(kind: str, focus: str = "", lives: int = 0) -> None:
@@ -63,7 +65,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
     elif kind == LASTING:
         test_persistent_faults.test_io_resumes_quickly_during_a_persistent_fault(focus)
     elif kind == OBJECTS:
-        test_object_servers.check(focus)  # each scenario is also a test of its own
+        # Each scenario also runs as a separate test, without a mutation.
+        test_object_servers.check(focus)
     elif kind == HOSTILE:
         test_hostile_client.CHECKS[focus]()
     elif kind == FULL:
@@ -75,9 +78,9 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
 
 
 def in_turn(mutation: Mutation) -> Any:
-    """Shard a mutation so that it runs when the code it patches changes.
+    """Return the test parameter for a mutation, sharded so that it runs whenever the code it patches changes.
 
-    One that no longer applies always runs and fails.
+    A mutation that no longer applies is not sharded, so it always runs and fails.
     """
     try:
         marks = [pytest.mark.shard(4, *mutation.files())]

@@ -1,4 +1,4 @@
-"""The real object server in the simulated cluster: lasting faults, random faults, and a rebuild of the index."""
+"""Test the real object servers in the simulated cluster: persistent faults, random faults and an index rebuild."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_the_volume_stays_when_both_servers_are_cut_off() -> None:
 
 
 async def mds_outage(scenario: Scenario) -> None:
-    """The machines' clocks pass the end of the client's token, as they do an hour into an outage."""
+    """Cut the servers off from the MDS, and advance their clocks past the token's expiry, as in a long outage."""
     scenario.cut(SERVERS, MDS_MEMBERS)
     for process in scenario.pair.machines.values():
         process.wall_offset += 7200
@@ -88,7 +88,8 @@ async def mds_outage(scenario: Scenario) -> None:
     for name, server in scenario.pair.servers.items():
         assert server.failover is not None and server.failover.liveness_problem() is None
         assert server.failover.readiness_problem() is None, name
-    for _ in range(4):  # new clients find the holder through either server
+    # New clients must find the active server through either of the two servers.
+    for _ in range(4):
         scenario.store = scenario.connect()
         assert await scenario.longest_wait(1) < 1
 
@@ -112,7 +113,8 @@ async def damaged_index(scenario: Scenario) -> None:
     problems = [server.failover.readiness_problem() for server in scenario.pair.servers.values() if server.failover]
     assert sum("rebuild-store" in (problem or "") for problem in problems) == 1
     async with maintenance.open_exclusively(scenario.cluster, "/store") as volume:
-        volume.size = (Layout().data(0) + 256) * BLOCK_SIZE  # scanning a whole gibibyte takes too long here
+        # Shrink the volume, because scanning a whole gibibyte would take too long in the simulation.
+        volume.size = (Layout().data(0) + 256) * BLOCK_SIZE
         await repair.rebuild(volume, "/store", epoch=volume.epoch, marks={})
     await put
     assert deleted not in dict(await retry(partial(scenario.store.listing, ""))), "a deleted object is back"
@@ -123,7 +125,7 @@ def test_servers_wait_for_a_damaged_index_to_be_rebuilt() -> None:
 
 
 async def random_faults(scenario: Scenario) -> None:
-    """Six clients put, get and delete while servers, chunkservers and the MDS are killed, paused and cut off."""
+    """Put, get and delete from six clients while object servers, chunkservers and the MDS fail at random."""
     world, live = scenario.world, scenario.objects
     rng, end = random.Random(world.rng.getrandbits(64)), world.scheduler.time + 30
 
@@ -165,7 +167,8 @@ async def random_faults(scenario: Scenario) -> None:
 
     world.scheduler.later(1, fault)
     await asyncio.gather(*(client(store) for store in [scenario.store, scenario.connect()] * 3))
-    await asyncio.sleep(17)  # until the last fault has ended
+    # Wait until the last fault has ended.
+    await asyncio.sleep(17)
     async with maintenance.open_exclusively(scenario.cluster, "/store") as volume:
         report = await repair.check(volume, "/store")
     assert not report.index_problems and not report.damaged, report
@@ -185,7 +188,7 @@ def test_mounts_keep_their_data_on_real_object_servers(seed: int) -> None:
 
 
 async def crashes_after_puts(scenario: Scenario) -> None:
-    """The holder loses power at the moment at which a put is acknowledged."""
+    """Cut the active server's power immediately after it has acknowledged a put, three times."""
     world = scenario.world
     for number in range(3):
         name, process = f"{1:016x}/crash{number}", scenario.pair.holder()
@@ -202,6 +205,6 @@ def test_acknowledged_puts_survive_an_immediate_crash() -> None:
 
 
 def check(focus: str) -> None:
-    """Runs the scenario that has to detect a mutation."""
+    """Run the scenario that must detect a mutation with this focus."""
     scenarios = {"both cut off": both_cut_off, "damaged index": damaged_index, "crashes": crashes_after_puts}
     run(scenarios.get(focus) or partial(lasting_fault, focus))

@@ -11,7 +11,7 @@ from tests.simulation.cluster.world import World
 from tests.simulation.runtime.loop import Process
 
 LONGEST = 10.0
-"""Seconds."""
+"""The maximum write latency that the tests accept, in seconds."""
 
 
 def cut(*pairs: tuple[str, str]) -> Callable[[World], None]:

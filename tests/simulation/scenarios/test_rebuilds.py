@@ -144,7 +144,8 @@ def test_larger_than_average_copyset_does_not_fill_a_small_disk(lost: bool) -> N
 
 
 def test_a_rebuild_that_does_not_fit_on_its_target_goes_to_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ClusterView, "_is_too_small", lambda *_: False)  # sizes of replicas are estimates
+    # Replica sizes are only estimates, so the MDS can choose a disk that turns out to be too small.
+    monkeypatch.setattr(ClusterView, "_is_too_small", lambda *_: False)
     with scripted(3) as script:
         world = script.world
         small = add_disk(script, 8)
