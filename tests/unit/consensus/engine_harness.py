@@ -18,7 +18,7 @@ from tests.unit.consensus.log_harness import SEGMENT
 
 GROUP = 7
 NEW = b"new"
-"""A command that old members do not know."""
+"""The prefix of commands that members with the older version do not know."""
 
 
 class Machine:
@@ -49,6 +49,8 @@ class Machine:
 
 
 class Member:
+    """One member of the group, with its engine, WAL and state machine."""
+
     def __init__(self, lab: Lab, number: int, *, old: bool) -> None:
         self.lab = lab
         self.number = number
@@ -129,7 +131,7 @@ class Member:
         engine.batch_done(batch)
         return True
 
-    # --- Waiter
+    # --- callbacks of the engine's Waiter ---
 
     def done(self, token: Any, result: Any) -> None:
         self.ended.append(token)
@@ -174,7 +176,7 @@ class Lab:
         return max(leaders, key=lambda each: each.status.term)
 
     def lead(self, number: int) -> Member:
-        """Makes this member the leader."""
+        """Transfer leadership to the given member, and return that member."""
         for _ in range(10):
             self.run(3.0)
             if self.leader.number == number:

@@ -35,6 +35,7 @@ def commit(log: SharedLog) -> None:
 
 
 def put(log: SharedLog, group: int, count: int, size: int = 1000, term: int = 1) -> None:
+    """Append `count` entries of `size` bytes to a group, each in its own batch and with its index as its header."""
     state = log.groups[group]
     for index in range(state.last_index + 1, state.last_index + 1 + count):
         log.save(state, None, [LogEntry(index, term, COMMAND, b"%d" % index, bytes([group % 256]) * size)], None)

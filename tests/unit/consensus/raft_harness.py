@@ -18,7 +18,7 @@ def entry(index: int, term: int) -> LogEntry:
 
 
 class Storage:
-    """Every entry that was ever handed out for persistence."""
+    """An in-memory log that holds every entry that the Raft core has asked to persist."""
 
     def __init__(self) -> None:
         self.entries: dict[int, LogEntry] = {}
@@ -28,6 +28,8 @@ class Storage:
 
 
 class Member:
+    """A Raft core and its storage. While `persist` is false, writes complete only when the test calls `sync`."""
+
     def __init__(self, lab: Lab, number: int, membership: Membership, config: RaftConfig | None = None) -> None:
         self.lab = lab
         self.storage = Storage()
@@ -71,6 +73,8 @@ class Member:
 
 
 class Lab:
+    """A Raft group under test. Messages from or to the members in `cut` are dropped."""
+
     def __init__(self, *numbers: int, config: RaftConfig = CONFIG, spares: tuple[int, ...] = ()) -> None:
         self.config = config
         self.now = 100.0
@@ -83,7 +87,7 @@ class Lab:
         return self.members[number].raft
 
     def settle(self, *, without_time: bool = True) -> list[Message]:
-        """Delivers until nothing is left; returns everything sent."""
+        """Deliver messages until none are left, without advancing time. Return all messages that were sent."""
         seen: list[Message] = []
         while True:
             messages = [message for member in self.members.values() for message in member.work()]
@@ -116,5 +120,5 @@ class Lab:
 
 
 def commands(lab: Lab, number: int) -> list[bytes]:
-    """The headers of the commands that a member has applied."""
+    """Return the headers of the commands that a member has applied."""
     return [each.header for each in lab.members[number].applied if each.kind == COMMAND]

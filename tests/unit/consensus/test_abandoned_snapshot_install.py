@@ -15,7 +15,7 @@ def test_entries_acknowledged_after_an_abandoned_snapshot_install_survive_a_rest
     assert follower.engine is not None
     assert follower.engine.begin_install(
         follower.group, reached, leader.status.term, lab.membership, lambda: None
-    )  # of a leader that had more
+    )  # The snapshot is ahead of the present leader's log.
     follower.turn()
     follower.engine.cancel_install(follower.group)
     for command in (b"a", b"b"):

@@ -1,4 +1,4 @@
-"""RAFT_BATCH frames, memberships and log records: round trips, splitting, corruption, garbage."""
+"""Test the encoding of Raft batches, memberships and WAL record headers, and the expiry of peer notices."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_raft_batch_round_trips_across_any_number_of_frames(sent: list[Message],
     assert [fields(message) for message in found] == [fields(message) for message in sent]
 
 
-def test_payload_buffers_are_passed_on_not_copied() -> None:
+def test_encoder_does_not_copy_payload_buffers() -> None:
     data = bytearray(4096)
     ((_, payload),) = encode(
         HEAD, [Message(APPEND, 1, 3, 9, 1, entries=[LogEntry(1, 1, COMMAND, b"h", data)])], 1 << 20
@@ -64,7 +64,7 @@ def test_payload_buffers_are_passed_on_not_copied() -> None:
 
 
 @pytest.mark.parametrize("sizes", [(1 << 20, 4096), (4096,) * 64, (200 << 10, 100 << 10, 1 << 20), (30 << 10, 8192)])
-def test_a_received_entry_holds_little_more_memory_than_its_own(sizes: tuple[int, ...]) -> None:
+def test_small_received_entry_does_not_keep_a_much_larger_frame_in_memory(sizes: tuple[int, ...]) -> None:
     sent = [
         Message(APPEND, group, 3, 9, 1, entries=[LogEntry(1, 1, COMMAND, b"h", b"x" * size)])
         for group, size in enumerate(sizes)
@@ -97,7 +97,7 @@ def test_decoder_detects_corrupt_data() -> None:
         decode(meta, memoryview(data))
 
 
-def test_decoding_garbage_raises_a_specific_error() -> None:
+def test_decoding_garbage_raises_only_invalid_argument_or_corruption() -> None:
     rng = random.Random(1)
     sent = [
         Message(APPEND, 1, 3, 9, 1, entries=[LogEntry(1, 1, COMMAND, b"header", b"p" * 100)]),
@@ -130,8 +130,8 @@ def test_membership_round_trips_and_corruption_is_detected() -> None:
         unpack_membership(b"\xff" + data[1:])
 
 
-def test_decoder_skips_content_of_a_newer_version() -> None:
-    """The rest of the frame, which is of other groups, still counts."""
+def test_decoder_skips_unknown_message_kinds_and_stops_at_unknown_entry_kinds() -> None:
+    """The messages of other groups in the same frame must still be decoded."""
     entries = [LogEntry(5, 1, COMMAND, b"a", b"1"), LogEntry(6, 1, 9, b"b", b"2"), LogEntry(7, 1, COMMAND, b"c", b"3")]
     sent = [
         Message(APPEND, 1, 3, 9, 1, index=4, entries=entries),
@@ -161,7 +161,8 @@ def test_record_header_round_trips_and_every_bit_flip_is_detected() -> None:
 def test_peer_notices_expire_when_their_sender_stops_sending(tmp_path: Path) -> None:
     notices: dict[int, int] = {}
     last: dict[int, int] = {}
-    waiter: Any = None  # there is no group that anybody could wait for
+    # The engine has no groups, so it never calls its waiter.
+    waiter: Any = None
     engine = MultiRaftEngine(1, opened(tmp_path), RaftConfig(), random.Random(1), waiter)
     peers = Peers(RaftConfig(), engine, notices, last)
     for node in (2, 3, 4):

@@ -36,9 +36,10 @@ def test_one_hung_write_transfers_leadership_of_all_groups_of_the_process(tmp_pa
         lab.run(3.0)
     assert led(old) == [GROUP, OTHER]
     old.disk_hangs = True
-    old.propose(b"a")  # to one of them; nobody writes to the other
+    # Only one of the two groups is written to.
+    old.propose(b"a")
     lab.run(1.5)
-    assert led(old) == [GROUP, OTHER], "a short wait is no reason"
+    assert led(old) == [GROUP, OTHER], "a short delay must not move leadership"
     lab.run(2.5)
     assert led(old) == []
     assert len(led(lab.members[2]) + led(lab.members[3])) == 2
@@ -48,7 +49,7 @@ def test_one_hung_write_transfers_leadership_of_all_groups_of_the_process(tmp_pa
     old.disk_hangs = False
     lab.run(10.0)
     assert b"a" in old.machine.applied
-    assert lab.lead(1) is old, "a disk that is well again may lead"
+    assert lab.lead(1) is old, "a member whose disk has recovered must be able to lead again"
 
 
 def test_member_with_a_hung_disk_declines_leadership() -> None:
@@ -79,7 +80,7 @@ def test_leader_keeps_leadership_while_the_transfer_targets_disk_hangs() -> None
     lab.members[2].sync()
     lab.members[2].persist = True
     lab.settle()
-    assert lab.leaders() == [2], "it has everything now"
+    assert lab.leaders() == [2], "the transfer must complete once the target has all entries"
 
 
 def test_leader_does_not_wait_for_a_transfer_target_that_declines() -> None:

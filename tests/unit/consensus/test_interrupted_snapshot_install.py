@@ -48,7 +48,8 @@ def test_full_wal_after_an_interrupted_install_does_not_mark_the_replica_corrupt
 
     log = started(tmp_path, SMALL).log
     assert log.stalled
-    log.pool.prepare(beyond_limit=True)  # as the host does
+    # The Raft host also lets a full WAL grow beyond its limit.
+    log.pool.prepare(beyond_limit=True)
     commit(log)
     put(log, 1, b"next")
     log.close()
@@ -65,7 +66,8 @@ def test_entries_received_right_after_restart_stay_in_the_wal_until_a_checkpoint
     config = LogConfig(segment_size=SEGMENT, max_size=8 * SEGMENT)
     begin(tmp_path, config).close()
 
-    log = started(tmp_path, config).log  # nothing of it is durable yet
+    # The record that completes the installation is not durable yet.
+    log = started(tmp_path, config).log
     put(log, 1, b"acknowledged")
     for _ in range(10):
         put(log, 2, bytes(SEGMENT // 3))

@@ -19,7 +19,7 @@ def test_unknown_command_halts_followers_but_they_still_append_and_vote(tmp_path
     for command in (b"a", NEW, b"b"):
         leader.propose(command)
     lab.run(1.0)
-    assert leader.ended == [b"a", NEW, b"b"], "the copyset has its majority and goes on"
+    assert leader.ended == [b"a", NEW, b"b"], "halted followers must still count towards the majority"
     for number in (2, 3):
         status = lab.members[number].status
         assert not status.corrupt and status.role is Role.FOLLOWER
@@ -36,7 +36,8 @@ def test_halted_member_resumes_after_an_upgrade(tmp_path: Path) -> None:
     lab.run(0.1)
     lab.members[2].checkpoint()
     leader.propose(NEW)
-    for _ in range(30):  # several segments of the log
+    # These entries fill several WAL segments.
+    for _ in range(30):
         for _ in range(10):
             leader.propose(b"x", bytes(500))
         lab.run(0.05)
@@ -44,7 +45,7 @@ def test_halted_member_resumes_after_an_upgrade(tmp_path: Path) -> None:
     lab.members[2].restart(old=True)
     lab.run(1.0)
     status = lab.members[2].status
-    assert not status.corrupt and status.halted, "started with the old version once more"
+    assert not status.corrupt and status.halted, "the member must halt again after a restart with the old version"
     assert lab.members[2].machine.applied == [b"a"]
     lab.members[2].restart(old=False)
     lab.run(1.0)
@@ -54,13 +55,15 @@ def test_halted_member_resumes_after_an_upgrade(tmp_path: Path) -> None:
 
 
 def test_leadership_moves_from_a_halted_member_to_one_that_can_serve(tmp_path: Path) -> None:
-    """The only member that knows the command returns with the oldest log, so an old member must lead briefly."""
+    """The only member that knows the command is down for a while, so a halted member leads until it returns."""
     lab = Lab(tmp_path, old=(1, 2))
     leader = lab.lead(3)
     leader.propose(NEW)
-    lab.run(0.5)  # followers hear of the commit with a heartbeat
+    # Followers learn of the commit from the next heartbeat.
+    lab.run(0.5)
     leader.stop()
-    lab.run(5.0)  # one of the two leads and cannot serve: it hands over in vain
+    # A halted member wins the election. It cannot serve, and it has nobody to transfer leadership to.
+    lab.run(5.0)
     halted = lab.leader
     assert halted.number != 3
     with pytest.raises(NotLeader):
@@ -80,7 +83,8 @@ def test_halted_members_leave_elections_to_members_that_can_serve(tmp_path: Path
     lab = Lab(tmp_path, old=(2,))
     leader = lab.lead(1)
     leader.propose(NEW)
-    lab.run(0.5)  # followers hear of the commit with a heartbeat
+    # Followers learn of the commit from the next heartbeat.
+    lab.run(0.5)
     leader.stop()
     halted = lab.members[2].engine
     assert halted is not None
@@ -130,6 +134,6 @@ def test_halted_replica_leaves_wal_space_for_other_groups(tmp_path: Path) -> Non
     assert leader.ended[-1] == b"x"
     halted = lab.members[2]
     assert halted.engine is not None and halted.status.halted
-    assert 4 <= halted.engine.log.needed_segments()[0] <= 5, "half of its eight segments"
+    assert 4 <= halted.engine.log.needed_segments()[0] <= 5, "a halted replica may use about half of the eight segments"
     assert not halted.engine.log.stalled
     assert halted.status.role is Role.FOLLOWER and halted.status.term == leader.status.term

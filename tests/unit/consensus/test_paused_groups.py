@@ -7,13 +7,14 @@ from pathlib import Path
 from tests.unit.consensus.engine_harness import GROUP, Lab
 
 
-def test_a_paused_replica_keeps_the_log_and_applies_it_afterwards(tmp_path: Path) -> None:
+def test_paused_replica_appends_entries_and_applies_them_after_resuming(tmp_path: Path) -> None:
     lab = Lab(tmp_path)
     leader = lab.lead(1)
     follower = lab.members[2]
     settle = follower.machine.settle
 
-    def full() -> None:  # in the middle of the engine's work
+    # Pause the group from within the engine's apply loop, as a state machine with a full disk does.
+    def full() -> None:
         settle()
         follower.engine.set_apply_paused(GROUP, True)
 

@@ -14,7 +14,7 @@ from curve_storage.consensus.raft.progress import REPLICATE, Progress
 from curve_storage.errors import FailedPrecondition
 from tests.unit.consensus.raft_harness import CONFIG, Lab, Storage, commands, entry
 
-# 7. Membership.
+# --- Membership changes ---
 
 
 def test_replacement_joins_as_learner_then_is_promoted_by_joint_consensus() -> None:
@@ -31,7 +31,7 @@ def test_replacement_joins_as_learner_then_is_promoted_by_joint_consensus() -> N
     assert leader.leadership.change.state == "done"
     assert lab.raft(4).role is Role.FOLLOWER
     configs = [each for each in lab.members[1].storage.entries.values() if each.kind == 2]
-    assert len(configs) == 3, "learner, joint, final"
+    assert len(configs) == 3, "expected a learner, a joint and a final membership"
 
 
 def test_only_one_membership_change_runs_at_a_time() -> None:
@@ -42,7 +42,8 @@ def test_only_one_membership_change_runs_at_a_time() -> None:
     lab.advance(0.5)
     with pytest.raises(FailedPrecondition):
         leader.change_members((1, 2, 5), lab.now)
-    leader.change_members((1, 2, 4), lab.now)  # the same again is no other change
+    # Repeating the running change is allowed.
+    leader.change_members((1, 2, 4), lab.now)
 
 
 def test_adding_a_dead_member_is_aborted_and_leaves_no_learner() -> None:
@@ -62,11 +63,12 @@ def test_adding_a_member_that_replies_but_persists_nothing_is_aborted() -> None:
     leader.change_members((1, 2, 4), lab.now)
     for message in lab.members[1].work():
         lab.raft(message.dst).step(message, lab.now)
-    lab.members[4].work()  # its disk takes the term, and then hangs
+    # The new member persists the term, and then its disk hangs.
+    lab.members[4].work()
     lab.members[4].persist = False
     for _ in range(3):
         lab.advance(8)
-        assert leader.membership.learners == (4,), "a copy that gets on may take any time"
+        assert leader.membership.learners == (4,), "a snapshot transfer that makes progress must not time out"
         leader.snapshot_progress(4, lab.now)
     lab.advance(11)
     assert leader.leadership.change.state == "failed"
@@ -122,7 +124,7 @@ def test_truncating_a_membership_entry_reverts_the_membership() -> None:
     assert leader.membership == Membership(voters=(1, 2, 3))
 
 
-# 8. Snapshots.
+# --- Raft snapshots ---
 
 
 def member_left_behind() -> tuple[Lab, Raft]:
@@ -141,7 +143,7 @@ def test_member_behind_the_compacted_log_catches_up_from_a_snapshot() -> None:
     lab.raft(1).compact(8)
     lab.cut = set()
     lab.advance(0.5)
-    assert lab.members[1].snapshots == [3], "asked for once"
+    assert lab.members[1].snapshots == [3], "the snapshot must be requested exactly once"
     lab.raft(3).restore(8, leader.log.term(8) or 0, leader.membership_at(8), lab.now)
     leader.snapshot_done(3, 8, lab.now)
     lab.settle()
@@ -183,7 +185,7 @@ def test_restarted_member_reports_that_it_already_has_the_entries_of_a_snapshot(
     assert member.needs_snapshot(8, 3) and member.needs_snapshot(11, 2)
 
 
-# Flow control.
+# --- Flow control ---
 
 
 def test_flow_control_window_limits_in_flight_appends() -> None:
@@ -210,7 +212,7 @@ def test_lost_appends_are_sent_again() -> None:
     assert commands(lab, 3) == [b"a"]
 
 
-# 10. Hibernation.
+# --- Hibernation ---
 
 SLEEPY = RaftConfig(hibernate_after=0.5)
 
@@ -254,7 +256,7 @@ def test_group_with_a_missing_member_does_not_hibernate() -> None:
     assert leader.lease_valid(lab.now) or leader.role is Role.LEADER
 
 
-# Failure hints.
+# --- Hints that the leader has failed ---
 
 
 def test_suspected_leader_failure_starts_an_election_early_but_not_during_the_lease() -> None:
@@ -275,11 +277,12 @@ def test_confirmed_leader_death_starts_an_election_without_waiting() -> None:
     for number in (2, 3):
         lab.raft(number).leader_lost(lab.now, dead=True)
     lab.advance(0.3)
-    assert len(lab.leaders()) == 2  # the old one has not noticed yet
+    # The old leader has not noticed the new term yet.
+    assert len(lab.leaders()) == 2
     assert max(lab.leaders(), key=lambda number: lab.raft(number).term) in (2, 3)
 
 
-# Found by the simulation.
+# --- Regression tests for bugs that the simulation found ---
 
 
 def test_append_rejected_at_the_log_start_triggers_a_snapshot_instead_of_looping() -> None:
@@ -287,7 +290,8 @@ def test_append_rejected_at_the_log_start_triggers_a_snapshot_instead_of_looping
     leader.compact(leader.log.last - 2)
     base = leader.log.base
     stale = lab.raft(3)
-    for index in range(stale.log.last + 1, base + 5):  # from a leader that never had a majority
+    # Give the member conflicting entries, as from a leader that never reached a majority.
+    for index in range(stale.log.last + 1, base + 5):
         stale.log.append(entry(index, leader.term))
     stale.log._terms[-1] = stale.log._last_term = 0
     lab.members[3].work()
@@ -309,7 +313,7 @@ def test_entries_whose_acknowledgement_was_lost_in_a_restart_are_resent() -> Non
     for _ in range(4):
         leader.propose([(b"x", b"")], lab.now)
         lab.settle()
-    # As after a restart: the entries are on disk, nobody knows that they equal the leader's.
+    # Simulate a restart. The entries are on disk, but the follower no longer knows that they match the leader's.
     raft = follower.raft
     follower.persist = True
     raft.log.persisted = raft.log.last
@@ -320,7 +324,7 @@ def test_entries_whose_acknowledgement_was_lost_in_a_restart_are_resent() -> Non
     assert leader.progress[3].match == leader.log.last
 
 
-def test_new_member_with_nothing_to_receive_is_probed() -> None:
+def test_adding_a_member_completes_without_client_traffic() -> None:
     lab = Lab(1, 2, 3, spares=(4,))
     leader = lab.elect(1)
     leader.change_members((1, 2, 3, 4), lab.now)
@@ -347,7 +351,8 @@ def test_new_sole_voter_honors_the_departing_leaders_lease_across_a_restart() ->
     for _ in range(50):
         for member in lab.members.values():
             for message in member.work():
-                if new.raft.membership.epoch == 1:  # the answer to the last step is lost
+                # Once the new member has the final membership, all messages are lost, including its reply.
+                if new.raft.membership.epoch == 1:
                     lab.raft(message.dst).step(message, lab.now)
     log = new.raft.log
     assert log.membership == Membership(voters=(2,), epoch=2)

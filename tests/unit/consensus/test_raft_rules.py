@@ -28,7 +28,7 @@ from tests.unit.consensus.raft_harness import CONFIG, Lab, Member, commands, ent
 LEASE = CONFIG.lease * (1 - CONFIG.drift)
 
 
-# 1. The leader sends before its own disk, but counts itself only after it.
+# --- The leader replicates before its own write is durable, but counts itself only afterwards ---
 
 
 def test_leader_replicates_immediately_and_counts_itself_only_when_durable() -> None:
@@ -40,14 +40,14 @@ def test_leader_replicates_immediately_and_counts_itself_only_when_durable() -> 
     sent = lab.settle()
     assert any(message.kind == APPEND and message.entries for message in sent)
     assert leader.progress[2].match == index
-    assert leader.commit == index - 1, "one disk of three is no majority"
+    assert leader.commit == index - 1, "one durable copy of three is not a majority"
     lab.members[1].sync()
     lab.settle()
     assert leader.commit == index
     assert commands(lab, 1) == [b"a"]
 
 
-# 2. A follower acknowledges after its disk, and one sync answers many appends.
+# --- A follower acknowledges only durable entries, and one sync acknowledges many appends ---
 
 
 def test_follower_acknowledges_only_its_durable_index() -> None:
@@ -84,7 +84,7 @@ def test_late_sync_completion_does_not_mark_replaced_entries_durable() -> None:
     assert follower.raft.persisted_index == 2
 
 
-# 3. Vote and term are durable before anything reveals them.
+# --- The vote and the term are durable before any message reveals them ---
 
 
 def test_vote_is_not_sent_before_it_is_durable() -> None:
@@ -98,7 +98,7 @@ def test_vote_is_not_sent_before_it_is_durable() -> None:
     assert [message.kind for message in voter.work()] == [VOTE_REPLY]
 
 
-def test_candidate_neither_requests_votes_nor_counts_itself_before_its_vote_is_durable() -> None:
+def test_candidate_does_not_count_its_own_vote_before_it_is_durable() -> None:
     lab = Lab(1)
     lab.members[1].persist = False
     lab.raft(1).campaign()
@@ -109,7 +109,7 @@ def test_candidate_neither_requests_votes_nor_counts_itself_before_its_vote_is_d
     assert lab.raft(1).role is Role.LEADER
 
 
-# 4. Only entries of the present term are committed by counting.
+# --- Only entries of the current term are committed by counting replicas ---
 
 
 def test_new_leader_commits_earlier_entries_only_with_an_entry_of_its_own_term() -> None:
@@ -132,7 +132,8 @@ def test_new_leader_commits_earlier_entries_only_with_an_entry_of_its_own_term()
     assert successor.role is Role.LEADER
     assert successor.log.entries[-1].kind == NOOP
     assert successor.commit == successor.log.last
-    # The same with the empty entry still on its way: a majority has the old entry, and that is not enough.
+    # Go back to the state before the no-op entry was replicated. A majority has the old entry, which must not be enough
+    # to commit it.
     successor.log.commit = index - 1
     successor.progress[3].match = index
     successor.log.persisted = index
@@ -140,7 +141,7 @@ def test_new_leader_commits_earlier_entries_only_with_an_entry_of_its_own_term()
     assert successor.commit == index - 1
 
 
-# 5. Pre-vote and check-quorum.
+# --- Pre-vote and check-quorum ---
 
 
 def test_partitioned_member_does_not_raise_its_term_or_disrupt_the_group_on_rejoining() -> None:
@@ -180,7 +181,7 @@ def test_voter_in_contact_with_the_leader_refuses_votes() -> None:
     assert [message.reject for message in lab.members[2].work()] == [True]
 
 
-# 6. Lease reads.
+# --- Leader leases and linearizable reads ---
 
 
 def test_leader_lease_starts_at_send_time_not_at_reply_time() -> None:
@@ -231,7 +232,8 @@ def test_restart_with_a_shorter_election_timeout_does_not_shorten_a_granted_leas
         applied=before.applied,
     )  # fmt: skip
     lab.members[2].raft = Raft(2, 1, again, random.Random(2), lab.members[2].storage, state, lab.now)
-    if heard_again:  # and its answer is lost
+    # The restarted member receives one more message from the leader, and its reply is lost.
+    if heard_again:
         former.tick(lab.now)
         former.propose([(b"x", b"")], lab.now)
         lab.raft(2).step(next(each for each in lab.members[1].work() if each.dst == 2), lab.now)
@@ -245,18 +247,18 @@ def test_paused_leader_has_no_lease_until_a_quorum_replies_again() -> None:
     leader = lab.elect(1)
     lab.advance(0.5)
     assert leader.lease_valid(lab.now)
-    assert not leader.lease_valid(lab.now + 0.25), "no tick for longer than the bound"
+    assert not leader.lease_valid(lab.now + 0.25), "a gap between ticks that exceeds the pause limit must end the lease"
     lab.now += 0.25
     lab.cut = {2, 3}
     leader.tick(lab.now)
     lab.members[1].work()
-    assert not leader.lease_valid(lab.now), "answers from before the pause do not count"
+    assert not leader.lease_valid(lab.now), "replies from before the pause must not renew the lease"
     lab.cut = set()
     lab.advance(0.2)
     assert leader.lease_valid(lab.now)
 
 
-def test_transferring_leader_serves_no_lease_read_until_after_the_transfer_failed() -> None:
+def test_leader_has_no_lease_during_a_leadership_transfer_and_regains_it_if_the_transfer_fails() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     lab.advance(0.5)
@@ -273,7 +275,7 @@ def test_transferring_leader_serves_no_lease_read_until_after_the_transfer_faile
     assert not leader.lease_valid(lab.now)
     lab.advance(0.8)
     assert leader.lease_valid(lab.now)
-    # The order to campaign arrives at last: it has been overtaken.
+    # The delayed TIMEOUT_NOW arrives after the leader has abandoned the transfer, and must not depose it.
     lab.raft(2).step(late[0], lab.now)
     lab.settle()
     assert lab.leaders() == [1]
@@ -308,7 +310,7 @@ def test_read_index_waits_for_a_later_heartbeat_round_and_is_batched() -> None:
     lab.cut = {2, 3}
     numbers = [leader.read(lab.now) for _ in range(10)]
     sent = [message for message in lab.settle() if message.kind == HEARTBEAT]
-    assert len(sent) == 2, "one round for all"
+    assert len(sent) == 2, "all reads must share one round of heartbeats"
     assert not lab.members[1].reads
     lab.cut = set()
     for message in sent[:1]:
@@ -317,7 +319,7 @@ def test_read_index_waits_for_a_later_heartbeat_round_and_is_batched() -> None:
     assert lab.members[1].reads == numbers
 
 
-def test_reads_wait_for_the_first_entry_of_a_new_leader_and_fail_with_it() -> None:
+def test_reads_wait_for_a_new_leaders_first_commit_and_fail_when_it_steps_down() -> None:
     lab = Lab(1, 2, 3)
     lab.members[2].persist = lab.members[3].persist = True
     raft = lab.raft(1)
@@ -337,14 +339,15 @@ def test_reads_wait_for_the_first_entry_of_a_new_leader_and_fail_with_it() -> No
     assert lab.members[1].failed_reads == [number]
 
 
-# A change of members must not wait for traffic: the learner's snapshot may be all that it lacked.
+# --- A membership change proceeds without client traffic, because a snapshot may be all that the learner lacked ---
 
 
 def test_learner_caught_up_by_a_snapshot_unblocks_the_membership_change() -> None:
     lab = Lab(1, 2, 3)
     leader = lab.elect(1)
     leader.change_members((1, 2, 4), lab.now)
-    lab.settle()  # node 4 answers nothing: it is a learner of which the leader knows nothing
+    # Member 4 never replies, so the leader knows nothing about this learner's log.
+    lab.settle()
     assert leader.membership.learners == (4,) and not leader.membership.outgoing
     progress = leader.progress[4]
     progress.snapshot()

@@ -67,7 +67,8 @@ def test_segments_released_while_others_are_recycled_leave_no_gap(tmp_path: Path
         supply = SegmentPreallocator(host)  # type: ignore[arg-type]
         for keep in (4, 2):
             supply.recycle(log.reclaim_segments(keep)[0])
-            await asyncio.sleep(0)  # the first file is in hand
+            # Let the background task start on the first file.
+            await asyncio.sleep(0)
         while not all(task.done() for task in host.tasks):
             await asyncio.sleep(0)
         await asyncio.gather(*host.tasks)

@@ -45,7 +45,8 @@ def test_record_sequence_number_of_a_group_can_wrap_around(tmp_path: Path) -> No
     commit(log)
     state.chain = MAX_CHAIN - 50
     put(log, 5, 80)
-    state.released = 40  # with the first segment goes the place where the test has skipped most of them
+    # Release the first segment, which contains the gap in sequence numbers that this test has created.
+    state.released = 40
     (first,) = log.reclaim_segments()[0]
     log.pool.recycle(first)
     log.close()
@@ -100,7 +101,7 @@ def test_segments_are_recycled_when_every_group_has_passed_them(tmp_path: Path) 
     assert headers(log, 5)[-1] == b"100"
 
 
-def test_released_entries_are_not_retained_for_a_snapshot_receiver(tmp_path: Path) -> None:
+def test_pin_on_already_reclaimed_entries_does_not_block_reclaiming_segments(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 60)
@@ -131,7 +132,8 @@ def test_segment_size_can_be_increased(tmp_path: Path) -> None:
         assert not log.damage and headers(log, 5) == [b"%d" % number for number in range(1, last + 1)]
     log.groups[5].released = 200
     for file in log.reclaim_segments()[0]:
-        log.pool.recycle(file)  # of the former size
+        # These files still have the former segment size.
+        log.pool.recycle(file)
     put(log, 5, 200)
     log.close()
     log = opened(tmp_path, larger)
@@ -168,7 +170,7 @@ def test_released_segments_are_kept_for_lagging_members_while_there_is_space(
     log.groups[5].released = 110
     files, _ = log.reclaim_segments(log.retained_segments)
     assert len(files) == 1 and len(log.segments) == 3
-    # A disk without room for another file: what there is must do.
+    # If the disk has no space for another file, fewer segments are retained.
     with monkeypatch.context() as patch:
         patch.setattr(log.pool, "_numbers", {1, 2, 3})
         patch.setattr(RealDisk, "create", lambda *_: (_ for _ in ()).throw(DiskFailed("no space")))
@@ -185,7 +187,8 @@ def test_stalled_group_does_not_pin_segments_of_other_groups(tmp_path: Path) -> 
     put(log, 5, 4)
     log.save(log.groups[5], HardState(3, 2), [LogEntry(5, 3, CONFIG, pack_membership(changed))], None)
     put(log, 5, 2, term=3)
-    log.groups[5].released = 2  # the others are not committed, for want of a majority
+    # The later entries cannot be committed, because the group has no majority.
+    log.groups[5].released = 2
     for _ in range(12):
         put(log, 6, 20)
         assert not log.stalled
@@ -194,8 +197,10 @@ def test_stalled_group_does_not_pin_segments_of_other_groups(tmp_path: Path) -> 
             five = log.groups[5]
             entries = five.read(3, 7, 1 << 20)
             assert log.relocate(five, entries)
-            assert not log.relocate(five, entries), "once at a time"
-            assert five.read(3, 7, 1 << 20)[0].header == b"3", "from the old place while the new one is not written"
+            assert not log.relocate(five, entries), "only one relocation of a group may be in progress"
+            assert five.read(3, 7, 1 << 20)[0].header == b"3", (
+                "reads must use the old position until the copy is written"
+            )
             commit(log)
         for file in log.reclaim_segments()[0]:
             log.pool.recycle(file)
@@ -226,8 +231,9 @@ def test_entries_replaced_by_a_new_leader_are_not_relocated(tmp_path: Path) -> N
 
 
 def test_free_file_is_not_mistaken_for_a_segment_after_a_torn_write(tmp_path: Path) -> None:
-    """The WAL opens cleanly for any mix of the old header, the erased one and a new one whose number differs by one
-    bit.
+    """The WAL must open cleanly with any mix of the old header, the erased header and a new one.
+
+    The sequence numbers in the old and the new header differ in a single bit.
     """
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
@@ -255,7 +261,7 @@ def test_free_file_is_not_mistaken_for_a_segment_after_a_torn_write(tmp_path: Pa
         (tmp_path / name).write_bytes(free)
 
 
-def test_full_log_makes_writes_wait_in_order_and_names_the_group(tmp_path: Path) -> None:
+def test_full_wal_defers_writes_until_segments_are_freed_and_reports_the_blocking_group(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 200)
@@ -309,7 +315,7 @@ def test_group_removed_during_snapshot_install_leaves_no_state(made_again: bool,
     batch.write()
     log.finish(batch)
     ended += batch.tokens
-    assert ended == ["ended"], "whoever installs it is told"
+    assert ended == ["ended"], "the installation's token must still be completed"
     log.close()
     again = opened(tmp_path)
     assert {number: (each.last_index, each.corrupt) for number, each in again.groups.items()} == (
@@ -347,7 +353,8 @@ def test_corrupt_record_marks_only_its_own_group_corrupt(tmp_path: Path, where: 
     assert not log.groups[6].corrupt
     assert headers(log, 6) == [b"%d" % index for index in range(1, 6)]
     assert len(log.damage) == 1 and name in log.damage[0]
-    put(log, 6, 60)  # the verdict outlives the segment
+    # The group must stay marked as corrupt after the damaged segment has been recycled.
+    put(log, 6, 60)
     log.groups[6].released = 65
     for file in log.reclaim_segments()[0]:
         log.pool.recycle(file)
@@ -356,8 +363,8 @@ def test_corrupt_record_marks_only_its_own_group_corrupt(tmp_path: Path, where: 
     assert log.groups[5].corrupt and not log.groups[6].corrupt
 
 
-def test_damaged_last_record_of_a_group_is_noticed_too(tmp_path: Path) -> None:
-    """The record's header is lost and no later record reveals the gap, so no group is trusted without proof."""
+def test_corrupt_header_of_a_groups_last_record_marks_the_group_corrupt(tmp_path: Path) -> None:
+    """The group has no later record that would reveal the gap. The other groups have, which proves them intact."""
     log = opened(tmp_path)
     for group in (5, 6, 7):
         log.create_group(group, MEMBERS)
@@ -371,7 +378,7 @@ def test_damaged_last_record_of_a_group_is_noticed_too(tmp_path: Path) -> None:
     assert not log.groups[6].corrupt and not log.groups[7].corrupt
 
 
-def test_damaged_start_of_a_segment_is_not_taken_for_a_free_file(tmp_path: Path) -> None:
+def test_segment_with_a_corrupt_header_is_not_mistaken_for_a_free_file(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 60)
@@ -383,7 +390,7 @@ def test_damaged_start_of_a_segment_is_not_taken_for_a_free_file(tmp_path: Path)
     assert log.groups[5].last_index == 60 or log.groups[5].corrupt
 
 
-def test_damage_found_while_reading_names_the_group(tmp_path: Path) -> None:
+def test_corruption_found_while_reading_raises_an_error_that_names_the_group(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 5)
@@ -393,7 +400,7 @@ def test_damage_found_while_reading_names_the_group(tmp_path: Path) -> None:
         log.groups[5].read(1, 5, 1 << 20)
 
 
-def test_unsynced_tail_is_truncated_without_error(tmp_path: Path) -> None:
+def test_corrupt_last_record_is_dropped_as_a_torn_write(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     put(log, 5, 5)
@@ -405,7 +412,7 @@ def test_unsynced_tail_is_truncated_without_error(tmp_path: Path) -> None:
     assert log.groups[5].last_index == 4 and not log.groups[5].corrupt
 
 
-def test_wal_disk_errors_raise_specific_errors(tmp_path: Path) -> None:
+def test_wal_directory_and_file_errors_raise_disk_failed(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.write_text("no directory")
     with pytest.raises(DiskFailed, match="file"):
@@ -426,7 +433,8 @@ def test_partially_created_segment_is_ignored(tmp_path: Path) -> None:
 
 
 def test_incarnation_still_increases_after_any_bit_flip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "fsync", lambda _descriptor: None)  # thousands of files
+    # Skip fsync, because the test writes thousands of files.
+    monkeypatch.setattr(os, "fsync", lambda _descriptor: None)
     path = tmp_path / "incarnation"
     for number in (1, 2, 3):
         assert next_incarnation(path) == number
@@ -436,10 +444,14 @@ def test_incarnation_still_increases_after_any_bit_flip(tmp_path: Path, monkeypa
         corrupted[bit // 8] ^= 1 << bit % 8
         path.write_bytes(corrupted)
         assert next_incarnation(path, lambda: 1.7e9) > 3
-        assert next_incarnation(path, lambda: 0.0) > 1.7e15, "and goes on from there"
+        assert next_incarnation(path, lambda: 0.0) > 1.7e15, (
+            "later incarnations must continue from the clock-based number"
+        )
 
 
-def test_opening_the_wal_needs_no_free_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_incarnation_file_can_be_updated_on_a_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "incarnation"
     assert next_incarnation(path) == 1
 

@@ -32,7 +32,8 @@ Promise = tuple[int, int, int, tuple[tuple[int, bytes, bytes], ...]]
 def promise(log: SharedLog, group: int) -> Promise:
     """Return the term, vote, last index and entries that a replica acknowledged.
 
-    Raise Corruption if they are unreadable.
+    Raises:
+        Corruption: The entries are unreadable.
     """
     state = log.groups[group]
     entries = state.read(state.base_index + 1, state.last_index, 1 << 30) if state.last_index > state.base_index else []
@@ -55,7 +56,8 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
             commit(log)
     assert len(log.segments) == 2
     five, six, seven = (log.groups[group] for group in GROUPS)
-    log.save(five, HardState(4, 2), [LogEntry(14, 4, CONFIG, pack_membership(MEMBERS))], None)  # cuts 14, 15
+    # This truncates entries 14 and 15.
+    log.save(five, HardState(4, 2), [LogEntry(14, 4, CONFIG, pack_membership(MEMBERS))], None)
     commit(log)
     log.begin_restore(seven, 40, 3, MEMBERS, None)
     commit(log)
@@ -67,10 +69,10 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     commit(log)
     log.save(six, HardState(9, 3), [], None)
     commit(log)
-    assert not log.seal_idle() and log.seal_idle(), "at rest since the last look"
+    assert not log.seal_idle() and log.seal_idle(), "the WAL must be sealed only after a whole idle interval"
     commit(log)
-    assert not log.seal_idle(), "once is enough"
-    assert not log.stalled, "everything was written"
+    assert not log.seal_idle(), "a sealed WAL must not be sealed again"
+    assert not log.stalled, "the fixture must fit into the WAL"
     log.close()
     return path
 
@@ -133,7 +135,8 @@ def test_bit_flip_in_any_wal_structure_leaves_each_group_intact_or_marked_corrup
         kind = NAMES[record.type]
         alike = [one for one in everything if one[2].type == record.type]
         middle = (file, offset, record) not in (alike[0], alike[-1], everything[-2])
-        # Each byte of the header for the first and last record of each kind and for the very end; of others some.
+        # Flip every header byte of the first and last record of each kind and of the last two records overall. Sample
+        # two bytes of the other records.
         places = rng.sample(range(HEADER_SIZE), 2) if middle else list(range(HEADER_SIZE))
         if record.data_length:
             places += [HEADER_SIZE + rng.randrange(record.data_length) for _ in range(1 if middle else 8)]
@@ -146,7 +149,7 @@ def test_bit_flip_in_any_wal_structure_leaves_each_group_intact_or_marked_corrup
             seal = (file, offset, record) == last
             outcome = check(work, good, f"{kind} at {file.name} {offset}, byte {place}", named=not seal)
             if "condemned" in outcome:
-                assert not seal, "the seal proves, it holds nothing"
+                assert not seal, "the seal holds no data, so its corruption must not affect any group"
                 condemned[kind] = condemned.get(kind, 0) + 1
             flips += 1
             file.write_bytes(before)
@@ -169,11 +172,11 @@ def test_corrupt_last_batch_without_a_seal_is_treated_as_a_torn_write(original: 
     assert hard_file == file
     file.write_bytes(data)
     log = opened(work)
-    assert not log.damage and log.groups[6].vote == 0, "the vote is forgotten in silence"
+    assert not log.damage and log.groups[6].vote == 0, "without the seal, the vote is expected to be lost silently"
     log.close()
 
 
-def test_only_segment_is_recovered_despite_a_corrupt_header(tmp_path: Path) -> None:
+def test_only_segment_is_not_mistaken_for_a_free_file_when_its_header_is_corrupt(tmp_path: Path) -> None:
     log = opened(tmp_path)
     log.create_group(5, MEMBERS)
     commit(log)
@@ -213,7 +216,7 @@ def test_recreated_replica_is_not_lost_when_its_predecessors_removal_record_is_c
     assert check(tmp_path, good, "the end of group 5", named=True) == {"condemned", "whole"}
 
 
-def test_newest_segment_is_found_despite_a_corrupt_first_page(original: Path, tmp_path: Path) -> None:
+def test_zeroed_first_page_of_the_newest_segment_marks_groups_corrupt(original: Path, tmp_path: Path) -> None:
     """A write that the disk acknowledged and lost leaves the zeros of a new file."""
     work = tmp_path / "log"
     shutil.copytree(original, work)
@@ -246,7 +249,9 @@ def test_bit_flip_in_a_free_segment_affects_no_group(tmp_path: Path) -> None:
     live = {segment.file.name for segment in log.segments}
     log.close()
     free = [path.name for path in original.glob("segment-*.log") if path.name not in live]
-    assert {file.name for file in files} <= set(free) and len(free) > len(files), "used ones and a new one"
+    assert {file.name for file in files} <= set(free) and len(free) > len(files), (
+        "the free files must include recycled ones and a new one"
+    )
     for name in free:
         for place in [*range(HEADER_SIZE), 5000]:
             work = tmp_path / "log"
@@ -258,7 +263,8 @@ def test_bit_flip_in_a_free_segment_affects_no_group(tmp_path: Path) -> None:
             state = log.groups[5]
             assert not log.damage and not state.corrupt and state.last_index == 60
             if place % 16 == 0:
-                write(60)  # through the free files
+                # Write enough to reuse the free files.
+                write(60)
                 log.close()
                 log = opened(work)
                 assert not log.damage and log.groups[5].last_index == 120

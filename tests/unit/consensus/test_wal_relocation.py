@@ -44,7 +44,7 @@ def finished(log: SharedLog, last: int = 100) -> CopyProgress:
     while step(log, copying, last):
         pass
     assert log.end_copying(copying)
-    assert log.begin_copying(log.groups[STILL]) is None, "once at a time"
+    assert log.begin_copying(log.groups[STILL]) is None, "only one relocation of a group may be in progress"
     commit(log)
     return copying
 
@@ -56,6 +56,7 @@ def released(log: SharedLog) -> None:
 
 
 def whole(log: SharedLog, first: int, last: int) -> None:
+    """Assert that the stalled group is intact and holds exactly the entries from `first` to `last`."""
     state = log.groups[STILL]
     assert not log.damage and not state.corrupt
     assert (state.term, state.vote, state.base_index, state.last_index) == (3, 2, first - 1, last)
@@ -74,19 +75,21 @@ def test_relocated_entries_spanning_many_segments_replace_the_originals(tmp_path
     assert copying is not None and copying.next == 9
     while step(log, copying, 100):
         released(log)
-        assert log.segments[0].sequence == 1, "copies do not count yet"
+        assert log.segments[0].sequence == 1, "the originals must be kept until the relocation ends"
         assert log.groups[STILL].read(9, 9, 1)[0].header == b"9"
-    assert copying.segment - (copying.moves[0][2] >> 32) >= 3, "they are in more than three segments"
+    assert copying.segment - (copying.moves[0][2] >> 32) >= 3, "the copies must span more than three segments"
     log.close()
 
     log = opened(tmp_path, LARGE)
-    whole(log, 1, 100)  # nothing of it counts
+    # Recovery ignores the unfinished relocation.
+    whole(log, 1, 100)
     log.groups[STILL].released = 8
     first = finished(log).moves[0][2] >> 32
     released(log)
-    assert log.segments[0].sequence == first, "nothing before the copies is needed"
+    assert log.segments[0].sequence == first, "all segments before the copies must be reclaimed"
     whole(log, 9, 100)
-    put(log, STILL, 5, term=3)  # it has a majority again
+    # The group has regained its majority and appends again.
+    put(log, STILL, 5, term=3)
     for _ in range(2):
         log.close()
         log = opened(tmp_path, LARGE)
@@ -126,13 +129,16 @@ def test_entries_of_a_new_leader_override_relocated_entries(ended: bool, tmp_pat
     while step(log, copying, 100):
         pass
     if ended:
-        assert log.end_copying(copying)  # in the same batch
+        # The end of the relocation shares a batch with the truncation below.
+        assert log.end_copying(copying)
     log.save(still, HardState(4, 1), [LogEntry(60, 4, COMMAND, b"new")], None)
     assert copying.cancelled is not ended
     commit(log)
     put(log, BUSY, 100)
     released(log)
-    assert (log.segments[0].sequence == 1) is not ended, "the old places are still needed"
+    assert (log.segments[0].sequence == 1) is not ended, (
+        "the originals must be kept exactly if the relocation was cancelled"
+    )
     expected = [b"%d" % index for index in range(9, 60)] + [b"new"]
     expected[51 - 9] = pack_membership(CHANGED)
     assert [entry.header for entry in still.read(9, 60, 1 << 30)] == expected
@@ -165,7 +171,7 @@ def test_relocated_copies_of_discarded_entries_are_ignored(how: str, tmp_path: P
     assert (found.last_index if found is not None else None) == last
 
 
-def test_checkpoint_during_relocation_makes_relocated_entries_unnecessary(tmp_path: Path) -> None:
+def test_relocation_is_cancelled_when_a_checkpoint_releases_its_entries(tmp_path: Path) -> None:
     log = begun(tmp_path)
     still = log.groups[STILL]
     copying = log.begin_copying(still)
@@ -186,7 +192,8 @@ def test_checkpoint_during_relocation_makes_relocated_entries_unnecessary(tmp_pa
 def test_wal_recovers_after_the_first_segments_of_a_relocation_were_released(tmp_path: Path) -> None:
     """The state in the oldest segment records the last entry, but not which entries were relocated."""
     log = begun(tmp_path)
-    put(log, BUSY, 40)  # the copies begin in another segment
+    # Make the copies begin in a later segment.
+    put(log, BUSY, 40)
     copying = finished(log)
     released(log)
     ends = [index for index, _, now in copying.moves if now >> 32 == copying.moves[0][2] >> 32]
@@ -229,7 +236,7 @@ def test_other_writes_wait_while_relocation_needs_the_space(tmp_path: Path) -> N
     commit(log)
     assert log.groups[BUSY].last_index > before
     log.groups[BUSY].released = before
-    assert len(log.reclaim_segments()[0]) >= 3, "there is room again"
+    assert len(log.reclaim_segments()[0]) >= 3, "the relocation must free the old segments"
 
 
 @pytest.mark.parametrize(("copied", "replaced"), [(60, 59), (60, 60), (60, 61), (99, 100)])

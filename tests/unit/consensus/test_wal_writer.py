@@ -19,13 +19,13 @@ def settled(seconds: float) -> SyncLatencyEstimator:
     return pace
 
 
-def test_wal_writer_switches_between_event_loop_and_thread_with_disk_latency() -> None:
-    assert not SyncLatencyEstimator().is_fast, "until the disk has shown its speed"
+def test_disk_counts_as_fast_only_after_a_run_of_fast_syncs() -> None:
+    assert not SyncLatencyEstimator().is_fast, "a disk must count as slow until it has been measured"
     assert settled(0.0001).is_fast
     assert not settled(0.005).is_fast
     pace = settled(0.0001)
     pace.observe(1.0)
-    assert not pace.is_fast, "one long wait is enough"
+    assert not pace.is_fast, "a single slow sync must mark the disk as slow"
     for _ in range(COOLDOWN_BATCHES):
         pace.observe(0.0001)
     assert pace.is_fast
@@ -71,7 +71,7 @@ async def test_small_batches_are_written_on_the_event_loop_when_the_disk_is_fast
         assert [thread is here for thread in file.threads] == [False, True, False]
         sync.submit(batch(file, b"x"))
         sync.write_pending()
-        assert len(file.threads) == 4, "written before a stop"
+        assert len(file.threads) == 4, "write_pending must write the submitted batch immediately"
     finally:
         await asyncio.to_thread(sync.stop)
 

@@ -76,7 +76,8 @@ class FakeEtcdClient:
     def __init__(self, clock: ManualClock) -> None:
         self.clock = clock
         self.reachable = True
-        self.slow = 0.0  # seconds that pass before an answer
+        # The number of seconds by which each request advances the clock.
+        self.slow = 0.0
         self.kv: KeyValue | None = None
         self.renewals = 0
         self.ttl = 3.0
@@ -128,7 +129,8 @@ def elect(clock: ManualClock, etcd: FakeEtcdClient) -> EtcdElection:
 async def test_leadership_lease_is_counted_from_send_time() -> None:
     clock = ManualClock()
     etcd = FakeEtcdClient(clock)
-    etcd.slow = 0.2  # each of grant, put, list and look-again takes that long
+    # The campaign makes four requests: grant, put, list and a final read of its key.
+    etcd.slow = 0.2
     election = elect(clock, etcd)
     await election.campaign()
     sent = clock.monotonic() - 4 * 0.2
@@ -136,7 +138,8 @@ async def test_leadership_lease_is_counted_from_send_time() -> None:
     assert election.guard.operand == 5
     clock.advance(sent + 2.5 - clock.monotonic() - 0.01)
     assert election.is_leader()
-    clock.advance(0.02)  # margin before the lease counted from its sending
+    # Leadership ends one safety margin before the lease does, counted from when the grant was sent.
+    clock.advance(0.02)
     assert not election.is_leader()
     with pytest.raises(NotLeader):
         _ = election.guard
@@ -154,7 +157,7 @@ async def test_no_leader_is_elected_when_replies_take_longer_than_the_lease() ->
         assert not election.is_leader()
     campaign.cancel()
     await asyncio.gather(campaign, return_exceptions=True)
-    assert etcd.kv is None, "a cancelled campaign leaves no candidate behind"
+    assert etcd.kv is None, "a cancelled campaign must remove its candidate key"
 
 
 async def test_lost_renewals_end_leadership() -> None:

@@ -46,7 +46,7 @@ def test_init_negotiates_features_that_both_sides_support() -> None:
     assert fields[6] == MAX_WRITE and fields[8] == MAX_WRITE // 4096
 
 
-def test_init_handles_an_older_kernel() -> None:
+def test_init_disables_resend_on_older_kernels_and_rejects_unsupported_ones() -> None:
     facts, _ = negotiate(init_request(36, int(abi.Init.INIT_EXT | abi.Init.ASYNC_DIO)))
     assert not facts.supports_resend
     without_extension, _ = negotiate(init_request(34, int(abi.Init.ASYNC_DIO) | int(abi.Init.HAS_RESEND)))
@@ -55,7 +55,7 @@ def test_init_handles_an_older_kernel() -> None:
         negotiate(init_request(27, 0))
 
 
-def test_negotiated_settings_round_trip_through_the_keeper() -> None:
+def test_session_parameters_round_trip_through_a_dict() -> None:
     facts = SessionParameters(minor=41, flags=int(abi.Init.HAS_RESEND), max_write=MAX_WRITE)
     assert SessionParameters.from_dict(facts.as_dict()) == facts
 
@@ -94,7 +94,7 @@ class TestSlabPool:
             assert pool.next_buffer() is not None
             leases.append(pool.take(4096))
         addresses = {id(lease.data.obj) for lease in leases}
-        assert len(addresses) == 2, "256 pages fit behind one another before the space left is too small"
+        assert len(addresses) == 2, "256 pages fit into one slab before its remaining space is too small"
 
     def test_exhausted_buffer_pool_recovers_after_release(self) -> None:
         pool = SlabPool(MAX_WRITE, 2)

@@ -51,7 +51,9 @@ async def test_resent_fuse_request_keeps_its_original_id(kernel: tuple[socket.so
     for unique in (8, 8 | abi.RESEND_BIT):
         ours.send(frame(abi.Opcode.GETATTR, unique, 5, bytes(16), pid=77))
         answer = await asyncio.wait_for(asyncio.get_running_loop().sock_recv(ours, 4096), 30)
-        assert abi.OUT_HEADER.unpack_from(answer) == (len(answer), 0, unique), "the kernel waits for its own number"
+        assert abi.OUT_HEADER.unpack_from(answer) == (len(answer), 0, unique), (
+            "the reply must carry the ID that the kernel sent"
+        )
     asked = [(each.fuse_request_id, each.resent, each.uid, each.gid, each.pid) for each in ops.asked]
     assert asked == [(8, False, 1000, 100, 77), (8, True, 1000, 100, 77)]
     session.stop_reading()

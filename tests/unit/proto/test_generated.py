@@ -1,4 +1,4 @@
-"""The committed protobuf modules are what the .proto files generate."""
+"""Test that the committed protobuf modules match what the .proto files generate."""
 
 from __future__ import annotations
 

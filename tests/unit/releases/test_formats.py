@@ -97,7 +97,7 @@ def test_wal_with_relocated_entries_is_compatible_with_the_previous_release(tmp_
     files, _ = shared.reclaim_segments()
     for file in files:
         shared.pool.recycle(file)
-    assert files, "the first segment has gone"
+    assert files, "the first segment must have been reclaimed"
     shared.close()
 
     before = old("consensus.log").SharedLog(

@@ -19,7 +19,8 @@ PRESENT = Membership(voters=(1, 2, 3), learners=(4,), epoch=7)
         (CopysetOrder(kind=CopysetOrder.ADD_PEER, target=3), None),
         (CopysetOrder(kind=CopysetOrder.CHANGE_PEER, target=4, old=3), (1, 2, 4)),
         (CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=3), (1, 2)),
-        (CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=4), (1, 2, 3)),  # a learner goes with any change
+        # Every membership change drops the learners, so removing one keeps the present voters.
+        (CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=4), (1, 2, 3)),
         (CopysetOrder(kind=CopysetOrder.REMOVE_PEER, target=5), None),
     ],
 )

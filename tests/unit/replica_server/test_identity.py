@@ -24,15 +24,15 @@ def test_disk_identity_is_created_on_first_start_and_kept_on_restart(tmp_path: P
     data = tmp_path / "new" / "data"
     first = identity.load(data)
     assert not first.registered
-    assert identity.load(data) == first, "a crash before the registration keeps the UUID"
+    assert identity.load(data) == first, "a restart before registration must keep the UUID"
     registered = first.registered_as(7, "s3cret", "cluster", where="here")
     identity.save(data, registered)
     assert identity.load(data) == registered
     assert (registered.chunkserver_id, registered.secret, registered.cluster_id) == (7, "s3cret", "cluster")
-    assert os.stat(data / identity.FILE).st_mode & 0o077 == 0, "the secret is nobody else's"
+    assert os.stat(data / identity.FILE).st_mode & 0o077 == 0, "only the owner may read the secret"
 
 
-def test_a_directory_with_other_content_is_refused(tmp_path: Path) -> None:
+def test_non_empty_data_directory_without_an_identity_is_refused(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
     identity.load(tmp_path)
     other = tmp_path / "other"
@@ -61,7 +61,8 @@ def test_corrupt_disk_identity_is_rejected(tmp_path: Path) -> None:
 def test_any_flipped_bit_of_the_identity_is_repaired_from_its_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(os, "fsync", lambda _descriptor: None)  # thousands of files
+    # Skip fsync, because the test writes thousands of files.
+    monkeypatch.setattr(os, "fsync", lambda _descriptor: None)
     mine = identity.DiskIdentity("uuid", 7, "secret", "cluster")
     identity.save(tmp_path, mine)
     path = tmp_path / identity.FILE
@@ -113,7 +114,7 @@ def test_checksummed_files_are_read_intact_or_rejected(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["file"]
 
 
-def test_the_cluster_token_is_renewed_and_follows_the_keyring(tmp_path: Path) -> None:
+def test_cluster_token_is_renewed_periodically_and_after_key_rotation(tmp_path: Path) -> None:
     clock = ManualClock()
     keyring = Keyring.generate()
     file = tmp_path / "keyring"

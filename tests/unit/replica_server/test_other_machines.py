@@ -36,7 +36,7 @@ Order = mds_pb2.CopysetOrder
 
 
 class Words:
-    """A map of words; its checkpoint is one file."""
+    """A state machine that maps words to definitions, and stores its checkpoint in one file."""
 
     def __init__(self, path: Path) -> None:
         self.file = path / "words"
@@ -113,7 +113,7 @@ class Mds(mds_pb2_grpc.TopologyServicer, mds_pb2_grpc.HeartbeatServicer):
 
 
 class Dictionary:
-    """The daemon, composed as a chunkserver is."""
+    """A replica server for `Words`, assembled from the same parts as a chunkserver."""
 
     def __init__(self, config: DaemonConfig) -> None:
         self.failures: list[CurveError] = []
@@ -192,7 +192,7 @@ async def test_replicas_with_a_custom_state_machine_survive_a_restart_and_can_be
     heard.orders = [Order(kind=Order.REMOVE_REPLICA, pool_id=1, copyset_id=7)]
     await until(lambda: second.host.status(GROUP).role is Role.LEADER)
     await asyncio.sleep(0.1)
-    assert GROUP in second.copysets.by_group, "a member that leads is not removed"
+    assert GROUP in second.copysets.by_group, "an order must not remove the replica that is the leader"
     await second.copysets.remove(GROUP, second.host)
     assert not second.copysets.path(GROUP).exists()
     second.copysets.empty_trash(second.daemon.clock.monotonic(), urgent=False)
@@ -240,7 +240,7 @@ async def test_requests_that_need_the_wal_are_retryable_during_wal_recovery(
         await one.daemon.stop()
 
 
-async def test_disk_reports_its_age_until_the_mds_has_checked_it_for_rollback(
+async def test_disk_timestamp_is_not_updated_until_registration_has_checked_it_for_rollback(
     tmp_path: Path, mds: tuple[Mds, str]
 ) -> None:
     """Heartbeats may precede registration, and must not update the disk's recorded time.

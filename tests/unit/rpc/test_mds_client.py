@@ -1,4 +1,4 @@
-"""MdsClient against real grpc.aio servers of the MDS's services."""
+"""Test MdsClient against real grpc.aio servers with fake MDS services."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tests.support.certificates import Authority
 
 
 class FakeMds(mds_pb2_grpc.NamespaceServicer):
-    """A namespace of one volume, on a server whose leadership the test decides."""
+    """A fake namespace service with one volume. The test decides whether its server is the leader."""
 
     def __init__(self) -> None:
         self.leader = ""
@@ -124,13 +124,14 @@ async def test_client_follows_redirects_to_the_mds_leader(two: tuple[FakeMds, Fa
     first, second = two
     second.is_leader = False
     second.leader = first.address
-    client = MdsClient([second.address])  # the leader is known only from the hint
+    # The client can learn the leader's address only from the redirect.
+    client = MdsClient([second.address])
     assert (await client.namespace.GetVolume(get("/x"), timeout=10)).volume.id == 7
     assert client.address == first.address
     before = second.calls
     await client.namespace.GetVolume(get("/x"), timeout=10)
     assert second.calls == before
-    assert first.request_ids[0] == second.request_ids[0], "one call, one request id"
+    assert first.request_ids[0] == second.request_ids[0], "a redirected call must keep its request ID"
     await client.close()
 
 
@@ -141,7 +142,8 @@ async def test_client_fails_over_when_the_mds_leader_dies(two: tuple[FakeMds, Fa
     await client.namespace.GetVolume(get("/x"), timeout=10)
     await first.server.stop(None)
     call = asyncio.create_task(client.namespace.GetVolume(get("/x"), timeout=30))
-    while second.calls < 2:  # the standby still names the dead leader
+    # The standby still redirects to the dead leader.
+    while second.calls < 2:
         await asyncio.sleep(0.01)
     second.is_leader = True
     assert (await call).volume.id == 7
@@ -174,7 +176,8 @@ async def test_call_fails_at_its_deadline(two: tuple[FakeMds, FakeMds]) -> None:
 
 async def test_client_connects_over_a_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "s" / "host.sock"
-    for _ in range(2):  # the second time over a stale socket file
+    # The second iteration listens on a path at which a stale socket file may exist.
+    for _ in range(2):
         mds = FakeMds()
         listen(mds.server, f"unix:{path}")
         await mds.server.start()
@@ -258,7 +261,8 @@ async def test_channels_stop_using_replaced_certificates(tmp_path: Path, of: str
     await ask(1)
     await asyncio.sleep(0.1)
     before = handshakes[0]
-    await asyncio.sleep(1.3)  # the longest pause between two tries
+    # This exceeds the longest interval between two connection attempts.
+    await asyncio.sleep(1.3)
     assert handshakes[0] == before > 0
     for one in (mds, etcd):
         await one.close()

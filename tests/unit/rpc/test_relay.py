@@ -59,12 +59,14 @@ async def test_calls_are_relayed_through_another_mds_until_the_leader_is_reachab
     client = MdsClient([standby.address])
     get = mds_pb2.GetVolumeRequest()
     assert (await client.namespace.GetVolume(get, timeout=30)).volume.id == 7
-    with pytest.raises(InUse) as caught:  # the leader's own answer
+    # The leader's error is relayed unchanged.
+    with pytest.raises(InUse) as caught:
         await client.namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(), timeout=30)
     assert caught.value.where == "node-1"
     assert client.address == standby.address
 
-    near = await Mds().start(port)  # the link works again
+    # The leader's advertised address becomes reachable.
+    near = await Mds().start(port)
     async with asyncio.timeout(30):
         while client.address != near.address:
             await client.namespace.GetVolume(get, timeout=30)
@@ -75,7 +77,7 @@ async def test_calls_are_relayed_through_another_mds_until_the_leader_is_reachab
         await server.stop()
 
 
-async def test_only_leader_calls_are_relayed_and_never_in_a_loop() -> None:
+async def test_relay_rejects_calls_on_the_leader_and_nested_or_invalid_methods() -> None:
     leading = await Mds().start()
     standby = await Mds(leading).start()
     client = MdsClient([standby.address])

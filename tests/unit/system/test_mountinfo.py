@@ -1,4 +1,4 @@
-"""The kernel's table of mounts: fields, escapes, hidden mounts, and that it agrees with stat(2)."""
+"""Test parsing /proc/<pid>/mountinfo: fields, escapes, hidden mounts, and agreement with stat(2)."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def test_mountinfo_fields_are_parsed() -> None:
     assert (first.filesystem, first.source, first.read_only) == ("ext3", "/dev/root", False)
     assert first.options == {"rw", "noatime"} and first.super_options == {"rw", "errors=continue"}
     assert second.target == Path("/var/lib/a b/mount") and second.source == "curve:12"
-    assert second.read_only, "the mount itself is"
-    assert third.read_only and "cpuacct" in third.super_options, "the file system is"
+    assert second.read_only, "the mount's own options make it read-only"
+    assert third.read_only and "cpuacct" in third.super_options, "the superblock's options make it read-only"
 
 
 def test_the_last_mount_of_a_target_is_the_visible_one() -> None:

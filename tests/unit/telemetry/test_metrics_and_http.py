@@ -74,7 +74,7 @@ async def test_metrics_page_is_rendered_once_for_many_requests() -> None:
     port = await endpoint.start()
     pages = await asyncio.gather(*(fetch(port, "GET /metrics HTTP/1.1\r\n\r\n") for _ in range(50)))
     assert {status for status, _ in pages} == {200}
-    assert made < 10, "one a second at most"
+    assert made < 10, "the page must be rendered at most once per second"
     await endpoint.stop()
 
 

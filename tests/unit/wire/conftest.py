@@ -1,4 +1,4 @@
-"""These tests run on the event loop that the daemons use."""
+"""Run these tests on uvloop, the event loop that the daemons use."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ def event_loop_policy() -> uvloop.EventLoopPolicy:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    # The plugin's other way to choose a loop is global: it would change the loop of everyone's tests.
+    # Overriding the fixture is deprecated, but pytest-asyncio's alternative is global and would change the event loop
+    # of all other tests.
     for item in items:
         if HERE in item.path.parents:
             item.add_marker(pytest.mark.filterwarnings("ignore:Overriding the .event_loop_policy"))

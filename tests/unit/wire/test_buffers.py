@@ -21,7 +21,8 @@ def test_pool_reuses_only_unreferenced_buffers() -> None:
     assert where % mmap.PAGESIZE == 0 and len(first) == MiB
     part = first[100:200]
     del first
-    second = pool.take(MiB)  # `part` still looks at the first one
+    # `part` still references the first buffer.
+    second = pool.take(MiB)
     assert address(second) != where
     second[:] = b"b" * MiB
     assert bytes(part) == b"a" * 100
@@ -34,7 +35,8 @@ def test_pool_reuses_only_unreferenced_buffers() -> None:
 def test_buffer_pool_respects_its_size_limit() -> None:
     pool = BufferPool(limit=MiB)
     views = [pool.take(200 * KiB) for _ in range(10)]
-    assert pool.held == MiB  # 4 × 256 KiB kept
+    # The pool keeps four buffers of 256 KiB.
+    assert pool.held == MiB
     assert len({address(view) for view in views}) == 10
     del views
     assert pool.held == MiB

@@ -65,7 +65,7 @@ async def test_reply_callback_runs_once_and_its_exceptions_are_isolated() -> Non
         assert (await channel.call(MessageType.CHUNK_READ, b"3", timeout=30)).meta == b"3"
         assert len(told) == 2 and told[1] == b"2"
     begin(channel, b"4", lambda _reply, error: told.append(error))
-    assert isinstance(told[-1], Unavailable) and len(told) == 3, "the channel is closed"
+    assert isinstance(told[-1], Unavailable) and len(told) == 3, "a call on a closed channel must fail immediately"
 
 
 def test_completed_call_releases_its_callback() -> None:
@@ -102,7 +102,7 @@ async def test_errors_reach_the_client_with_all_fields() -> None:
             await channel.call(MessageType.CHUNK_INFO, b"", timeout=10)
 
 
-async def test_server_requires_a_token() -> None:
+async def test_server_requires_a_token_for_everything_but_ping() -> None:
     keyring = Keyring.generate()
     server = Server(verifier=TokenVerifier(keyring))
     server.handle(MessageType.CHUNK_INFO, lambda r: r.reply(b"ok"), scope="volume")
@@ -115,9 +115,10 @@ async def test_server_requires_a_token() -> None:
         assert (await channel.call(MessageType.CHUNK_INFO, b"", timeout=10)).meta == b"ok"
 
 
-async def test_request_of_a_newer_version_is_refused_and_the_connection_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unknown_request_type_is_rejected_without_closing_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     server = Server(verifier=None)
-    monkeypatch.setitem(KNOWN_LIMITS, 999, (MiB, MiB))  # known to the client alone
+    # Let the client send a message type that the server does not know.
+    monkeypatch.setitem(KNOWN_LIMITS, 999, (MiB, MiB))
     held: list[Request] = []
     server.handle(MessageType.CHUNK_INFO, held.append, scope="any")
     async with connected(server) as channel:

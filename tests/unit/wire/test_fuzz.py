@@ -1,4 +1,4 @@
-"""Send 100,000 malformed byte streams to the server, which must keep serving and allocate no memory for them.
+"""Send 100,000 malformed byte streams to the server, which must keep serving with bounded memory.
 
 Most streams are fed directly into the connection objects of a real server, because a socket for each would take
 minutes; some use TCP. A failure prints the seed; reproduce it with CURVE_FUZZ_SEED=<seed>.
@@ -206,7 +206,7 @@ async def _malformed_streams() -> None:
 
 
 def test_client_survives_malformed_replies() -> None:
-    """The client's calls fail, with no other effect."""
+    """Every pending call must be completed by the time the connection is lost, whatever the server sent."""
     print(f"CURVE_FUZZ_SEED={SEED}")
 
     async def run() -> None:

@@ -1,4 +1,4 @@
-"""Limits, deadlines, back-pressure and reconnection of the data-plane protocol, over real sockets."""
+"""Test limits, deadlines, backpressure and reconnection of the data-plane protocol, over real sockets."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ async def test_request_over_the_byte_limit_is_rejected(size: int) -> None:
     assert (server.inflight, server.inflight_bytes) == (0, 0)
 
 
-async def test_a_lone_request_over_the_byte_limit_is_served() -> None:
+async def test_request_over_the_byte_limit_is_served_when_it_is_the_only_one() -> None:
     server = Server(verifier=None, max_inflight_bytes=KiB)
     server.handle(WRITE, lambda request: request.reply(b"%d" % len(request.payload)), scope="any")
     async with serving(server) as channel:
@@ -106,7 +106,8 @@ async def test_calls_fail_at_their_deadline() -> None:
         assert caught.value.where == channel.address
         await until(lambda: len(held) == 2)
         for request in held:
-            request.reply(request.meta)  # the first of them too late
+            # The first reply arrives after its call's deadline.
+            request.reply(request.meta)
         assert (await patient).meta == b"patient"
         abandoned = channel.call(INFO, b"", timeout=60)
         abandoned.cancel()
@@ -117,7 +118,8 @@ async def test_calls_fail_at_their_deadline() -> None:
 
 
 async def test_deadline_applies_while_connecting() -> None:
-    with socket.socket() as silent:  # accepts nothing: the backlog is full after a few connections
+    # This socket never accepts, so its backlog is full after a few connections.
+    with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen(0)
         fillers = []
@@ -134,7 +136,7 @@ async def test_deadline_applies_while_connecting() -> None:
             filler.close()
 
 
-async def test_handler_bugs_are_returned_as_errors() -> None:
+async def test_handler_bugs_and_invalid_requests_are_returned_as_errors() -> None:
     server = Server(verifier=None)
 
     def broken(request: Request) -> None:
@@ -206,17 +208,19 @@ async def test_one_way_messages_arrive_in_order() -> None:
     server = Server(verifier=None, max_inflight=1)
     server.handle(MessageType.RAFT_BATCH, lambda request: seen.append(int(bytes(request.meta))), scope="cluster")
     async with serving(server) as channel:
-        assert channel.post(MessageType.RAFT_BATCH, b"-1") is False  # only begins to connect
+        # The first message is dropped, and only starts the connection.
+        assert channel.post(MessageType.RAFT_BATCH, b"-1") is False
         await until(lambda: channel.connected)
         for number in range(500):
             payload = [b"x" * 100, bytes(number * 300)]
             while not channel.post(MessageType.RAFT_BATCH, b"%d" % number, payload):
-                await asyncio.sleep(0)  # too much queued
+                # The send queue is full, so let it drain.
+                await asyncio.sleep(0)
         await until(lambda: len(seen) == 500)
     assert seen == list(range(500))
 
 
-async def test_large_frame_metadata_is_handled_within_limits() -> None:
+async def test_one_way_frames_with_large_metadata_and_payloads_are_delivered() -> None:
     sizes: list[tuple[int, int]] = []
     server = Server(verifier=None)
     server.handle(
@@ -248,7 +252,8 @@ async def test_server_applies_backpressure_to_a_client_that_does_not_read() -> N
     reader._transport.pause_reading()  # type: ignore[attr-defined]
     total = 200
     for number in range(total):
-        writer.write(encode(READ, bytes(1000), request_id=number + 1))  # 200 KB: more than one receive buffer
+        # The requests total 200 KB, which is more than one receive buffer.
+        writer.write(encode(READ, bytes(1000), request_id=number + 1))
     await until(lambda: served > 0)
     for _ in range(50):
         await asyncio.sleep(0.01)
@@ -263,14 +268,17 @@ async def test_server_applies_backpressure_to_a_client_that_does_not_read() -> N
 
 
 async def test_client_bounds_data_sent_to_a_server_that_does_not_read() -> None:
-    accepted = []  # the event loop does not hold a connection that is not read: a garbage collection would close it
+    # Keep a reference to each connection. The event loop holds none while reading is paused, so garbage collection
+    # would close it.
+    accepted = []
 
     async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         accepted.append(writer)
         reader._transport.pause_reading()  # type: ignore[attr-defined]
 
     listening = socket.create_server(("127.0.0.1", 0))
-    listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * KiB)  # else the kernel takes as much as it likes
+    # Limit the receive buffer, because the kernel would otherwise absorb an unpredictable amount of data.
+    listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * KiB)
     deaf = await asyncio.start_server(ignore, sock=listening)
     pool = ChannelPool(token=None, client="test")
     channel = pool.channel(f"127.0.0.1:{deaf.sockets[0].getsockname()[1]}")
@@ -284,7 +292,9 @@ async def test_client_bounds_data_sent_to_a_server_that_does_not_read() -> None:
         refused += [calls[-1]] * calls[-1].done()
     assert len(accepted) == 1 and len(refused) > 30
     with pytest.raises(Overloaded):
-        await refused[0]  # not the last call: the kernel may have taken some more by then
+        # Use the first rejected call. The last call may be accepted, because the kernel may have taken more data by
+        # then.
+        await refused[0]
     assert channel.post(MessageType.RAFT_BATCH, b"") is False
     await pool.close()
     await asyncio.gather(first, *calls, return_exceptions=True)
@@ -313,7 +323,7 @@ async def test_channel_uses_several_connections() -> None:
     await server.stop()
 
 
-async def test_server_limits_connections_and_closes_silent_ones() -> None:
+async def test_connection_over_the_limit_is_rejected_with_an_error() -> None:
     server = Server(verifier=None, max_connections=2)
     port = await server.start("127.0.0.1", 0)
     kept = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
@@ -327,7 +337,7 @@ async def test_server_limits_connections_and_closes_silent_ones() -> None:
     await server.stop()
 
 
-async def test_a_stalled_frame_ends_the_connection() -> None:
+async def test_server_closes_a_connection_that_stalls_in_the_middle_of_a_frame() -> None:
     server = Server(verifier=None, stall_timeout=0.5)
     server.handle(WRITE, lambda request: request.reply(), scope="any")
     port = await server.start("127.0.0.1", 0)

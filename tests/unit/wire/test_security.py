@@ -1,4 +1,4 @@
-"""Tokens, scopes and mutual TLS on the data port."""
+"""Test tokens, scopes and mutual TLS on the data port."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ async def test_token_expires_and_is_renewed_on_an_open_connection() -> None:
 
 
 class SkewedClock(ManualClock):
-    """A clock whose wall time is `ahead` seconds wrong."""
+    """A clock whose wall time is off by `ahead` seconds."""
 
     ahead = 0.0
 
@@ -137,7 +137,8 @@ async def test_token_rejected_during_clock_skew_is_accepted_afterwards(wrong_at_
             assert (await outcome(channel, BATCH)).startswith("unauthenticated: the token has expired")
         clock.ahead = 0.0
         clock.advance(1.0)
-        # One-way messages get no answer that could tell the peer to say HELLO again.
+        # A one-way message gets no reply that could prompt a new HELLO, so the server must verify the token again by
+        # itself.
         assert channel.post(MessageType.RAFT_BATCH, b"")
         assert await outcome(channel, BATCH) == "ok"
         assert posted == [1] and server.connections == 1
@@ -166,7 +167,9 @@ async def test_connection_is_closed_when_its_token_stays_rejected(monkeypatch: p
         good = keyring.sign(CLUSTER_SCOPE, epoch=0, rights="rw", expires=time.time() + 600)
         pool = ChannelPool(token=lambda: good, client="x")
         assert await outcome(pool.channel(f"127.0.0.1:{port}"), BATCH) == "ok"
-        assert await asyncio.wait_for(reader.read(), 30), "the refusal, and then the end"
+        assert await asyncio.wait_for(reader.read(), 30), (
+            "the server must send the rejection and then close the connection"
+        )
         assert server.connections == 1
         assert await outcome(pool.channel(f"127.0.0.1:{port}"), BATCH) == "ok"
         await pool.close()
@@ -193,7 +196,7 @@ def test_verifier_accepts_only_valid_tokens() -> None:
         verifier.verify(token)
 
 
-def test_identity_check_enforces_volume_epoch_and_access_mode() -> None:
+def test_token_claims_enforce_volume_epoch_and_access_mode() -> None:
     reader = TokenClaims(VOLUME, 9, 4, "r", 0.0)
     writer = TokenClaims(VOLUME, 9, 4, "rw", 0.0)
     other = TokenClaims("filesystem", 9, 4, "rw", 0.0)
@@ -219,7 +222,8 @@ def test_keyring_file_is_reloaded_after_key_rotation(tmp_path: Path) -> None:
     with pytest.raises(Unauthenticated, match="not in the keyring"):
         verifier.verify(new)
     signer.save(path)
-    verifier.verify(new)  # an unknown key makes it look at the file at once
+    # An unknown key ID makes the verifier reload the file immediately.
+    verifier.verify(new)
     verifier.verify(old)
     signer.rotate()
     signer.retire(keep=2)
@@ -232,7 +236,8 @@ def test_keyring_file_is_reloaded_after_key_rotation(tmp_path: Path) -> None:
     path.write_text("{half")
     os.utime(path, (1, 1))
     clock.advance(5)
-    verifier.verify(new)  # a broken file does not take the keys away
+    # The keys that are already loaded stay in use while the file is malformed.
+    verifier.verify(new)
 
 
 @pytest.mark.parametrize(
@@ -277,11 +282,12 @@ async def test_mutual_tls_follows_rotated_files(tmp_path: Path) -> None:
     assert await reaches(port, stranger) == "refused"
     assert await reaches(port, None) == "refused"
 
-    new.issue(tmp_path / "server", "chunkserver")  # both the certificate and the CA are replaced
+    # Replace both the server's certificate and its CA.
+    new.issue(tmp_path / "server", "chunkserver")
     new.issue(tmp_path / "stranger", "stranger")
     assert await reaches(port, client) == "refused"
     assert await reaches(port, stranger) == "ok"
-    assert (await channel.call(PING, b"", timeout=30)).meta == b"", "living connections stay"
+    assert (await channel.call(PING, b"", timeout=30)).meta == b"", "existing connections must survive the rotation"
     new.issue(tmp_path / "client", "client")
     assert await reaches(port, client) == "ok"
     await pool.close()
