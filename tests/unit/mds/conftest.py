@@ -37,6 +37,8 @@ class EarlyClock(ManualClock):
 
 
 class Signer:
+    """A fake token signer that returns the token's fields as readable text."""
+
     def sign(self, scope: str, *, epoch: int, rights: str, expires: float) -> bytes:
         return f"{scope}|{epoch}|{rights}|{expires:.0f}".encode()
 
@@ -121,12 +123,15 @@ class Disk:
 
 
 class MiniCluster:
+    """An MDS leader and its fake chunkservers. This object also serves as the MDS's transport to the chunkservers."""
+
     def __init__(self, config: MdsConfig, clock: ManualClock) -> None:
         self.config = config
         self.clock = clock
         self.pairs: dict[str, bytes] = {}
         self.disks: list[Disk] = []
-        self.groups: dict[tuple[int, int], tuple[int, tuple[int, ...], int]] = {}  # epoch, members, leader
+        # Each Raft group maps to its configuration epoch, its members and its leader.
+        self.groups: dict[tuple[int, int], tuple[int, tuple[int, ...], int]] = {}
         self.holders: dict[tuple[int, int], set[int]] = {}
         self.frames: list[tuple[int, tuple[int, int], dict[str, object]]] = []
         self.events: list[tuple[str, dict[str, object]]] = []
@@ -226,7 +231,7 @@ class MiniCluster:
         await self.beats(3)
 
     def fences(self) -> list[tuple[int, int, tuple[int, int]]]:
-        """(volume, epoch, copyset) in the order they were sent."""
+        """Return the volume, epoch and copyset of every FENCE request, in the order of delivery."""
         return [(b["volume"], b["epoch"], key) for kind, key, b in self.frames if kind == MessageType.FENCE]  # type: ignore[misc]
 
 
@@ -238,7 +243,8 @@ def config(tmp_path: Path) -> MdsConfig:
         etcd=EtcdConfig(endpoints=["127.0.0.1:2379"]),
         keyring=tmp_path / "keys",
         fence_timeout=2.0,
-        copysets_per_segment=CHUNKS_PER_SEGMENT,  # so that a small volume has many copysets to fence
+        # Spread each segment as widely as possible, so that even a small volume has many copysets to fence.
+        copysets_per_segment=CHUNKS_PER_SEGMENT,
     )
 
 

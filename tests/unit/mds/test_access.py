@@ -15,7 +15,7 @@ from curve_storage.rpc.caller_identity import ADMINISTRATOR, SERVER, Caller, Cal
 NODE = Caller(CallerRole.NODE, "n1.example.com")
 
 
-def test_every_call_of_the_mds_has_a_rule() -> None:
+def test_every_mds_rpc_has_an_authorization_rule() -> None:
     modules = [each.name for each in pkgutil.iter_modules(proto.__path__) if each.name.endswith("_pb2")]
     files = [importlib.import_module(f"{proto.__name__}.{name}") for name in modules if name != "volumehost_pb2"]
     services = [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]

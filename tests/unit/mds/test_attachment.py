@@ -1,4 +1,4 @@
-"""Attach, epochs, fencing order, sessions, segments."""
+"""Tests for attaching volumes, fencing earlier writers, client sessions and segment allocation."""
 
 from __future__ import annotations
 
@@ -51,24 +51,27 @@ async def test_attach_is_idempotent_and_exclusive(pooled: Cluster) -> None:
     assert "force" in caught.value.todo
     taken = await attach(pooled, "/a", "n2", force=True)
     assert (taken.epoch, taken.attached_node) == (2, "n2")
-    released = await pooled.term.attachments.release("/a", 0, node="n1")  # not the holder: no change
+    # A release by a node that does not hold the volume changes nothing.
+    released = await pooled.term.attachments.release("/a", 0, node="n1")
     assert released.attached_node == "n2"
     assert (await pooled.term.attachments.release("/a", 0, node="")).attached_node == ""
 
 
-async def test_fencing_reaches_every_copyset_before_the_answer(pooled: Cluster) -> None:
+async def test_forced_attach_fences_every_copyset_before_returning(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", 3 * GiB)
     await attach(pooled, "/a", "n1")
     opened = await open_(pooled, "/a")
     await allocate(pooled, opened)
     used = set(pooled.term.context.tables.volume_copysets[made.id])
-    assert len(used) == 6 and not pooled.fences()  # epoch 1 needs no fence
+    # The first epoch has no earlier writer to fence.
+    assert len(used) == 6 and not pooled.fences()
 
     stored: list[int] = []
     pooled.before_frame = lambda kind, key: stored.append(pooled.term.context.tables.entries[made.id].epoch)
     taken = await attach(pooled, "/a", "n2", force=True)
     assert set(pooled.fences()) == {(made.id, 2, key) for key in used}
-    assert set(stored) == {2}  # the epoch was durable before the first frame left
+    # The new epoch was persisted before the first FENCE request was sent.
+    assert set(stored) == {2}
     assert taken.fenced_epoch == 2
 
     with pytest.raises(Fenced):
@@ -91,7 +94,7 @@ async def test_fence_without_quorum_names_copyset_and_completes_on_retry(pooled:
     with pytest.raises(Unavailable, match=r"copyset 1/\d") as caught:
         await attach(pooled, "/a", "n2", force=True)
     assert caught.value.todo
-    # The epoch has grown, and nobody gets in before the fence is complete, not even after a change of leader.
+    # The epoch has been incremented. No client may open the volume until fencing completes, even after an MDS failover.
     await pooled.lead()
     assert pooled.term.context.tables.entries[made.id].epoch == 2
     with pytest.raises(Unavailable):
@@ -107,12 +110,13 @@ async def test_fence_without_quorum_names_copyset_and_completes_on_retry(pooled:
     assert (await open_(pooled, "/a")).session.epoch == 2
 
 
-async def test_a_new_copyset_is_fenced_before_its_first_segment(pooled: Cluster) -> None:
+async def test_copyset_is_fenced_before_volume_allocates_first_segment_in_it(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", 3 * GiB)
     await attach(pooled, "/a", "n1")
     await open_(pooled, "/a")
     await pooled.term.attachments.release("/a", 0, node="n1")
-    assert (await attach(pooled, "/a", "n1")).epoch == 2  # the volume was open for writing in epoch 1
+    # The epoch is incremented because the volume was opened for writing in epoch 1.
+    assert (await attach(pooled, "/a", "n1")).epoch == 2
     opened = await open_(pooled, "/a")
     assert not pooled.fences()
     present: list[int] = []
@@ -120,18 +124,20 @@ async def test_a_new_copyset_is_fenced_before_its_first_segment(pooled: Cluster)
     await allocate(pooled, opened)
     assert len(pooled.fences()) == 6 and set(present) == {0}
     await allocate(pooled, opened, GiB)
-    assert len(pooled.fences()) == 6  # these copysets know the epoch already
+    # These copysets are already fenced at this epoch, so no further request is sent.
+    assert len(pooled.fences()) == 6
     for disk in pooled.disks[:2]:
         disk.up = False
 
 
-async def test_the_fence_follows_the_leader(pooled: Cluster) -> None:
+async def test_fence_follows_redirect_to_new_copyset_leader(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1")
     await allocate(pooled, await open_(pooled, "/a"))
     for key, (epoch, members, leader) in list(pooled.groups.items()):
         other = next(m for m in members if m != leader)
-        pooled.groups[key] = (epoch, members, other)  # the MDS has not heard of it yet
+        # Change the leader without reporting the change to the MDS.
+        pooled.groups[key] = (epoch, members, other)
     await attach(pooled, "/a", "n2", force=True)
     assert len(pooled.fences()) == 6
 
@@ -150,7 +156,8 @@ async def test_each_open_for_write_increments_generation(pooled: Cluster) -> Non
     assert second.token.startswith(f"volume:{made.id}|1|rw|".encode())
     with pytest.raises(PermissionDenied):
         await allocate(pooled, reader)
-    await pooled.lead()  # the generation is durable
+    # The generation is persisted, so it survives an MDS failover.
+    await pooled.lead()
     assert (await open_(pooled, "/a")).session.generation == 3
 
 
@@ -168,7 +175,8 @@ async def test_delayed_open_attempt_does_not_fence_its_own_client(pooled: Cluste
     for _ in range(2):
         with pytest.raises(Aborted, match="attempt 1 to open the volume came after attempt 2"):
             await attempt(1)
-        await pooled.lead()  # the next leader knows it as well
+        # The next MDS leader must reject the delayed attempt too.
+        await pooled.lead()
     await pooled.term.attachments.refresh(made.id, second.session.id)
     third = await attempt(3)
     assert third.session.generation == second.session.generation + 1
@@ -178,7 +186,7 @@ async def test_delayed_open_attempt_does_not_fence_its_own_client(pooled: Cluste
         await pooled.term.attachments.refresh(made.id, third.session.id)
 
 
-async def test_read_only_attach(pooled: Cluster) -> None:
+async def test_read_only_attachment_cannot_be_opened_for_writing(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     await attach(pooled, "/a", "n1", read_only=True)
     with pytest.raises(PermissionDenied, match="read-only"):
@@ -193,12 +201,13 @@ async def test_reattach_with_other_access_mode_is_rejected(pooled: Cluster, read
     with pytest.raises(FailedPrecondition, match="already"):
         await attach(pooled, "/a", "n1", read_only=not read_only)
     assert pooled.term.namespace.find("/a", 0) == held
-    await open_(pooled, "/a", epoch=held.epoch, write=not read_only)  # as the next data process does
+    # A restarted data process reopens the volume in the same way.
+    await open_(pooled, "/a", epoch=held.epoch, write=not read_only)
     await pooled.term.attachments.release("/a", 0, node="n1")
     assert (await attach(pooled, "/a", "n1", read_only=not read_only)).read_only_attach is not read_only
 
 
-async def test_sessions_expire_and_come_back(pooled: Cluster) -> None:
+async def test_expired_session_can_be_renewed_if_no_other_writer_opened_volume(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", GiB)
     opened = await open_(pooled, "/a")
     pooled.clock.advance(20)
@@ -208,7 +217,7 @@ async def test_sessions_expire_and_come_back(pooled: Cluster) -> None:
     pooled.clock.advance(11)
     assert [s.id for s in await pooled.term.sessions.expire()] == [opened.session.id]
     assert not pooled.term.sessions.live_writers(made.id)
-    # The client was only paused: nobody else opened the volume, so it may go on.
+    # The client was only paused. No other client has opened the volume, so it may continue.
     await pooled.term.attachments.refresh(made.id, opened.session.id)
     assert len(pooled.term.sessions.live_writers(made.id)) == 1
     with pytest.raises(InvalidArgument):
@@ -234,7 +243,7 @@ async def test_mds_pause_does_not_count_towards_liveness_timeouts(pooled: Cluste
     assert await pooled.term.sessions.expire()
 
 
-async def test_sessions_survive_a_change_of_leader(pooled: Cluster) -> None:
+async def test_session_survives_mds_failover(pooled: Cluster) -> None:
     made = await pooled.term.namespace.create_volume("/a", 2 * GiB)
     opened = await open_(pooled, "/a")
     pooled.clock.advance(29)
@@ -315,7 +324,8 @@ async def test_deallocated_segments_are_deleted_with_the_volume(pooled: Cluster)
     made = await term.namespace.create_volume("/a", 2 * GiB)
     opened = await open_(pooled, "/a")
     first = await allocate(pooled, opened)
-    for _ in range(2):  # repeated
+    # The second iteration checks that deallocation is idempotent.
+    for _ in range(2):
         await term.segments.deallocate(made.id, 0, session=opened.session.id, epoch=1)
     assert term.segments.get(made.id, 0) is None and term.context.tables.allocated(made.id) == 0
     again = await allocate(pooled, opened)
@@ -331,7 +341,7 @@ async def test_deallocated_segments_are_deleted_with_the_volume(pooled: Cluster)
     assert not term.context.tables.freed
 
 
-async def test_removal_waits_for_the_copysets_and_then_frees(pooled: Cluster) -> None:
+async def test_volume_deletion_waits_for_copysets_and_resumes_after_failover(pooled: Cluster) -> None:
     term = pooled.term
     made = await term.namespace.create_volume("/a", 2 * GiB)
     opened = await open_(pooled, "/a")
@@ -345,7 +355,8 @@ async def test_removal_waits_for_the_copysets_and_then_frees(pooled: Cluster) ->
     assert made.id in term.garbage_collector.blocked
     for disk in pooled.disks:
         disk.up = True
-    await pooled.lead()  # the removal is taken up by the next leader
+    # The next MDS leader resumes the deletion.
+    await pooled.lead()
     await pooled.beats(1)
     assert await pooled.term.garbage_collector.run_once() == 1
     deleted = {c for kind, _, body in pooled.frames if kind == MessageType.DELETE_VOLUME for c in body["chunks"]}
@@ -355,10 +366,10 @@ async def test_removal_waits_for_the_copysets_and_then_frees(pooled: Cluster) ->
     assert not [key for key in pooled.pairs if f"{made.id:016x}" in key]
 
 
-# ---- two machines with one node name
+# ---- Two machines with the same node name
 
 
-async def test_a_second_machine_of_the_same_name_fences_the_first(pooled: Cluster) -> None:
+async def test_second_machine_with_same_node_name_fences_the_first(pooled: Cluster) -> None:
     """Every copyset of the volume is fenced before the second machine's open returns."""
     await pooled.term.namespace.create_volume("/a", 4 * GiB)
     epoch = (await attach(pooled, "/a", "node-2")).epoch

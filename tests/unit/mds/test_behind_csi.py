@@ -104,7 +104,7 @@ async def driver(pooled: Cluster, tmp_path: Path) -> AsyncIterator[Driver]:
 
 
 @pytest.mark.parametrize("over_provisioning", [1.0, 2.5])
-async def test_reported_capacity_is_what_can_be_created(
+async def test_get_capacity_reports_largest_volume_that_can_be_created(
     driver: Driver, pooled: Cluster, over_provisioning: float
 ) -> None:
     core = pooled.term.context
@@ -136,7 +136,8 @@ async def test_command_in_attach_error_releases_volume_from_lost_node(driver: Dr
     volume = await driver.create("held", GiB)
     first = await driver.attach(volume, "n1")
     entry = next(e for e in pooled.term.context.tables.entries.values() if e.name == "held")
-    await pooled.term.context.state.commit(msgspec.structs.replace(entry, generation=1))  # opened for writing there
+    # Simulate that n1 has opened the volume for writing.
+    await pooled.term.context.state.commit(msgspec.structs.replace(entry, generation=1))
     with pytest.raises(aio.AioRpcError) as refused:
         await driver.attach(volume, "n2")
     assert refused.value.code() is grpc.StatusCode.FAILED_PRECONDITION

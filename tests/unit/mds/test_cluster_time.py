@@ -73,11 +73,12 @@ async def tell(cluster: Cluster, ahead_ms: int, disks: Any = None) -> None:
         await disk.beat()
 
 
-async def test_an_mds_that_is_a_year_ahead_does_not_empty_the_recycle_bin(pooled: Cluster) -> None:
+async def test_mds_clock_a_year_ahead_does_not_purge_recycle_bin(pooled: Cluster) -> None:
     await tell(pooled, 0)
     volume = await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.term.namespace.delete("/a", 0, force=False)
-    pooled.clock.ahead = YEAR_MS / 1000  # the next leader's
+    # The clock of the next MDS leader is a year ahead.
+    pooled.clock.ahead = YEAR_MS / 1000
     await pooled.lead()
     await pooled.term.garbage_collector.run_once()
     assert volume.id in pooled.term.context.tables.entries, "before any chunkserver was heard"
@@ -104,7 +105,7 @@ async def test_chunkservers_receive_cluster_time_once_it_is_known(pooled: Cluste
     assert told == [0, now_ms, now_ms]
 
 
-async def test_the_status_names_the_server_whose_clock_is_wrong(pooled: Cluster) -> None:
+async def test_health_names_server_with_wrong_clock(pooled: Cluster) -> None:
     await tell(pooled, 0)
     await tell(pooled, 7_200_000, pooled.disks[1:2])
     (reason,) = health.evaluate(pooled.term.context)
@@ -112,7 +113,7 @@ async def test_the_status_names_the_server_whose_clock_is_wrong(pooled: Cluster)
     assert pooled.term.context.time.correction == 0
 
 
-async def test_the_first_upgraded_chunkserver_does_not_set_the_time_of_all(pooled: Cluster) -> None:
+async def test_first_upgraded_chunkserver_alone_does_not_set_cluster_time(pooled: Cluster) -> None:
     """Chunkservers of release 0.1 do not report their time."""
     volume = await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.term.namespace.delete("/a", 0, force=False)
@@ -127,7 +128,8 @@ async def test_recycle_bin_is_not_purged_while_clocks_disagree(pooled: Cluster) 
     await tell(pooled, 0)
     volume = await pooled.term.namespace.create_volume("/a", GiB)
     await pooled.term.namespace.delete("/a", 0, force=False)
-    pooled.clock.ahead = YEAR_MS / 1000  # the next leader's
+    # The clock of the next MDS leader is a year ahead.
+    pooled.clock.ahead = YEAR_MS / 1000
     await pooled.lead()
     pooled.clock.advance(60.0)
     await tell(pooled, -YEAR_MS, pooled.disks[:1])

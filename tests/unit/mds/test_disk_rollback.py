@@ -30,7 +30,8 @@ async def test_rolled_back_disk_is_rejected(pooled: Cluster) -> None:
     disk = pooled.disks[0]
     await at(pooled, 10 * DAY, 10 * DAY)
     await disk.beat()
-    await pooled.lead()  # another MDS knows it, too
+    # The disk's timestamp is persisted, so a new MDS leader detects the rollback too.
+    await pooled.lead()
     await at(pooled, 10 * DAY, 9 * DAY)
     with pytest.raises(FailedPrecondition, match=r"rolled back by 24\.0 hours"):
         await disk.register()

@@ -65,14 +65,15 @@ async def test_level_countdown_survives_failover_except_via_old_release(cluster)
     levels = levels_of(cluster, members)
     await levels.run_once()
     assert levels.pending_level().left == pytest.approx(DAY / 2, abs=DAY / 20)  # type: ignore[union-attr]
-    await cluster.lead()  # this one does not look at levels, as release 0.1
+    # This leader never checks feature levels, like an MDS of release 0.1.
+    await cluster.lead()
     await cluster.lead()
     levels = levels_of(cluster, members)
     await levels.run_once()
     assert levels.pending_level().left == DAY  # type: ignore[union-attr]
 
 
-async def test_level_can_be_held_back_and_raised_by_hand(cluster) -> None:  # type: ignore[no-untyped-def]
+async def test_level_can_be_raised_manually_while_automatic_increase_is_disabled(cluster) -> None:  # type: ignore[no-untyped-def]
     await registered(cluster, [LEVEL])
     with pytest.raises(Unavailable, match="not discovered the other MDSs"):
         await levels_of(cluster, {}).raise_now()
@@ -120,7 +121,7 @@ async def test_level_rises_with_the_first_pool_of_a_new_cluster(cluster, obstacl
     assert cluster.term.context.tables.level == (LEVEL if obstacle is None else 1)
 
 
-async def test_mds_that_does_not_know_the_level_does_not_lead(cluster) -> None:  # type: ignore[no-untyped-def]
+async def test_mds_below_cluster_level_refuses_to_lead(cluster) -> None:  # type: ignore[no-untyped-def]
     await cluster.term.context.state.commit(LevelRecord(level=LEVEL + 1))
     with pytest.raises(
         NewerVersion, match=f"feature level {LEVEL + 1}, but this MDS supports only up to level {LEVEL}"
@@ -134,7 +135,8 @@ def test_features_are_disabled_below_their_level() -> None:
     with pytest.raises(FailedPrecondition, match=r"feature level 2 is required .*, but the cluster is at level 1"):
         level.require(Feature.STOP_AT_UNKNOWN)
     level.update(2)
-    level.update(0)  # an MDS of release 0.1
+    # An MDS of release 0.1 reports level 0, which must not lower the known level.
+    level.update(0)
     assert level.allows(Feature.STOP_AT_UNKNOWN)
     assert max(feature.level for feature in Feature) == LEVEL
 

@@ -100,6 +100,7 @@ async def test_past_unreachability_does_not_trigger_leader_transfer() -> None:
     assert asked == [("a:1", MessageType.FENCE), ("b:1", MessageType.FENCE)]
     asked.clear()
     clock.advance(60)
-    away, leader = False, 2  # it has come back, and has led again since the last report
+    # Member 1 is reachable and leads again, but the last report still names member 2 as the leader.
+    away, leader = False, 2
     await caller.fence(8, 2, [(1, 1)], 8.0)
     assert asked == [("b:1", MessageType.FENCE), ("a:1", MessageType.FENCE)]

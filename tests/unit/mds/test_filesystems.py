@@ -1,4 +1,4 @@
-"""File systems and mounts at the MDS."""
+"""Tests for the MDS's registry of file systems and their mounts."""
 
 from __future__ import annotations
 

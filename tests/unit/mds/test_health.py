@@ -56,7 +56,8 @@ async def test_zone_change_does_not_leave_two_replicas_in_one_zone(cluster: Clus
     await moved.register()
     assert cluster.term.context.tables.address_version == version, "nobody has to be told of an address"
     assert cluster.words() == ("degraded", ["zone_shared"])
-    await cluster.lead()  # another MDS sees it, too
+    # A new MDS leader must detect the shared zone too.
+    await cluster.lead()
     await cluster.beats(12)
     await cluster.drive(80)
     assert cluster.words() == ("healthy", [])
@@ -74,7 +75,7 @@ async def test_lost_disk_being_drained_is_reported_as_draining(cluster: Cluster)
     assert "is being drained" in reason.message and "rebuilt elsewhere" not in reason.message
 
 
-async def test_progressing_drain_is_healthy(cluster: Cluster) -> None:
+async def test_cluster_stays_healthy_while_drain_makes_progress(cluster: Cluster) -> None:
     await cluster.with_pool(disks=6, copysets=12)
     await cluster.term.topology.set_state(1, PENDING)
     for _ in range(80):
@@ -83,7 +84,7 @@ async def test_progressing_drain_is_healthy(cluster: Cluster) -> None:
     assert not cluster.term.context.tables.copysets_of.get(1)
 
 
-async def test_disabled_scheduler_is_reported_when_needed(cluster: Cluster) -> None:
+async def test_disabled_scheduler_is_reported_only_when_it_blocks_recovery(cluster: Cluster) -> None:
     await cluster.with_pool(disks=4, copysets=8)
     for name in ("recover", "copyset"):
         await cluster.term.scheduler_loop.set_enabled(name, False)
@@ -101,7 +102,7 @@ async def test_disabled_scheduler_is_reported_when_needed(cluster: Cluster) -> N
 
 
 async def test_leader_transfer_is_not_reported_as_outage(pooled: Cluster) -> None:
-    """The old leader reports first; the copyset is not called unavailable before the new one had time to."""
+    """The old leader reports first. The copyset counts as unavailable only if no new leader reports in time."""
     key = min(pooled.groups)
     _, members, leader = pooled.groups[key]
     old = next(d for d in pooled.disks if d.id == leader)
@@ -109,7 +110,8 @@ async def test_leader_transfer_is_not_reported_as_outage(pooled: Cluster) -> Non
     await old.beat(obey=False)
     assert pooled.words() == ("healthy", [])
     record = pooled.term.context.tables.copysets[key]
-    assert not pooled.term.context.monitor.is_available(record, pooled.clock.monotonic())  # no new chunks go there
+    # No new chunks are allocated in the copyset until its new leader is known.
+    assert not pooled.term.context.monitor.is_available(record, pooled.clock.monotonic())
     for _ in range(6):
         pooled.clock.advance(1.0)
         for disk in pooled.disks:

@@ -23,10 +23,10 @@ from curve_storage.mds.view.reports import DiskState, ReplicaReport, ServerRepor
 Cluster = Any
 
 
-# ---- registration
+# ---- Registration
 
 
-async def test_registration_is_idempotent_and_guards_the_identity(cluster: Cluster) -> None:
+async def test_registration_is_idempotent_and_requires_chunkserver_secret(cluster: Cluster) -> None:
     await cluster.add_disks(1)
     disk = cluster.disks[0]
     first = disk.id
@@ -38,7 +38,8 @@ async def test_registration_is_idempotent_and_guards_the_identity(cluster: Clust
     assert "identity file" in caught.value.todo
     with pytest.raises(Unauthenticated):
         await disk.beat()
-    disk.secret = ""  # it has shown its secret before, so it must show it again
+    # Once a chunkserver has presented its secret, it can no longer register without it.
+    disk.secret = ""
     with pytest.raises(Unauthenticated):
         await disk.register()
     disk.secret = secret
@@ -59,7 +60,8 @@ async def test_chunkserver_address_changes_are_propagated(pooled: Cluster) -> No
     one, two, _ = pooled.disks
     one.address, two.address = two.address, "10.0.9.9:8200"
     await one.beat()
-    assert pooled.term.context.tables.address_of(two.id) == ""  # its old one belongs to another now
+    # The second chunkserver's old address now belongs to the first one.
+    assert pooled.term.context.tables.address_of(two.id) == ""
     await two.beat()
     answer = await one.beat()
     assert answer.addresses[two.id] == "10.0.9.9:8200"
@@ -77,10 +79,10 @@ async def test_registration_rejects_conflicting_zone_or_poolset(cluster: Cluster
         await register(Registration(uuid="c", secret="", address="h:3", server="t", zone="z2", poolset="fast"))
 
 
-# ---- pools
+# ---- Pools
 
 
-async def test_pool_creation_names_what_is_missing_and_is_idempotent(cluster: Cluster) -> None:
+async def test_pool_creation_reports_missing_zones_and_is_idempotent(cluster: Cluster) -> None:
     topology = cluster.term.topology
     await cluster.add_disks(2)
     with pytest.raises(FailedPrecondition, match="3 zones"):
@@ -98,7 +100,7 @@ async def test_pool_creation_names_what_is_missing_and_is_idempotent(cluster: Cl
 async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
     await cluster.add_disks(3)
     await cluster.term.topology.create_pool("p", copysets=250)
-    # As if the MDS had died after the first transaction of copysets.
+    # Simulate an MDS crash after the transaction that stored the first batch of copysets.
     for key in [k for k in cluster.pairs if k.startswith("state/copyset/")][100:]:
         del cluster.pairs[key]
     (pool_key,) = [k for k in cluster.pairs if k.startswith("state/pool/")]
@@ -115,10 +117,10 @@ async def test_interrupted_pool_creation_is_resumed(cluster: Cluster) -> None:
     assert len(cluster.term.context.tables.copysets) == 250
 
 
-# ---- orders
+# ---- Orders in heartbeat replies
 
 
-async def test_create_is_ordered_until_it_is_reported(cluster: Cluster) -> None:
+async def test_create_order_is_repeated_until_replica_is_reported(cluster: Cluster) -> None:
     await cluster.add_disks(3)
     await cluster.term.topology.create_pool("p", copysets=4)
     disk = cluster.disks[0]
@@ -133,18 +135,19 @@ async def test_create_is_ordered_until_it_is_reported(cluster: Cluster) -> None:
 
 
 async def test_established_copyset_is_never_recreated(pooled: Cluster) -> None:
-    """A replica that vanished must not come back with a vote and an empty log."""
+    """A lost replica must not be recreated as a voter with an empty log."""
     key = min(pooled.groups)
     victim = next(d for d in pooled.disks if d.id != pooled.groups[key][2])
     pooled.holders[key].discard(victim.id)
     pooled.sync()
     answer = await victim.beat(obey=False)
     assert not [order for order in answer.orders if order.kind is OrderKind.CREATE]
-    assert "replica_lost" not in pooled.words()[1]  # it may still be loading
+    # The replica is not reported as lost yet, because the chunkserver may still be loading it.
+    assert "replica_lost" not in pooled.words()[1]
     await pooled.beats(11)
     assert "replica_lost" in pooled.words()[1]
     await pooled.drive()
-    # It left, was made anew as an empty replica, and was added: two changes of configuration.
+    # The member was removed, recreated as an empty replica and added again, which takes two membership changes.
     assert pooled.groups[key][:2] == (3, (1, 2, 3))
     assert pooled.term.context.tables.copysets[key].epoch == 3
     assert pooled.words() == ("healthy", [])
@@ -161,7 +164,8 @@ async def test_membership_is_accepted_only_from_leader_with_newer_epoch(pooled: 
     assert pooled.term.context.tables.copysets[key].members == before
     other = next(d for d in pooled.disks if d.id in members and d.id != leader)
     other.replicas[key] = ReplicaReport(leader=False, term=9, epoch=2, voters=(1, 2, 4))
-    await other.beat(obey=False)  # not from the leader
+    # This report has a newer epoch, but it comes from a follower.
+    await other.beat(obey=False)
     assert pooled.term.context.tables.copysets[key].members == before
     disk.replicas[key] = ReplicaReport(leader=True, term=9, epoch=2, voters=(1, 2, 4))
     await disk.beat(obey=False)
@@ -173,7 +177,8 @@ async def test_uncommitted_membership_epoch_is_rolled_back(pooled: Cluster) -> N
     await pooled.add_disks(1)
     key = min(pooled.groups)
     first, second = pooled.disks[:2]
-    first.replicas[key] = ReplicaReport(leader=True, term=8, epoch=2, voters=(1, 2, 3))  # it has dropped a learner
+    # This leader has removed a learner, but the change is never committed.
+    first.replicas[key] = ReplicaReport(leader=True, term=8, epoch=2, voters=(1, 2, 3))
     await first.beat(obey=False)
     second.replicas[key] = ReplicaReport(leader=True, term=9, epoch=1, voters=(1, 2, 3), learners=(4,))
     await second.beat(obey=False)
@@ -195,7 +200,8 @@ async def test_leader_report_with_higher_term_wins(pooled: Cluster) -> None:
     new, stale = next(d for d in pooled.disks if d.id != leader), next(d for d in pooled.disks if d.id == leader)
     new.replicas[key] = ReplicaReport(leader=True, term=5, epoch=1, voters=(1, 2, 3))
     await new.beat(full=False, obey=False)
-    await stale.beat(obey=False)  # still thinks that it leads, in term 1
+    # The old leader still reports itself as the leader of term 1.
+    await stale.beat(obey=False)
     assert monitor.leaders[key].leader == new.id
     assert key not in monitor.servers[stale.id].leads
 
@@ -205,17 +211,19 @@ async def test_orphan_replica_is_removed_only_after_leader_report(pooled: Cluste
     key = min(pooled.groups)
     ghost = pooled.disks[3]
     ghost.replicas[key] = ReplicaReport(leader=False, term=1, epoch=1, voters=(1, 2, 3))
-    ghost.replicas[7, 7] = ReplicaReport(leader=False, term=1, epoch=1, voters=(1, 2, 4))  # of no known pool
+    # This replica belongs to an unknown pool, so it must be left alone.
+    ghost.replicas[7, 7] = ReplicaReport(leader=False, term=1, epoch=1, voters=(1, 2, 4))
     answer = await ghost.beat(obey=False)
     assert [(o.kind, o.copyset) for o in answer.orders] == [(OrderKind.REMOVE_REPLICA, key)]
 
-    await pooled.lead()  # a new leader has not heard this copyset's leader yet
+    # A new MDS leader has not yet received a report from this copyset's leader.
+    await pooled.lead()
     ghost.replicas[key] = ReplicaReport(leader=False, term=1, epoch=1, voters=(1, 2, 3))
     assert not (await ghost.beat(obey=False)).orders
     leader = next(d for d in pooled.disks if d.id == pooled.groups[key][2])
     leader.replicas[key] = ReplicaReport(
         leader=True, term=1, epoch=1, voters=(1, 2, 3), learners=(4,), change=ChangeState.RUNNING
-    )  # a change that the last MDS ordered is under way, and this is its new member
+    )  # The previous MDS leader ordered a change that is still adding this chunkserver.
     await leader.beat(obey=False)
     assert not (await ghost.beat(obey=False)).orders
     leader.replicas[key] = ReplicaReport(leader=True, term=1, epoch=1, voters=(1, 2, 3))
@@ -223,10 +231,10 @@ async def test_orphan_replica_is_removed_only_after_leader_report(pooled: Cluste
     assert [o.kind for o in (await ghost.beat(obey=False)).orders] == [OrderKind.REMOVE_REPLICA]
 
 
-# ---- recovery, draining, failover
+# ---- Recovery, draining and failover
 
 
-async def test_an_offline_chunkserver_is_replaced(cluster: Cluster) -> None:
+async def test_offline_chunkserver_is_replaced_after_timeout(cluster: Cluster) -> None:
     await cluster.with_pool(disks=6, copysets=12)
     lost = cluster.disks[0]
     held = {key for key, (_, members, _) in cluster.groups.items() if lost.id in members}
@@ -234,7 +242,8 @@ async def test_an_offline_chunkserver_is_replaced(cluster: Cluster) -> None:
     for _ in range(6):
         await cluster.beats()
     assert cluster.words() == ("degraded", ["chunkserver_unstable"])
-    assert not cluster.term.scheduler_loop.run_once()  # it may come back
+    # Nothing is rebuilt yet, because the chunkserver may still return.
+    assert not cluster.term.scheduler_loop.run_once()
     cluster.clock.advance(cluster.config.heartbeat.offline_after - 3)
     await cluster.beats(5)
     assert "chunkserver_offline" in cluster.words()[1]
@@ -252,7 +261,7 @@ async def test_an_offline_chunkserver_is_replaced(cluster: Cluster) -> None:
 
 
 async def test_interrupted_replacement_resumes_on_only_available_chunkserver(pooled: Cluster) -> None:
-    """Four chunkservers, one of them lost; the fourth holds the copy that a former leader had begun."""
+    """One of four chunkservers is lost. The only spare one holds a partial copy that an earlier leader started."""
     await pooled.add_disks(1)
     lost = next(d for d in pooled.disks if d.zone == pooled.disks[3].zone)
     key, (_, members, leader) = next(item for item in sorted(pooled.groups.items()) if item[1][2] != lost.id)
@@ -284,7 +293,7 @@ async def test_scheduler_does_not_wait_for_0_1_leader_to_cancel_copy(pooled: Clu
         assert [step.kind for step in pooled.term.scheduler_loop.run_once() if step.copyset == key] == kinds
 
 
-async def test_one_copy_at_a_time_to_a_chunkserver(cluster: Cluster) -> None:
+async def test_chunkserver_receives_only_one_replica_copy_at_a_time(cluster: Cluster) -> None:
     await cluster.with_pool(disks=6, copysets=12)
     lost = cluster.disks[0]
     cluster.lose(lost)
@@ -317,14 +326,16 @@ async def test_repeatedly_failing_disk_is_drained(cluster: Cluster) -> None:
         await fail(at)
         assert admin() == READWRITE and cluster.words() == ("healthy", []), "the first ones are long past"
     assert cluster.term.context.tables.copysets_of[bad.id]
-    await cluster.lead()  # another MDS knows the failures too
+    # The failures are persisted, so a new MDS leader counts them too.
+    await cluster.lead()
     await fail(week + 4)
     assert admin() == PENDING and not cluster.term.context.tables.copysets_of.get(bad.id)
     (reason,) = health.evaluate(cluster.term.context)
     assert reason.code == "disk_error" and "failed 3 times" in reason.message
     assert f"curve chunkserver activate {bad.id}" in reason.message
     await cluster.term.topology.retire_drained()
-    await bad.register()  # started again, by an upgrade for example: it is not refused
+    # The chunkserver can still register after a restart, for example during an upgrade.
+    await bad.register()
     await cluster.term.topology.set_state(bad.id, READWRITE)
     assert admin() == READWRITE
 
@@ -366,7 +377,7 @@ async def test_administrator_can_reactivate_failed_disk(cluster: Cluster) -> Non
     assert cluster.term.context.tables.chunkservers[bad.id].admin == READWRITE
 
 
-async def test_a_disk_that_failed_and_stays_away_is_replaced_at_once(cluster: Cluster) -> None:
+async def test_failed_disk_that_stays_down_is_replaced_immediately(cluster: Cluster) -> None:
     await cluster.with_pool(disks=4, copysets=8)
     bad = cluster.disks[0]
     bad.state = ServerReport(disk=DiskState.ERROR, disk_message="I/O error", failed_ms=1, failure="I/O error")
@@ -393,7 +404,7 @@ async def test_new_leader_retires_no_chunkserver_before_receiving_reports(pooled
     assert await pooled.term.topology.retire_drained() == [4]
 
 
-async def test_draining_empties_and_retires(cluster: Cluster) -> None:
+async def test_drained_chunkserver_is_emptied_and_permanently_retired(cluster: Cluster) -> None:
     await cluster.with_pool(disks=6, copysets=12)
     await cluster.term.topology.set_state(1, PENDING)
     with pytest.raises(FailedPrecondition, match="still holds"):
@@ -414,7 +425,7 @@ async def test_draining_empties_and_retires(cluster: Cluster) -> None:
 
 
 async def test_draining_lost_disk_starts_rebuild_immediately(pooled: Cluster) -> None:
-    """Three disks in three zones, and a new one in the place of one that has just gone."""
+    """One of three disks in three zones has just been lost, and a new disk has been added to its zone."""
     lost = pooled.disks[0]
     lost.up = False
     await pooled.add_disks(1)
@@ -434,7 +445,8 @@ async def test_new_leader_schedules_nothing_during_grace_period(pooled: Cluster)
     await pooled.lead()
     assert pooled.words()[1] == ["collecting_reports"]
     assert not pooled.term.scheduler_loop.run_once()
-    pooled.clock.advance(6)  # longer than unhealthy_after, still within the grace period
+    # This is longer than `unhealthy_after`, but still within the grace period.
+    pooled.clock.advance(6)
     assert pooled.words()[1] == ["collecting_reports"]
     answer = await pooled.disks[0].beat(full=False)
     assert answer.want_full
@@ -443,7 +455,7 @@ async def test_new_leader_schedules_nothing_during_grace_period(pooled: Cluster)
     assert pooled.words() == ("healthy", [])
 
 
-async def test_rapid_leader_balancing_and_scheduler_switches(cluster: Cluster) -> None:
+async def test_rapid_leader_balancing_works_while_leader_scheduler_is_disabled(cluster: Cluster) -> None:
     await cluster.with_pool(disks=3, copysets=12)
     for key, (epoch, members, _) in list(cluster.groups.items()):
         cluster.groups[key] = (epoch, members, 1)
@@ -451,7 +463,8 @@ async def test_rapid_leader_balancing_and_scheduler_switches(cluster: Cluster) -
     await cluster.term.scheduler_loop.set_enabled("leader", False)
     await cluster.beats(12)
     assert not cluster.term.scheduler_loop.run_once()
-    await cluster.lead()  # the switch is remembered
+    # The scheduler stays disabled after an MDS failover.
+    await cluster.lead()
     await cluster.beats(12)
     assert not cluster.term.scheduler_loop.enabled("leader")
     assert not cluster.term.scheduler_loop.run_once()

@@ -43,7 +43,8 @@ async def restore(cluster: Cluster, backup: dict[str, bytes]) -> None:
 async def changed(cluster: Cluster) -> None:
     """Run the background work and heartbeats that follow a metadata change."""
     await cluster.term.version_guard.stamp()
-    await cluster.beats(2)  # the first ones after a change of leader confirm it
+    # After an MDS failover, the first round of heartbeats is needed to confirm the metadata.
+    await cluster.beats(2)
 
 
 async def refused(cluster: Cluster, path: str) -> None:
@@ -66,7 +67,7 @@ async def refused(cluster: Cluster, path: str) -> None:
     assert "newest data directory" in reason.message
 
 
-async def test_a_restored_backup_is_not_served(pooled: Cluster) -> None:
+async def test_outdated_etcd_backup_is_refused_until_newest_data_returns(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     await changed(pooled)
     backup = dict(pooled.pairs)
@@ -75,7 +76,8 @@ async def test_a_restored_backup_is_not_served(pooled: Cluster) -> None:
     newest = dict(pooled.pairs)
     await restore(pooled, backup)
     await refused(pooled, "/a")
-    await pooled.lead()  # however often somebody else tries, and whoever reports first
+    # The next leader must refuse too, regardless of which chunkserver reports first.
+    await pooled.lead()
     await refused(pooled, "/a")
     await restore(pooled, newest)
     await pooled.beats()
@@ -122,19 +124,20 @@ async def test_up_to_date_backup_is_served(pooled: Cluster) -> None:
     await pooled.term.version_guard.wait_confirmed(0)
 
 
-async def test_a_backup_from_before_many_changes_of_leader_is_not_served(pooled: Cluster) -> None:
+async def test_backup_from_several_leader_terms_ago_is_refused(pooled: Cluster) -> None:
     await pooled.term.namespace.create_volume("/a", GiB)
     backup = dict(pooled.pairs)
     for _ in range(3):
         await pooled.lead()
         await changed(pooled)
     await restore(pooled, backup)
-    for _ in range(9):  # more terms than were lost
+    # Start more terms than the rollback discarded, so that the term numbers catch up.
+    for _ in range(9):
         await pooled.lead()
     await refused(pooled, "/a")
 
 
-async def test_a_chunkserver_that_was_away_comes_back(pooled: Cluster) -> None:
+async def test_chunkserver_that_missed_several_terms_does_not_look_like_rollback(pooled: Cluster) -> None:
     absent = pooled.disks[0]
     absent.up = False
     for number in range(5):
@@ -152,10 +155,12 @@ def test_metadata_versions_older_than_term_history_are_classified_correctly() ->
     for mark, expected in (
         (MetadataMark("c", 100, 1000), False),
         (MetadataMark("c", 100, 1009), False),
-        (MetadataMark("c", 100, 1010), True),  # in that term, but later than the next one began
+        # This version has a known term, but a stamp from after the start of the next term.
+        (MetadataMark("c", 100, 1010), True),
         (MetadataMark("c", terms[-1][0], newest), False),
         (MetadataMark("c", terms[-1][0], newest + 1), True),
-        (MetadataMark("c", 7, 999), False),  # of a term before those that are kept
+        # This version is from a term before the retained history.
+        (MetadataMark("c", 7, 999), False),
         (MetadataMark("c", 7, 1000), True),
     ):
         assert is_from_lost_history(terms, newest, mark) is expected, mark
@@ -189,30 +194,34 @@ async def test_disk_failure_report_does_not_confirm_metadata(pooled: Cluster) ->
     await refused(pooled, "/a")
 
 
-async def test_a_new_leader_waits_for_chunkservers(pooled: Cluster) -> None:
+async def test_new_leader_waits_for_chunkserver_reports_before_serving(pooled: Cluster) -> None:
     await pooled.lead()
     with pytest.raises(Unavailable, match="0 of 3 chunkservers have reported"):
         await pooled.term.version_guard.wait_confirmed(0)
     await pooled.disks[0].beat()
     await pooled.disks[1].beat()
     with pytest.raises(Unavailable, match="2 of 3"):
-        await pooled.term.version_guard.wait_confirmed(0)  # the third may have seen more
+        # The third chunkserver may have seen a newer version.
+        await pooled.term.version_guard.wait_confirmed(0)
     pooled.clock.advance(1.0)
-    await pooled.term.version_guard.wait_confirmed(0)  # it does not answer: two of three are enough
+    # The third chunkserver has not reported in time, so a majority is enough.
+    await pooled.term.version_guard.wait_confirmed(0)
 
 
 async def test_new_leader_stops_waiting_for_permanently_lost_chunkservers(pooled: Cluster) -> None:
     await pooled.lead()
     pooled.clock.advance(60.0)
     with pytest.raises(Unavailable, match="0 of 3"):
-        await pooled.term.version_guard.wait_confirmed(0)  # nobody could say whether the metadata are the newest
+        # Without any report, the leader cannot tell whether its metadata is the newest.
+        await pooled.term.version_guard.wait_confirmed(0)
     await pooled.lead()
     await pooled.disks[0].beat()
     pooled.clock.advance(9.0)
     with pytest.raises(Unavailable, match="1 of 3"):
         await pooled.term.version_guard.wait_confirmed(0)
     pooled.clock.advance(1.0)
-    await pooled.term.version_guard.wait_confirmed(0)  # the copies of the others are to be made anew
+    # The leader must eventually serve, so that the replicas of the lost chunkservers can be rebuilt.
+    await pooled.term.version_guard.wait_confirmed(0)
 
 
 async def test_new_disks_can_join_after_all_old_disks_are_lost(pooled: Cluster) -> None:
@@ -307,7 +316,8 @@ async def test_ids_are_not_reused_after_undetected_rollback(mini: type[Cluster],
     cluster.clock.advance(2.0)
     await cluster.beats()
     assert all(new > old for new, old in zip(await use("n2"), lost, strict=True))
-    cluster.clock.advance(2.6e9)  # an MDS in the next century: the numbers must go on for ever
+    # Even with an MDS clock in the next century, epochs and generations must leave room for further increments.
+    cluster.clock.advance(2.6e9)
     await cluster.beats()
     assert max((await use("n3"))[:2]) < 1 << 31
 
@@ -319,7 +329,8 @@ async def test_session_newer_than_volume_record_is_fenced(pooled: Cluster) -> No
     await restore(pooled, old)
     with pytest.raises(Fenced, match="has not issued"):
         await pooled.term.attachments.refresh(entry.id, opened.session.id)
-    await pooled.term.namespace.create_volume("/b", GiB)  # a client's word counts for its volume only
+    # A client's newer session affects only its own volume. The MDS continues to serve other requests.
+    await pooled.term.namespace.create_volume("/b", GiB)
 
 
 async def test_older_metadata_is_served_when_administrator_accepts_it(pooled: Cluster) -> None:
@@ -332,7 +343,8 @@ async def test_older_metadata_is_served_when_administrator_accepts_it(pooled: Cl
     await pooled.term.version_guard.wait_confirmed(0)
     pooled.config = pooled.config.model_copy(update={"serve_older_metadata": False})
     await pooled.lead()
-    await pooled.beats()  # the disks have been told: these are the newest now
+    # The disks have stored the accepted version, so the override is no longer needed.
+    await pooled.beats()
 
 
 async def test_accepted_older_metadata_admits_disks_added_later(cluster: Cluster) -> None:
@@ -354,7 +366,8 @@ async def test_accepted_older_metadata_admits_disks_added_later(cluster: Cluster
     await cluster.add_disks(1)
     assert cluster.disks[-1].id not in range(1, 7), "the ids of the others are taken"
     for disk in cluster.disks[2:]:
-        await disk.register()  # started again
+        # Simulate a restart of the chunkserver.
+        await disk.register()
     await cluster.beats(12)
     assert not any(reason.critical for reason in evaluate(cluster.term.context))
 
@@ -366,7 +379,8 @@ async def test_version_seen_by_only_one_disk_is_eventually_ignored(pooled: Clust
     await pooled.term.namespace.create_volume("/lost", GiB)
     await pooled.term.version_guard.stamp()
     away = pooled.disks[0]
-    await away.beat()  # the only one that hears of it
+    # Only this chunkserver receives the new version.
+    await away.beat()
     away.up = False
     await restore(pooled, old)
     await pooled.beats(int(pooled.config.heartbeat.offline_after))
@@ -398,7 +412,7 @@ async def test_newer_version_is_not_ignored_while_most_disks_are_silent(pooled: 
             await disk.beat()
 
 
-async def test_newer_metadata_is_rejected_after_older_metadata_was_accepted(pooled: Cluster) -> None:
+async def test_disk_that_was_offline_when_older_metadata_was_accepted_does_not_stop_mds(pooled: Cluster) -> None:
     old = dict(pooled.pairs)
     await pooled.term.namespace.create_volume("/a", GiB)
     await changed(pooled)
@@ -416,13 +430,14 @@ async def test_newer_metadata_is_rejected_after_older_metadata_was_accepted(pool
     await pooled.term.namespace.create_volume("/b", GiB)
 
 
-async def test_disk_missing_from_metadata_is_rejected(pooled: Cluster) -> None:
+async def test_unknown_disk_stops_mds_only_if_it_belongs_to_this_cluster(pooled: Cluster) -> None:
     cluster = pooled.term.context.tables.cluster
     assert cluster is not None
     wish = Registration("uuid-9", "secret", "10.0.0.9:8200", "server-9", "zone-9", mark=MetadataMark("another"))
     with pytest.raises(Unauthenticated, match="does not know"):
         await pooled.term.topology.register(wish)
-    await pooled.beats()  # a disk put into the wrong machine harms nobody
+    # A disk of another cluster is rejected without affecting this one.
+    await pooled.beats()
     wish = replace(wish, mark=MetadataMark(cluster.cluster_id))
     with pytest.raises(Unavailable, match="is not in the metadata"):
         await pooled.term.topology.register(wish)
@@ -444,7 +459,9 @@ async def test_registration_also_detects_metadata_rollback(pooled: Cluster) -> N
         await pooled.disks[0].register()
 
 
-async def test_chunkservers_are_asked_to_report(pooled: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_version_guard_requests_report_from_every_chunkserver(
+    pooled: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     asked = []
 
     async def call(address: str, type: int, meta: bytes, timeout: float) -> None:
@@ -456,7 +473,7 @@ async def test_chunkservers_are_asked_to_report(pooled: Cluster, monkeypatch: py
     assert sorted(asked) == [(disk.address, MessageType.REPORT) for disk in pooled.disks]
 
 
-async def test_a_copyset_that_knows_a_later_epoch_ends_the_attachment(pooled: Cluster) -> None:
+async def test_attach_fails_when_copyset_has_newer_epoch_than_metadata(pooled: Cluster) -> None:
     """This catches changes made too shortly before the rollback for any disk to have recorded their version."""
     from curve_storage.errors import Fenced
 

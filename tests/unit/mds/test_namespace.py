@@ -1,4 +1,4 @@
-"""Volumes and directories: rules, idempotency, recycle bin, space."""
+"""Tests for volumes and directories: validation, idempotency, the recycle bin and capacity limits."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def test_create_volume_is_idempotent_and_rejects_different_parameters(pool
         await namespace.create_volume("/a", GiB, owner="bob")
 
 
-async def test_concurrent_creates_of_one_path_make_one_volume(pooled: Cluster) -> None:
+async def test_concurrent_creates_of_same_path_create_one_volume(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await asyncio.gather(*(namespace.create_volume("/d/x", GiB, create_parents=True) for _ in range(20)))
     assert len({entry.id for entry in made}) == 1
@@ -81,7 +81,8 @@ async def test_concurrent_creates_do_not_overcommit_capacity(pooled: Cluster) ->
     with pytest.raises(NoSpace):
         await namespace.extend("/v0", 0, 41 * GiB)
     assert (await namespace.extend("/v0", 0, 40 * GiB)).size == 40 * GiB
-    assert (await namespace.extend("/v0", 0, 10 * GiB)).size == 40 * GiB  # smaller: success without change
+    # A request for a smaller size succeeds and changes nothing.
+    assert (await namespace.extend("/v0", 0, 10 * GiB)).size == 40 * GiB
 
 
 @pytest.mark.parametrize("replicas", [3, 1])
@@ -94,11 +95,12 @@ async def test_disks_that_two_pools_share_are_counted_once(pooled: Cluster, repl
         await pooled.term.namespace.create_volume("/over", GiB)
 
 
-async def test_recycle_bin_round_trip(pooled: Cluster) -> None:
+async def test_deleted_volume_can_be_recovered_from_recycle_bin(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await namespace.create_volume("/d/a", GiB, create_parents=True)
     await namespace.delete("/d/a", 0, force=False)
-    await namespace.delete("/d/a", 0, force=False)  # repeated
+    # Deletion is idempotent.
+    await namespace.delete("/d/a", 0, force=False)
     with pytest.raises(NotFound, match="curve volume recover /d/a"):
         namespace.find_volume("", made.id)
     again = await namespace.create_volume("/d/a", GiB)
@@ -107,7 +109,8 @@ async def test_recycle_bin_round_trip(pooled: Cluster) -> None:
         await namespace.recover("/d/a", 0, target_path="")
     back = await namespace.recover("", made.id, target_path="/d/old")
     assert (back.id, pooled.term.context.tables.path(back)) == (made.id, "/d/old")
-    assert (await namespace.recover("", made.id, target_path="/d/old")).id == made.id  # repeated
+    # Recovery is idempotent.
+    assert (await namespace.recover("", made.id, target_path="/d/old")).id == made.id
     with pytest.raises(NotFound):
         await namespace.recover("/never", 0, target_path="")
 
@@ -134,7 +137,7 @@ async def test_recycled_volume_is_purged_after_retention(pooled: Cluster) -> Non
     assert made.id in term.garbage_collector.removed
 
 
-async def test_force_deletes_from_the_bin(pooled: Cluster) -> None:
+async def test_force_delete_removes_volume_from_recycle_bin_permanently(pooled: Cluster) -> None:
     term = pooled.term
     made = await term.namespace.create_volume("/a", GiB)
     await term.namespace.delete("/a", 0, force=False)
@@ -151,7 +154,8 @@ async def test_force_delete_by_former_path_fails_and_suggests_volume_id(pooled: 
     with pytest.raises(FailedPrecondition, match=f"curve volume delete {made.id} --force"):
         await namespace.delete("/a", 0, force=True)
     await namespace.delete("", made.id, force=True)
-    await namespace.delete("/a", 0, force=True)  # repeated
+    # Once the volume is being removed, a repeated request succeeds.
+    await namespace.delete("/a", 0, force=True)
 
 
 async def test_rename_is_idempotent_and_rejects_existing_target(pooled: Cluster) -> None:
@@ -161,7 +165,8 @@ async def test_rename_is_idempotent_and_rejects_existing_target(pooled: Cluster)
     with pytest.raises(AlreadyExists):
         await namespace.rename("/d/a", 0, "/b")
     assert (await namespace.rename("/d/a", 0, "/c")).id == made.id
-    assert (await namespace.rename("/d/a", 0, "/c")).id == made.id  # repeated
+    # Renaming is idempotent.
+    assert (await namespace.rename("/d/a", 0, "/c")).id == made.id
     with pytest.raises(NotFound):
         await namespace.rename("/nothing", 0, "/c")
     await namespace.create_directory("/d/e")
@@ -172,7 +177,7 @@ async def test_rename_is_idempotent_and_rejects_existing_target(pooled: Cluster)
     assert pooled.term.context.tables.path(namespace.find("", made.id)) == "/z/e/g"
 
 
-async def test_directory_create_and_delete(pooled: Cluster) -> None:
+async def test_directory_create_is_idempotent_and_delete_requires_empty_directory(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await namespace.create_directory("/x/y", create_parents=True)
     assert await namespace.create_directory("/x/y") == made
@@ -222,7 +227,7 @@ async def test_delete_rejects_attached_or_open_volume(pooled: Cluster) -> None:
     await term.namespace.delete("/a", 0, force=False)
 
 
-async def test_everything_survives_a_change_of_leader(pooled: Cluster) -> None:
+async def test_namespace_survives_mds_failover_and_old_leader_cannot_write(pooled: Cluster) -> None:
     namespace = pooled.term.namespace
     made = await namespace.create_volume("/d/a", 2 * GiB, owner="ann", labels={"x": "y"}, create_parents=True)
     await namespace.create_volume("/gone", GiB)
@@ -242,7 +247,8 @@ async def test_commit_with_unknown_outcome_ends_leadership(pooled: Cluster) -> N
     term = pooled.term
 
     async def lost(puts: Any, deletes: Any) -> None:
-        pooled.pairs.update(puts)  # it was applied, but nobody was told
+        # The commit is applied, but its reply is lost.
+        pooled.pairs.update(puts)
         raise Unavailable("connection lost")
 
     await term.namespace.create_volume("/first", GiB)
@@ -255,4 +261,5 @@ async def test_commit_with_unknown_outcome_ends_leadership(pooled: Cluster) -> N
     await pooled.lead()
     await pooled.beats(1)
     assert pooled.term.namespace.find("/a", 0).size == GiB
-    assert (await pooled.term.namespace.create_volume("/a", GiB)).size == GiB  # the repeated request
+    # The client's retry succeeds.
+    assert (await pooled.term.namespace.create_volume("/a", GiB)).size == GiB

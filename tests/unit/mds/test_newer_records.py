@@ -26,7 +26,7 @@ def newer_entry(**more: object) -> bytes:
     return sealed(ENTRY.key, msgspec.msgpack.encode({**fields, **more}))
 
 
-async def test_unknown_fields_are_written_back() -> None:
+async def test_unknown_fields_are_preserved_when_record_is_updated() -> None:
     pairs = {ENTRY.key: newer_entry(snapshots=[3, 4], frozen=True)}
     state = ClusterState(MemoryStore(pairs), lambda _: None)
     await state.load()
@@ -37,7 +37,7 @@ async def test_unknown_fields_are_written_back() -> None:
     assert decode(ENTRY.key, pairs[ENTRY.key]) == state.tables.entries[16]
 
 
-async def test_unknown_records_stop_an_mds_before_it_leads() -> None:
+async def test_unknown_record_type_or_format_prevents_loading_state() -> None:
     body = msgspec.msgpack.encode({"id": 1})
     for key, value in (("state/snapshot/1", sealed("state/snapshot/1", body)), (ENTRY.key, sealed(ENTRY.key, body, 2))):
         state = ClusterState(MemoryStore({key: value}), lambda _: None)
@@ -49,7 +49,7 @@ async def test_unknown_records_stop_an_mds_before_it_leads() -> None:
         decode("state/snapshot/1", sealed("state/snapshot/2", body))
 
 
-def test_earlier_release_reads_what_is_written_before_the_level_rises() -> None:
+def test_release_0_1_0_reads_records_written_before_feature_level_is_raised() -> None:
     old = package("0.1.0", "mds.records")
     server = ChunkServerRecord(
         id=3, uuid="u", secret="s", address="h:1", server="s1", zone="z", physical_pool="p", poolset="d", level=2

@@ -25,11 +25,12 @@ async def written(cluster: Cluster, path: str, node: str) -> Any:
     return opened
 
 
-async def test_only_the_named_volumes_of_a_silent_node_are_fenced(pooled: Cluster) -> None:
+async def test_fencing_unresponsive_node_affects_only_requested_volumes_it_holds(pooled: Cluster) -> None:
     a, b, c = [await written(pooled, *each) for each in (("/a", "n1"), ("/b", "n1"), ("/c", "n2"))]
     await pooled.beats(29)
     with pytest.raises(FailedPrecondition, match="silent for only 29 s"):
-        await pooled.term.node_liveness.fence("n1", 1, [a.entry.id], 3)  # never sooner than a session ends
+        # A node is never fenced before its sessions would expire, even if the caller asks for a shorter wait.
+        await pooled.term.node_liveness.fence("n1", 1, [a.entry.id], 3)
     await pooled.beats(1)
     for _ in range(2):
         await pooled.term.node_liveness.fence("n1", 30, [a.entry.id, c.entry.id], 3)
@@ -43,7 +44,7 @@ async def test_only_the_named_volumes_of_a_silent_node_are_fenced(pooled: Cluste
     assert len(term.node_liveness.holders()["n1"].volumes) == 2, "it stays the holder"
 
 
-async def test_node_silence_restarts_after_leader_change(pooled: Cluster) -> None:
+async def test_node_silence_timer_restarts_after_mds_failover(pooled: Cluster) -> None:
     opened = await written(pooled, "/a", "n1")
     await pooled.beats(40)
     assert pooled.term.node_liveness.holders()["n1"].silent == 40
@@ -92,7 +93,7 @@ async def test_mount_of_unadopted_filesystem_is_listed_without_name(pooled: Clus
     assert (node.name, node.mounts[0].filesystem) == ("", "")
 
 
-async def test_a_node_that_was_lost_before_it_opened_cannot_take_the_volume_back(pooled: Cluster) -> None:
+async def test_node_fenced_before_opening_volume_cannot_open_it_later(pooled: Cluster) -> None:
     """Its kubelet resumes staging when it returns, possibly with a certificate that has no node name."""
     term, attachments = pooled.term, pooled.term.attachments
     await term.namespace.create_volume("/a", GiB)

@@ -1,4 +1,4 @@
-"""Copyset generation, segment allocation and capacity: pure arithmetic."""
+"""Tests for the calculations behind copyset placement, segment allocation and pool capacity."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ def candidates(*per_zone: int) -> list[PlacementCandidate]:
 @given(
     st.lists(st.integers(1, 6), min_size=3, max_size=7), st.integers(1, 3), st.integers(1, 80), st.integers(0, 1 << 30)
 )
-def test_members_are_distinct_and_in_distinct_zones(sizes: list[int], replicas: int, count: int, seed: int) -> None:
+def test_copyset_members_are_distinct_and_in_distinct_zones(
+    sizes: list[int], replicas: int, count: int, seed: int
+) -> None:
     nodes = candidates(*sizes)
     zone_of = {node.id: node.zone for node in nodes}
     made = generate(nodes, replicas=replicas, zones=replicas, count=count, rng=random.Random(seed))
@@ -41,7 +43,7 @@ def test_members_are_distinct_and_in_distinct_zones(sizes: list[int], replicas: 
 
 
 @pytest.mark.parametrize("sizes", [(4, 4, 4), (3, 3, 3, 3), (2, 2, 2, 2, 2, 2), (100, 100, 100)])
-def test_even_zones_give_an_even_load(sizes: tuple[int, ...]) -> None:
+def test_equal_zones_give_every_chunkserver_an_even_load(sizes: tuple[int, ...]) -> None:
     nodes = candidates(*sizes)
     count = len(nodes) * 8
     made = generate(nodes, replicas=3, zones=3, count=count, rng=random.Random(5))
@@ -49,7 +51,7 @@ def test_even_zones_give_an_even_load(sizes: tuple[int, ...]) -> None:
     assert made.min_scatter_width >= min(len(nodes) - sizes[0], 12)
 
 
-def test_one_zone_uses_different_servers_where_it_can() -> None:
+def test_single_zone_placement_uses_distinct_servers() -> None:
     nodes = [PlacementCandidate(n, "z", f"s{n % 3}") for n in range(6)]
     made = generate(nodes, replicas=3, zones=1, count=40, rng=random.Random(1))
     assert all(len({nodes[m].server for m in members}) == 3 for members in made.copysets)
@@ -62,7 +64,7 @@ def arguments(count: int = 0, scatter: int = 0) -> dict[str, object]:
     }  # fmt: skip
 
 
-def test_placement_error_names_missing_zones() -> None:
+def test_placement_errors_explain_missing_zones_and_unreachable_scatter_width() -> None:
     with pytest.raises(FailedPrecondition, match=r"3 zones .* there are 2 \(z1: 2, z2: 1\)"):
         plan(candidates(2, 1), **arguments())  # type: ignore[arg-type]
     with pytest.raises(FailedPrecondition, match="there are 0"):
@@ -73,7 +75,7 @@ def test_placement_error_names_missing_zones() -> None:
         plan(candidates(9, 9, 9), **arguments(count=9, scatter=18))  # type: ignore[arg-type]
 
 
-def test_the_scatter_width_is_reached() -> None:
+def test_placement_reaches_requested_scatter_width() -> None:
     made = plan(candidates(9, 9, 9), **arguments(scatter=14))  # type: ignore[arg-type]
     assert made.min_scatter_width >= 14
     assert len(made.copysets) >= copyset_count(27, 3, 4, 14)
@@ -90,7 +92,7 @@ def test_allocation_is_round_robin_for_equal_weights() -> None:
     assert max(total.values()) - min(total.values()) <= 1
 
 
-def test_allocation_follows_free_space() -> None:
+def test_allocation_is_proportional_to_copyset_weights() -> None:
     allocator = SegmentAllocator(random.Random(3))
     weights = {(1, 1): 100.0, (1, 2): 300.0, (1, 3): 600.0}
     total: Counter[tuple[int, int]] = Counter()

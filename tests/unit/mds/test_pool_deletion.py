@@ -1,4 +1,4 @@
-"""An empty pool can be deleted, with its replicas."""
+"""Tests for deleting an empty pool together with its replicas."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ async def test_deleted_pool_replicas_are_removed_after_mds_failover(pooled: Any)
     pool = await second_pool(pooled)
     await pooled.term.namespace.create_volume("/a", GiB)
     await delete_pool(pooled.term.context, "second")
-    await delete_pool(pooled.term.context, "second")  # a repeated request succeeds
+    # Deletion is idempotent.
+    await delete_pool(pooled.term.context, "second")
     assert len(holders(pooled, pool.id)) == 3
     assert not unrecorded(pooled.term.context.tables, pooled.term.context.monitor), (
         "a restore would bring the pool back"
@@ -44,7 +45,8 @@ async def test_deleted_pool_replicas_are_removed_after_mds_failover(pooled: Any)
 
 async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
     core = pooled.term.context
-    with pytest.raises(FailedPrecondition, match="feature level 2"):  # version 0.1.0 would misread the tombstone
+    # Release 0.1.0 would misread the tombstone of a deleted pool, so deletion requires feature level 2.
+    with pytest.raises(FailedPrecondition, match="feature level 2"):
         await delete_pool(core, "default")
     await core.state.commit(LevelRecord(level=2))
     with pytest.raises(NotFound):
@@ -62,7 +64,7 @@ async def test_pool_in_use_is_not_deleted(pooled: Any) -> None:
         await delete_pool(core, "second")
 
 
-async def test_an_interrupted_deletion_can_only_be_continued(pooled: Any) -> None:
+async def test_interrupted_pool_deletion_blocks_recreation_and_can_be_resumed(pooled: Any) -> None:
     pool, core = await second_pool(pooled), pooled.term.context
     await core.state.commit(replace(pool, complete=False, deleting=True), delete=[core.tables.copysets[pool.id, 1]])
     with pytest.raises(FailedPrecondition, match="being deleted"):

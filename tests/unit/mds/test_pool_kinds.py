@@ -19,7 +19,7 @@ from curve_storage.units import GiB
 META = mds_pb2.POOL_KIND_META
 
 
-def test_records_without_a_kind_are_of_block_pools(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_without_kind_field_decode_as_block_kind(monkeypatch: pytest.MonkeyPatch) -> None:
     pool = records.PoolRecord(
         id=1, name="p", physical_pool="p", poolset="s", replicas=3, copysets=2, scatter_width=2, zones=3
     )
@@ -69,7 +69,8 @@ async def test_pools_use_only_disks_of_their_kind(cluster: Any) -> None:
     assert core.unprovisioned_bytes("default") == core.pool_capacity(pools["default"]) < 400 * GiB
     assert [pool.kind for pool in convert.pools(core)] == [META, BLOCK]
 
-    # One disk of each kind is lost for good: its replicas go to others of that kind, however empty the rest is.
+    # Lose one disk of each kind permanently. Its replicas must move to disks of the same kind, even if disks of the
+    # other kind have more free space.
     for kind in (BLOCK, META):
         next(d for d in cluster.disks if d.kind == kind and core.tables.copysets_of.get(d.id)).up = False
     down = {disk.id for disk in cluster.disks if not disk.up}

@@ -82,7 +82,7 @@ async def test_key_present_on_one_member_makes_next_load_use_another_member() ->
     assert everybody.member_switches == 0
 
 
-async def test_a_full_store_does_not_keep_an_intact_copy_from_being_served() -> None:
+async def test_intact_copy_is_served_when_etcd_is_too_full_to_store_repair() -> None:
     damaged = store(MemberCopy("b", 1, encode(NEW)))
     before = repaired()
 
@@ -94,7 +94,7 @@ async def test_a_full_store_does_not_keep_an_intact_copy_from_being_served() -> 
     assert repaired() == before
 
 
-async def test_only_the_leader_repairs() -> None:
+async def test_mds_that_lost_leadership_does_not_repair_record() -> None:
     damaged = store(MemberCopy("b", 1, encode(NEW)))
     damaged.leader = False
     with pytest.raises(NotLeader):

@@ -50,12 +50,12 @@ RECORDS: list[EtcdRecord] = [
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda r: type(r).__name__)
-def test_round_trip(record: EtcdRecord) -> None:
+def test_record_survives_encoding_and_decoding(record: EtcdRecord) -> None:
     assert decode(record.key, encode(record)) == record
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda r: type(r).__name__)
-def test_every_flipped_byte_is_found_and_named(record: EtcdRecord) -> None:
+def test_corruption_of_any_byte_is_detected_and_names_the_key(record: EtcdRecord) -> None:
     good = encode(record)
     for position in range(len(good)):
         bad = bytearray(good)
@@ -66,7 +66,7 @@ def test_every_flipped_byte_is_found_and_named(record: EtcdRecord) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_corruption(value: bytes) -> None:
+def test_decoding_random_bytes_raises_corruption(value: bytes) -> None:
     with pytest.raises(Corruption):
         decode(RECORDS[0].key, value)
 
@@ -78,7 +78,7 @@ def test_record_stored_under_wrong_key_fails_checksum() -> None:
         decode("state/newer/1", encode(RECORDS[0]))
 
 
-async def test_a_damaged_record_stops_the_load_and_is_named() -> None:
+async def test_corrupt_record_fails_load_with_its_key_in_error() -> None:
     pairs = {record.key: encode(record) for record in RECORDS}
     key = RECORDS[3].key
     pairs[key] = pairs[key][:-1]
@@ -105,8 +105,8 @@ def index_of(tables: Tables) -> dict[str, Any]:
         max_size=40,
     )
 )
-def test_indices_equal_those_of_a_fresh_load(changes: list[tuple[int, int, int, bool, int]]) -> None:
-    """Whatever is put and removed in whatever order, the indices are what loading the result gives."""
+def test_incrementally_updated_indexes_match_fresh_load(changes: list[tuple[int, int, int, bool, int]]) -> None:
+    """After any sequence of puts and removals, the indexes equal those built by loading the remaining records."""
     tables = Tables()
     for kind, number, other, removed, size in changes:
         record: EtcdRecord
@@ -153,7 +153,7 @@ async def test_allocated_ids_are_never_reused() -> None:
         given_out |= ids
 
 
-async def test_a_cancelled_commit_ends_the_term() -> None:
+async def test_cancelled_commit_ends_leader_term() -> None:
     class Slow(MemoryStore):
         async def commit(self, puts: Any, deletes: Any) -> None:
             await asyncio.sleep(60)
@@ -168,7 +168,7 @@ async def test_a_cancelled_commit_ends_the_term() -> None:
     assert ended and not state.tables.entries
 
 
-async def test_locks_are_exclusive_fair_and_cleaned_up() -> None:
+async def test_keyed_locks_are_exclusive_and_removed_when_unused() -> None:
     locks = KeyedLocks()
     inside: dict[int, int] = {}
 

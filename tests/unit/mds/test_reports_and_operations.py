@@ -15,7 +15,8 @@ from curve_storage.mds.view.reports import ClusterMonitor, LivenessTimeouts, Onl
 
 def test_silent_chunkserver_becomes_unstable_then_offline() -> None:
     monitor = ClusterMonitor(LivenessTimeouts(unhealthy_after=5, offline_after=60, grace=10), started=100)
-    assert monitor.online(1, 109) is OnlineState.ONLINE  # not heard of, but within the grace
+    # The chunkserver has sent no heartbeat yet, but the grace period has not ended.
+    assert monitor.online(1, 109) is OnlineState.ONLINE
     assert monitor.online(1, 111) is OnlineState.UNSTABLE
     assert monitor.online(1, 161) is OnlineState.OFFLINE
     monitor.on_heartbeat(1, ServerReport(), 200, 0)
@@ -26,7 +27,7 @@ def test_silent_chunkserver_becomes_unstable_then_offline() -> None:
     ]
 
 
-def test_a_lost_replica_needs_a_full_report() -> None:
+def test_replica_is_lost_when_missing_from_full_report_or_corrupt() -> None:
     monitor = ClusterMonitor(LivenessTimeouts(), started=0)
     monitor.on_heartbeat(1, ServerReport(), 1, 0)
     record = CopysetRecord(pool=1, id=1, members=(1, 2, 3), established=True)
@@ -70,19 +71,21 @@ def test_operation_state_is_derived_from_leader_report(
 ) -> None:
     operators = Operations(10, 100)
     assert operators.add(step, 1, now=0, wall=0)
-    assert not operators.add(TRANSFER, 1, now=0, wall=0)  # one per copyset
+    # Only one operation may run per copyset.
+    assert not operators.add(TRANSFER, 1, now=0, wall=0)
     assert evaluate(operators.running[1, 1], said)[0] is verdict
 
 
 def test_earlier_failure_is_not_attributed_to_new_operation() -> None:
-    """The leader's FAILED may be about an earlier change: it counts only after this one was seen running."""
+    """A FAILED report may refer to an earlier change, so it is ignored until this change was reported as running."""
     operators = Operations(10, 100)
     operators.add(CHANGE, 1, now=0, wall=0)
     assert operators.on_report((1, 1), report(change=ChangeState.FAILED), 1)[0] is not None
     assert operators.on_report((1, 1), report(change=ChangeState.RUNNING), 2) == (None, None)
     _, finished = operators.on_report((1, 1), report(change=ChangeState.FAILED), 3)
     assert finished is not None and finished.why == "no quorum"
-    assert not operators.add(CHANGE, 1, now=4, wall=0)  # cooling down
+    # The copyset is in its cooldown after the failure.
+    assert not operators.add(CHANGE, 1, now=4, wall=0)
     assert operators.add(CHANGE, 1, now=60, wall=0)
 
 
@@ -94,7 +97,7 @@ def test_repeatedly_rejected_membership_change_is_abandoned() -> None:
     assert outcomes[5][1] is not None and outcomes[5][1].why == "no quorum"
 
 
-def test_operations_time_out() -> None:
+def test_leader_transfer_times_out_sooner_than_membership_change() -> None:
     operators = Operations(10, 100)
     operators.add(TRANSFER, 1, now=0, wall=0)
     operators.add(Step((1, 2), StepKind.CHANGE_PEER, 4, 3), 1, now=0, wall=0)

@@ -55,7 +55,8 @@ class RestoreHarness:
 
     def __init__(self, cluster: Cluster, patch: pytest.MonkeyPatch) -> None:
         self.cluster = cluster
-        self.chunks: dict[int, tuple[tuple[int, int], int]] = {}  # copyset, owner
+        # Each chunk ID maps to the chunk's copyset and the ID of the volume that owns it.
+        self.chunks: dict[int, tuple[tuple[int, int], int]] = {}
         self.writers: dict[int, VolumeWriter] = {}
         self.keyring = Keyring.generate()
         usual = cluster.call
@@ -181,7 +182,9 @@ async def test_live_writer_keeps_its_segments_after_restore(scene: RestoreHarnes
     assert scene.term.context.tables.segments[entry.id] == {1: written, 2: unwritten}
 
 
-async def test_a_silent_writer_is_fenced_everywhere_and_its_data_are_found(scene: RestoreHarness) -> None:
+async def test_restore_fences_unresponsive_writer_in_all_copysets_and_recovers_its_segments(
+    scene: RestoreHarness,
+) -> None:
     opened = await scene.opened("/a")
     backup = dict(scene.cluster.pairs)
     await scene.term.namespace.extend("/a", 0, 4 * GiB)
@@ -199,15 +202,17 @@ async def test_a_silent_writer_is_fenced_everywhere_and_its_data_are_found(scene
     assert (await again).session.epoch > opened.session.epoch, "its node may open it as it was attached"
 
 
-async def test_a_volume_that_was_released_since_can_be_attached_elsewhere(scene: RestoreHarness) -> None:
+async def test_volume_with_unclaimed_attachment_can_be_attached_elsewhere_after_restore(scene: RestoreHarness) -> None:
     await scene.opened("/a")
     await scene.restore(dict(scene.cluster.pairs))
     await scene.term.attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=1)
 
 
 @pytest.mark.parametrize("of_a_store", [False, True])
-async def test_an_attachment_that_nobody_claims_is_reported(scene: RestoreHarness, of_a_store: bool) -> None:
-    """Object server volumes are exempt, because those servers reattach by themselves."""
+async def test_unclaimed_attachment_is_released_and_reported_after_restore(
+    scene: RestoreHarness, of_a_store: bool
+) -> None:
+    """Object server volumes are not reported, because those servers reattach automatically."""
     await scene.opened("/a")
     await scene.term.namespace.update("/a", 0, throttle=None, labels={"object-store": "f" * of_a_store})
     backup = dict(scene.cluster.pairs)
@@ -294,7 +299,7 @@ async def test_chunks_without_encoded_position_are_reported(scene: RestoreHarnes
     assert scene.term.context.tables.freed[volume, 77].copysets == pack_ids([1])
 
 
-async def test_restore_holds_recycle_bin_and_resumes_deletions(scene: RestoreHarness) -> None:
+async def test_restore_suspends_recycle_bin_purge_and_resumes_deletions(scene: RestoreHarness) -> None:
     namespace = scene.term.namespace
     kept, used, gone = [(await namespace.create_volume(path, GiB)).id for path in ("/kept", "/used", "/gone")]
     for volume in (kept, used):
@@ -450,18 +455,19 @@ async def test_surviving_writer_can_reopen_with_original_attach_epoch(scene: Res
     assert (await reopened("its clone")).session.epoch > opened.session.epoch
 
 
-async def test_a_volume_that_was_recovered_and_written_is_not_purged(scene: RestoreHarness) -> None:
+async def test_volume_recovered_and_written_after_backup_is_not_purged(scene: RestoreHarness) -> None:
     volume = (await scene.term.namespace.create_volume("/a", GiB)).id
     await scene.term.namespace.delete("", volume, force=False)
     backup = dict(scene.cluster.pairs)
     await scene.term.namespace.recover("", volume, target_path="")
     await scene.write(await scene.opened("/a"), 0, 0)
     await scene.restore(backup)
-    await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())  # accepted
+    # Simulate that an administrator has accepted the restore findings.
+    await scene.term.context.state.commit(delete=scene.term.context.tables.findings.values())
     assert await scene.term.namespace.purge(0) == 0 and scene.term.namespace.find_volume("/a", 0).id == volume
 
 
-async def test_a_late_writer_does_not_take_the_volume_from_a_later_one(scene: RestoreHarness) -> None:
+async def test_late_claim_does_not_take_volume_from_newer_writer(scene: RestoreHarness) -> None:
     await scene.term.namespace.create_volume("/a", GiB)
     backup = dict(scene.cluster.pairs)
     await scene.opened("/a")
@@ -475,7 +481,7 @@ async def test_a_late_writer_does_not_take_the_volume_from_a_later_one(scene: Re
         await scene.term.attachments.refresh(later.entry.id, request.session)
 
 
-async def test_without_a_restore_no_attachment_is_in_doubt(scene: RestoreHarness) -> None:
+async def test_incomplete_fence_without_restore_keeps_attachment_exclusive(scene: RestoreHarness) -> None:
     attachments = scene.term.attachments
     await scene.write(await scene.opened("/a"), 0, 0)
     await attachments.open("/a", 0, epoch=0, write=True, client="c", timeout=1, host="old")
@@ -487,7 +493,7 @@ async def test_without_a_restore_no_attachment_is_in_doubt(scene: RestoreHarness
         await attachments.attach("/a", 0, node="n2", read_only=False, force=False, timeout=1)
 
 
-async def test_a_session_from_after_the_restore_claims_nothing(scene: RestoreHarness) -> None:
+async def test_claim_with_session_from_after_restore_is_ignored(scene: RestoreHarness) -> None:
     await scene.restore(dict(scene.cluster.pairs))
     opened = await scene.opened("/a")
     request = scene.claim(opened)

@@ -33,7 +33,8 @@ class SimulatedCluster(BigCluster):
         self.groups: dict[Key, tuple[int, tuple[int, ...]]] = {}
         self.held: dict[int, set[Key]] = {}
         self.silent: set[int] = set()
-        self.news: dict[int, set[Key]] = {}  # what a chunkserver has not reported yet
+        # These are the copysets whose changes each chunkserver has not reported yet.
+        self.news: dict[int, set[Key]] = {}
         self.want_full: set[int] = set()
 
     async def start(self) -> None:
@@ -133,7 +134,8 @@ async def scrambled(
     await cluster.start()
     core = cluster.term.context
     numbers = sorted(core.tables.chunkservers)
-    lost = {numbers[0], numbers[zones]}  # of one zone: no copyset loses its quorum
+    # Both lost chunkservers are in the same zone, so no copyset loses its quorum.
+    lost = {numbers[0], numbers[zones]}
     (draining,) = rng.sample([n for n in numbers if n not in lost], 1)
     core.tables.put(replace_admin(core.tables.chunkservers[draining]))
     new = set()
@@ -195,7 +197,8 @@ async def test_schedulers_converge_from_degraded_large_cluster(
 ) -> None:
     cluster, lost, draining, new = await scrambled(seed, zones, per_zone, replicas)
     core = cluster.term.context
-    core.config = limits_raised(core.config)  # the number of rounds is not what is tested
+    # Raise the rate limits, because this test does not check how many rounds convergence takes.
+    core.config = limits_raised(core.config)
     gone = lost | draining
     to_move = sum(len({*members} & gone) for _, members in cluster.groups.values())
     using = set(core.tables.chunkservers) - gone
@@ -216,7 +219,8 @@ async def test_schedulers_converge_from_degraded_large_cluster(
         for _ in range(3):
             await cluster.round()
         quiet = 0 if steps or core.operations.running else quiet + 1
-        if quiet == 8:  # also after steps that had to wait
+        # Require several idle rounds, because a step may be delayed by a cooldown.
+        if quiet == 8:
             break
     assert quiet == 8, "the schedulers do not come to rest"
     assert moved["off"] == to_move, "each replica of a lost or drained chunkserver is copied once"
@@ -236,7 +240,8 @@ async def test_schedulers_converge_from_degraded_large_cluster(
             if key[0] == pool:
                 assert all(led.get(m, 0) >= led[cluster.leader[key]] - 1 for m in members), "a leader could move"
     assert not [r for r in health.evaluate(core) if r.code.startswith("copyset")]
-    for number in using:  # nothing is left over
+    # No chunkserver may keep a replica of a copyset that it has left.
+    for number in using:
         assert cluster.held.get(number, set()) == {k for k, (_, members) in cluster.groups.items() if number in members}
 
 
@@ -271,7 +276,7 @@ async def test_indexes_match_full_scan(seed: int) -> None:
 
 
 def disturb(cluster: SimulatedCluster, rng: random.Random, turn: int) -> None:
-    """A chunkserver falls silent or comes back, a replica vanishes, a record appears with too few members."""
+    """Inject one fault: stop or resume a chunkserver's heartbeats, lose a replica, or drop a copyset member."""
     numbers = sorted(cluster.term.context.tables.chunkservers)
     if turn % 3 == 0:
         cluster.silent ^= {rng.choice(numbers)}
@@ -288,7 +293,7 @@ def disturb(cluster: SimulatedCluster, rng: random.Random, turn: int) -> None:
             cluster.changed(key)
 
 
-async def test_chunks_are_counted_by_chunkserver_through_moves() -> None:
+async def test_chunk_count_per_chunkserver_stays_correct_when_replicas_move() -> None:
     cluster = BigCluster(Size(6, 5, 6))
     await cluster.start()
     await cluster.heartbeat_round(full=True)

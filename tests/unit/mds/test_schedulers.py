@@ -104,7 +104,7 @@ def lead(view: ClusterView) -> list[Step]:
 
 
 @pytest.mark.parametrize(("zones", "per_node"), [([1, 1, 1], 30), ([2, 2, 2], 24), ([70, 70, 70], 24), ([5] * 12, 12)])
-def test_a_fresh_pool_needs_no_moves(zones: list[int], per_node: int) -> None:
+def test_new_pool_needs_no_replica_moves(zones: list[int], per_node: int) -> None:
     cluster = Simulated(zones, per_node, 1)
     assert cluster.settle(recover, adjust_replica_counts, drain, even) == 0
     before = cluster.led()
@@ -114,7 +114,7 @@ def test_a_fresh_pool_needs_no_moves(zones: list[int], per_node: int) -> None:
     assert cluster.settle(lead) == 0
 
 
-def test_leaders_even_out_from_the_worst_start() -> None:
+def test_leaders_are_balanced_from_most_skewed_start() -> None:
     cluster = Simulated([70, 70, 70], 24, 2)
     for key, group in cluster.groups.items():
         cluster.groups[key] = replace(group, leader=min(group.members))
@@ -125,20 +125,23 @@ def test_leaders_even_out_from_the_worst_start() -> None:
 
 @settings(deadline=None, max_examples=40)
 @given(st.lists(st.integers(1, 4), min_size=3, max_size=5), st.integers(3, 12), st.integers(0, 1 << 30))
-def test_leaders_reach_the_best_that_memberships_allow(zones: list[int], per_node: int, seed: int) -> None:
+def test_leader_balancing_stops_only_when_no_transfer_improves_balance(
+    zones: list[int], per_node: int, seed: int
+) -> None:
     cluster = Simulated(zones, per_node, seed)
     for key, group in cluster.groups.items():
         cluster.groups[key] = replace(group, leader=cluster.rng.choice(group.members))
     worst = max(cluster.led().values())
     cluster.settle(lead)
     assert max(cluster.led().values()) <= worst
-    # No leader can move to a member with two less: the local optimum, which for this problem is the global one.
+    # No leadership can move to a member that leads at least two fewer copysets, so no single transfer improves the
+    # balance.
     led = cluster.led()
     for group in cluster.groups.values():
         assert all(led[m] >= led[group.leader] - 1 for m in group.members)
 
 
-def test_leader_moves_are_limited_and_none_is_wasted() -> None:
+def test_leader_transfers_are_rate_limited_and_minimal() -> None:
     cluster = Simulated([1, 1, 1], 60, 3)
     for key, group in cluster.groups.items():
         cluster.groups[key] = replace(group, leader=1)
@@ -163,11 +166,12 @@ def test_leadership_avoids_recently_restarted_and_draining_chunkservers() -> Non
     cluster.nodes[1] = replace(cluster.nodes[1], draining=True)
     cluster.nodes[3] = replace(cluster.nodes[3], draining=False)
     cluster.settle(lead)
-    assert cluster.led()[3] == 30  # a draining chunkserver gives all its leaders away
+    # A draining chunkserver transfers all of its leaderships.
+    assert cluster.led()[3] == 30
 
 
 @pytest.mark.parametrize("zones", [[4, 4, 4], [40, 40, 40], [30] * 5])
-def test_recovery_of_a_lost_chunkserver(zones: list[int]) -> None:
+def test_recovery_copies_only_replicas_of_lost_chunkserver(zones: list[int]) -> None:
     cluster = Simulated(zones, 20, 4)
     lost = 2
     cluster.nodes[lost] = replace(cluster.nodes[lost], online=False, offline=True)
@@ -176,19 +180,21 @@ def test_recovery_of_a_lost_chunkserver(zones: list[int]) -> None:
         if group.leader == lost:
             cluster.groups[key] = replace(group, leader=next(m for m in group.members if m != lost))
     cluster.settle(recover, adjust_replica_counts)
-    assert cluster.moves == held  # exactly what was lost was copied
+    # Only the lost replicas were copied.
+    assert cluster.moves == held
     assert not any(lost in g.members for g in cluster.groups.values())
     cluster.check_places()
     cluster.settle(even)
     loads = cluster.loads()
     if len(zones) > 3:
         assert max(loads.values()) - min(loads.values()) <= 3
-    for zone in {n.zone for n in cluster.nodes.values()}:  # with three zones none can help another
+    # With three zones, replicas cannot move between zones, so check the balance within each zone.
+    for zone in {n.zone for n in cluster.nodes.values()}:
         mine = [loads[n.id] for n in cluster.nodes.values() if n.zone == zone and n.id in loads]
         assert max(mine) - min(mine) <= 2
 
 
-def test_recovery_takes_the_most_endangered_first_and_keeps_quorum() -> None:
+def test_recovery_leaves_copysets_without_quorum_unchanged() -> None:
     cluster = Simulated([6, 6, 6], 12, 5)
     for lost in (1, 7):
         cluster.nodes[lost] = replace(cluster.nodes[lost], online=False, offline=True)
@@ -199,7 +205,8 @@ def test_recovery_takes_the_most_endangered_first_and_keeps_quorum() -> None:
     cluster.settle(recover)
     for key, group in cluster.groups.items():
         if key in without:
-            assert {1, 7} <= set(group.members)  # no quorum: nothing may be changed
+            # A copyset without a quorum must not be changed.
+            assert {1, 7} <= set(group.members)
         else:
             assert not {1, 7} & set(group.members)
 
@@ -229,7 +236,8 @@ def test_lost_replica_is_removed_and_added_again() -> None:
     assert (step.kind, step.target) == (StepKind.REMOVE_PEER, 2)
     cluster.do([step])
     cluster.groups[key] = replace(cluster.groups[key], lost=frozenset(), stale_holders=frozenset({2}))
-    assert not adjust_replica_counts(cluster.view())  # its old replica has to be deleted first
+    # The chunkserver must delete its old replica before it can be added again.
+    assert not adjust_replica_counts(cluster.view())
     cluster.groups[key] = replace(cluster.groups[key], stale_holders=frozenset())
     (step,) = adjust_replica_counts(cluster.view())
     assert (step.kind, step.target) == (StepKind.ADD_PEER, 2)
@@ -244,7 +252,8 @@ def test_interrupted_replacement_reuses_existing_learner() -> None:
     here = {cluster.nodes[m].zone for m in group.members[:2]}
     learner = max(n.id for n in cluster.nodes.values() if n.zone not in here and n.online)
     cluster.groups[key] = replace(group, leader=group.members[0], learners=frozenset({learner}))
-    assert not [step for step in adjust_replica_counts(cluster.view()) if step.copyset == key]  # it will be needed
+    # The learner is not removed, because recovery will promote it.
+    assert not [step for step in adjust_replica_counts(cluster.view()) if step.copyset == key]
     (step,) = [step for step in recover(cluster.view()) if step.copyset == key]
     assert (step.kind, step.target, step.old) == (StepKind.CHANGE_PEER, learner, group.members[2])
 
@@ -258,11 +267,12 @@ def test_unneeded_learner_is_removed() -> None:
     assert (step.copyset, step.kind, step.target) == (key, StepKind.REMOVE_PEER, learner)
 
 
-def test_draining_empties_and_moves_nothing_else() -> None:
+def test_drain_moves_only_replicas_of_draining_chunkserver() -> None:
     cluster = Simulated([5, 5, 5], 12, 8)
     held = cluster.loads()[3]
     cluster.nodes[3] = replace(cluster.nodes[3], draining=True)
-    for group in cluster.groups.values():  # a leader is never taken out of its copyset
+    # A leader must transfer its leadership before it is removed from its copyset.
+    for group in cluster.groups.values():
         if group.leader == 3:
             steps = [s for s in drain(cluster.view()) if s.copyset == group.key]
             assert all(s.kind is StepKind.TRANSFER_LEADER for s in steps)
@@ -272,7 +282,7 @@ def test_draining_empties_and_moves_nothing_else() -> None:
     cluster.check_places()
 
 
-def test_a_new_chunkserver_gets_its_share_and_no_more_is_moved() -> None:
+def test_balancing_moves_replicas_only_to_new_chunkservers() -> None:
     cluster = Simulated([10, 10, 10], 30, 9)
     for zone, number in (("z0", 101), ("z1", 102), ("z2", 103)):
         cluster.nodes[number] = ChunkServerView(number, zone, f"s{number}")
@@ -282,7 +292,8 @@ def test_a_new_chunkserver_gets_its_share_and_no_more_is_moved() -> None:
     average = sum(loads.values()) / len(loads)
     assert max(loads.values()) - min(loads.values()) <= max(2, 0.05 * average + 1)
     new = sum(loads[n] for n in (101, 102, 103))
-    assert cluster.moves == new  # every move went to a new one
+    # Every move had a new chunkserver as its target.
+    assert cluster.moves == new
     assert cluster.settle(even) == 0
 
 
@@ -293,7 +304,8 @@ def test_balancing_terminates_and_respects_zones_from_any_start(zones: list[int]
     by_zone: dict[str, list[int]] = {}
     for node in cluster.nodes.values():
         by_zone.setdefault(node.zone, []).append(node.id)
-    for key in cluster.groups:  # any start: random zones, random members, crowded on few
+    # Start from a random placement that is skewed towards a few chunkservers in each zone.
+    for key in cluster.groups:
         chosen = cluster.rng.sample(sorted(by_zone), 3)
         members = tuple(sorted(min(cluster.rng.choices(by_zone[z], k=2)) for z in chosen))
         cluster.groups[key] = CopysetView(key, members, members[0])
@@ -302,7 +314,8 @@ def test_balancing_terminates_and_respects_zones_from_any_start(zones: list[int]
     cluster.check_places()
     after = cluster.loads()
     assert max(after.values()) <= max(before.values())
-    for ids in by_zone.values():  # inside a zone nothing hinders an even load
+    # Within a zone, no placement rule prevents an even load.
+    for ids in by_zone.values():
         loads = [after[i] for i in ids]
         assert max(loads) - min(loads) <= 1 + 0.05 * sum(after.values()) / len(after)
 
@@ -330,7 +343,7 @@ def test_surplus_replica_is_removed_from_duplicated_zone() -> None:
     cluster.check_places()
 
 
-def test_leadership_is_not_given_to_a_member_that_some_client_does_not_reach() -> None:
+def test_leadership_is_not_transferred_to_member_that_a_client_cannot_reach() -> None:
     nodes = {number: ChunkServerView(number, f"z{number}", f"s{number}") for number in (1, 2, 3)}
     groups = {(1, n): CopysetView((1, n), (1, 2, 3), 2, unreached=frozenset({1})) for n in range(1, 7)}
     steps = balance_leaders(ClusterView(nodes, groups), limit=10)
