@@ -56,6 +56,8 @@ SETTLED: dict[str, dict[str, Any]] = {}
 
 
 class World:
+    """A fake Kubernetes cluster with one CurveCluster, on which the operator's plans are computed and applied."""
+
     def __init__(self, spec: Mapping[str, Any], nodes: int = 3, zones: Callable[[int], str] | None = None) -> None:
         self.now = START
         self.resource: dict[str, Any] = {
@@ -147,7 +149,8 @@ class World:
                 live["status"] = before.get("status", {})
                 live["metadata"]["generation"] = before.get("metadata", {}).get("generation", 0) + 1
                 if drained := before.get("metadata", {}).get("annotations", {}).get(names.ANNOTATION_DRAINED):
-                    live["metadata"]["annotations"][names.ANNOTATION_DRAINED] = drained  # of another field manager
+                    # Another field manager owns this annotation, so a server-side apply keeps it.
+                    live["metadata"]["annotations"][names.ANNOTATION_DRAINED] = drained
                 self.objects[key] = live
             case Scale(name=name, replicas=replicas):
                 self.objects["StatefulSet", name]["spec"]["replicas"] = replicas
@@ -304,7 +307,8 @@ class World:
             self.register(pool=True)
             self.later(minutes=1)
             self.step()
-            self.step()  # the disks have been told the cluster's id
+            # The second reconcile follows the one that passed the cluster ID to the chunkservers.
+            self.step()
             SETTLED[key] = copy.deepcopy(self.__dict__)
         self.__dict__.update(copy.deepcopy(SETTLED[key]))
 

@@ -38,15 +38,15 @@ class FakeEtcd:
         self.broken: set[str] = set()
         """Nodes on which etcd does not start."""
         self.forgotten: set[str] = set()
-        """Members whose pod Kubernetes calls not ready until it is made anew."""
+        """Members whose pod Kubernetes reports as not ready until the pod is recreated."""
         self.foreign: set[str] = set()
-        """Members whose directory or claim has the data of another etcd."""
+        """Members whose directory or PVC holds the data of another etcd cluster."""
         self.unheard: set[str] = set()
-        """Nodes whose pods run on when they are not ready."""
+        """Nodes whose pods keep running while the node is not ready, because only the kubelet has stopped."""
         self.started: dict[str, datetime] = {}
-        """When a member's container did."""
+        """The start time of each member's container."""
         self.budgets = False
-        """Whether disruption budgets are planned, too."""
+        """Whether each reconcile also plans the PodDisruptionBudgets."""
         self.changes: list[tuple[str, str]] = []
         self.foundings = 0
         self.plan = Plan()

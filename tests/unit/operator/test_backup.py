@@ -1,4 +1,4 @@
-"""`spec.etcd.backup`: the CronJobs, and what the status says of them."""
+"""Tests for `spec.etcd.backup`: the backup and restore CronJobs and their reporting in the status."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def said(world: Any) -> tuple[str, str, str]:
     return status.health, next(c.status for c in status.conditions if c.type == "BackedUp"), status.last_backup
 
 
-def test_the_status_follows_the_last_attempt(backed: Any) -> None:
+def test_backup_status_reflects_most_recent_job(backed: Any) -> None:
     assert said(backed) == ("Healthy", "Unknown", "")
     job = backed.objects["CronJob", "demo-backup"]
     assert not job["spec"]["suspend"] and backed.objects["CronJob", "demo-restore"]["spec"]["suspend"]
@@ -51,8 +51,8 @@ def test_the_status_follows_the_last_attempt(backed: Any) -> None:
     assert said(backed)[:2] == ("Healthy", "True")
 
 
-def test_a_job_with_a_pod_on_a_lost_node_holds_up_no_later_backup(backed: Any) -> None:
-    """Kubernetes never ends such a Job. Replacing it would hide the result of a slow or failing backup."""
+def test_backup_job_stuck_on_lost_node_does_not_block_later_backups(backed: Any) -> None:
+    """Kubernetes never finishes such a Job. Replacing it would hide the result of a slow or failing backup."""
     assert backed.objects["CronJob", "demo-backup"]["spec"]["concurrencyPolicy"] == "Allow"
 
 
@@ -83,7 +83,7 @@ async def test_chunkserver_list_from_restored_backup_is_not_trusted(code: str) -
     assert not view.known and view.error == "of a backup"
 
 
-def test_the_restore_takes_no_backup_of_another_cluster(backed: Any) -> None:
+def test_restore_job_selects_only_backups_of_its_own_cluster(backed: Any) -> None:
     backed.step()
     (container,) = backed.objects["CronJob", "demo-restore"]["spec"]["jobTemplate"]["spec"]["template"]["spec"][
         "containers"

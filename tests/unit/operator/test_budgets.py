@@ -44,7 +44,7 @@ def heard(world: Any, healthy: int, empty: str = "") -> None:
     world.mds = replace(world.mds, chunkservers=tuple(views))
 
 
-def test_drain_evicts_all_disks_of_one_node_and_next_waits_for_health(world: Any) -> None:
+def test_drain_evicts_all_disks_of_one_node_and_next_drain_waits_for_health(world: Any) -> None:
     assert budget(world) == (1, [])
     cordon(world, "n0", "n1")
     world.run(on(world, "n0")[0], ready=False)
@@ -130,7 +130,7 @@ def test_metaserver_pool_absent_from_spec_does_not_block_evictions(world: Any) -
     assert budget(world) == (1, [])
 
 
-def test_without_mds_evictions_resume_after_a_delay(world: Any) -> None:
+def test_evictions_resume_after_delay_when_mds_is_unreachable(world: Any) -> None:
     world.mds = NO_MDS
     assert budget(world) == (0, [])
     world.later(minutes=10)

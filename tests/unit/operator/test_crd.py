@@ -1,4 +1,4 @@
-"""The CRD: generated files are current, the schema is structural, and defaults satisfy their own rules."""
+"""Tests that the generated CRD files are current, the schema is structural, and its defaults are valid."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def test_schema_is_structural() -> None:
                 assert "additionalProperties" not in node, path
 
 
-def test_rules_have_messages_and_bounded_cost() -> None:
-    """CEL's cost estimate needs bounds on every list under a rule, or the API server refuses the CRD."""
+def test_validation_rules_have_messages_and_lists_are_bounded() -> None:
+    """The API server estimates the cost of CEL rules and rejects the CRD if a list under a rule is unbounded."""
     ruled = [(path, node) for path, node in walk(schema()["properties"]["spec"]) if "x-kubernetes-validations" in node]
     assert len(ruled) >= 6
     for path, node in ruled:
@@ -87,7 +87,7 @@ def test_defaults_are_complete_and_valid() -> None:
     assert [path for path, node in walk(schema()["properties"]["status"], "status") if "default" in node] == ["status"]
 
 
-def test_conditions_are_a_list_map_and_columns_exist() -> None:
+def test_conditions_are_a_list_map_and_printer_columns_refer_to_existing_fields() -> None:
     status = schema()["properties"]["status"]["properties"]
     assert status["conditions"]["x-kubernetes-list-type"] == "map"
     assert status["conditions"]["x-kubernetes-list-map-keys"] == ["type"]

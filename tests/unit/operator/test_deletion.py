@@ -45,7 +45,7 @@ class TestDeletion:
             assert names.ARGOCD_ANNOTATIONS.items() <= item["metadata"]["annotations"].items()
 
     @pytest.mark.parametrize("state", ["running", "paused", "invalid", "deleting"])
-    def test_objects_of_an_earlier_version_lose_their_owner(self, world: Any, state: str) -> None:
+    def test_owner_references_set_by_earlier_release_are_removed(self, world: Any, state: str) -> None:
         world.settle()
         other = {"kind": "Team", "uid": "t"}
         for item in world.objects.values():
@@ -74,7 +74,7 @@ class TestDeletion:
         assert "/a, /b" in message and f"{names.ANNOTATION_CONFIRM}=demo" in message
         assert world.status().message == "deletion is blocked: 2 volume(s) exist: /a, /b"
 
-    def test_pvcs_block_deletion(self, world: Any) -> None:
+    def test_persistent_volumes_block_deletion(self, world: Any) -> None:
         world.settle()
         self.delete(world)
         world.volumes = ("pvc-1",)
@@ -130,7 +130,8 @@ class TestDeletion:
         assert [finding for finding in plan.conditions if finding.type == "DataRemoved" and not finding.ok]
         world.step()
         assert self.released(world)
-        assert {kind for kind, _ in world.objects} == {"Job"}  # those go with the resource
+        # Only the wipe Jobs remain. Kubernetes garbage-collects them together with the resource.
+        assert {kind for kind, _ in world.objects} == {"Job"}
 
     def test_wipe_deletes_etcd_pvcs_before_objects_that_reference_them(self, make_world: Any) -> None:
         storage = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
@@ -148,7 +149,7 @@ class TestDeletion:
         self.go_on(world)
         assert self.released(world)
 
-    def test_wipe_names_the_nodes_that_kept_their_data(self, world: Any) -> None:
+    def test_wipe_warns_about_nodes_whose_data_was_not_removed(self, world: Any) -> None:
         """The complete list is reported once, after the other nodes have finished."""
         world.settle()
         world.resource["spec"] = {**world.resource["spec"], "cleanupConfirm": "Confirm"}
@@ -180,7 +181,8 @@ class TestDeletion:
         world.nodes = [replace(node, ready=node.name != "n1") for node in world.nodes]
         world.pods = [pod for pod in world.pods if pod["spec"]["nodeName"] == "n1"]
         world.step()
-        assert len(applied(world.step(), "Job")) == 0  # those of the two live nodes exist already
+        # The Jobs for the two live nodes already exist.
+        assert len(applied(world.step(), "Job")) == 0
         assert len([name for kind, name in world.objects if kind == "Job"]) == 2
 
     def test_deletion_continues_after_operator_restart(self, world: Any) -> None:

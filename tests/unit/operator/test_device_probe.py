@@ -27,8 +27,8 @@ def tool(device: Path, name: str, script: str) -> None:
     device.with_name(name).chmod(0o755)
 
 
-def test_a_device_whose_end_cannot_be_read_is_not_blank(device: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member of a RAID may have its signature there, and zeros at its start."""
+def test_device_with_unreadable_end_is_not_treated_as_blank(device: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A RAID member may have only zeros at its start and its signature at its end."""
     assert main.probe(device) == {}
     pread = os.pread
 
@@ -47,7 +47,7 @@ def test_device_with_transient_read_error_is_not_blank(device: Path) -> None:
     assert main.probe(device) == {"TYPE": "linux_raid_member"}
 
 
-def test_formatting_that_has_failed_is_tried_again(device: Path) -> None:
+def test_failed_formatting_is_retried(device: Path) -> None:
     tool(device, "mkfs.ext4", f"printf half 1<> {device}; exit 1")
     for _ in range(2):
         with pytest.raises(main.DiskSetupError, match=r"mkfs\.ext4 .* failed"):

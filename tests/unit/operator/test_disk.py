@@ -72,7 +72,7 @@ def test_directory_with_data_and_torn_marker_is_rejected(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", [main.MARKER, main.MARKER_COPY])
-def test_any_flipped_bit_of_a_marker_leaves_the_disk_usable(folder: Path, name: str) -> None:
+def test_marker_with_any_flipped_bit_is_repaired_from_its_copy(folder: Path, name: str) -> None:
     assert prepare(folder) == 0
     (folder / "store").mkdir()
     good = (folder / name).read_bytes()
@@ -84,7 +84,7 @@ def test_any_flipped_bit_of_a_marker_leaves_the_disk_usable(folder: Path, name: 
         assert (folder / name).read_bytes() == good
 
 
-def test_data_of_an_earlier_resource_is_taken_over(folder: Path) -> None:
+def test_recreated_cluster_with_same_name_adopts_directory(folder: Path) -> None:
     """A resource with the same namespace and name can exist only if the earlier one is gone."""
     assert prepare(folder, "u1", name="ns/demo") == 0
     (folder / "store").mkdir()
@@ -94,7 +94,7 @@ def test_data_of_an_earlier_resource_is_taken_over(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "ns/other"])
-def test_data_of_another_cluster_are_neither_taken_nor_wiped(folder: Path, termination: Path, name: str) -> None:
+def test_directory_of_another_cluster_is_neither_adopted_nor_wiped(folder: Path, termination: Path, name: str) -> None:
     assert prepare(folder, "u1", name="ns/demo") == 0
     register(folder, "c-1")
     main.OWNER_FILE.unlink()
@@ -115,8 +115,8 @@ def test_legacy_marker_is_replaced_when_cluster_id_matches(folder: Path) -> None
     assert main.read_marker(folder) == "u2"
 
 
-def test_a_directory_of_an_earlier_release_that_never_had_data_is_taken(folder: Path) -> None:
-    """Its marker has no resource name. It is not taken over once a chunkserver has started there."""
+def test_unused_directory_with_legacy_marker_is_adopted(folder: Path) -> None:
+    """A legacy marker has no resource name, so the directory is adopted only if it is unlocked and holds no data."""
     (folder / main.MARKER).write_text(json.dumps({"cluster": "u1"}))
     store = folder / "store"
     identity.load(store)
@@ -132,8 +132,8 @@ def test_a_directory_of_an_earlier_release_that_never_had_data_is_taken(folder: 
     assert prepare(folder, "u3", name="ns/other") == 1, "now it has a name"
 
 
-def test_a_directory_that_was_emptied_under_a_running_pod_gets_its_marker_back(folder: Path) -> None:
-    """Its chunkserver registers as a new one; only the next pod prepares the directory."""
+def test_missing_marker_is_restored_when_cluster_id_matches(folder: Path) -> None:
+    """The directory was emptied under a running pod, and its chunkserver registered again without a marker."""
     register(folder, "c-1")
     assert prepare(folder, name="ns/demo", cluster_id="c-2") == 1
     assert prepare(folder, name="ns/demo", cluster_id="c-1") == 0
@@ -211,7 +211,7 @@ def test_wipe_leaves_foreign_directory_untouched(
     assert "was not modified" in capsys.readouterr().err
 
 
-def test_one_refusal_does_not_keep_the_others_from_being_wiped(folder: Path, tmp_path: Path) -> None:
+def test_wipe_continues_after_skipping_foreign_directory_and_missing_device(folder: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.mkdir()
     (other / "precious").write_text("x")
@@ -227,7 +227,8 @@ def test_wipe_removes_data_of_stopped_etcd_member(folder: Path) -> None:
     database.write_text("keys")
     command = ["wipe", "--cluster", "u1", "--etcd", str(folder)]
     with database.open() as running:
-        fcntl.flock(running, fcntl.LOCK_EX)  # as etcd does
+        # Hold the lock that a running etcd holds on its database.
+        fcntl.flock(running, fcntl.LOCK_EX)
         assert main.main(command) == 1 and database.exists()
     assert main.main(command) == 0
     assert list(folder.iterdir()) == []
@@ -253,7 +254,7 @@ def test_etcd_data_is_wiped_only_if_a_peer_belongs_to_cluster(
 
 
 def test_foreign_etcd_directory_listed_as_disk_is_not_wiped(folder: Path) -> None:
-    """/var/lib/etcd of a control plane has the same folder in it."""
+    """The /var/lib/etcd directory of a Kubernetes control plane also contains a `member` directory."""
     (folder / "member").mkdir()
     assert prepare(folder) == 1
     assert wipe(folder) == 0
@@ -266,7 +267,7 @@ def test_missing_device_error_lists_available_devices(tmp_path: Path, terminatio
     assert "does not exist on node-7; block devices there:" in termination.read_text()
 
 
-def test_a_file_is_not_a_device(tmp_path: Path, termination: Path) -> None:
+def test_regular_file_is_rejected_as_device(tmp_path: Path, termination: Path) -> None:
     (tmp_path / "file").write_text("x")
     assert main.main(["prepare", "--cluster", "u", "--mount", "/x", "--device", str(tmp_path / "file")]) == 1
     assert "spec.storage.directories" in termination.read_text()

@@ -34,5 +34,5 @@ CONTAINERS = [{"name": "a", "image": "i", "ports": [{"containerPort": 1, "name":
          {"m": [{"mountPath": "/b", "name": "x"}, {"mountPath": "/a", "name": "x"}]}, ""),
     ],
 )  # fmt: skip
-def test_first_difference(wanted: Any, live: Any, where: str) -> None:
+def test_first_difference_returns_path_of_drifted_field(wanted: Any, live: Any, where: str) -> None:
     assert first_difference(wanted, live) == where

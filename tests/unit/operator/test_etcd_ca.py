@@ -28,7 +28,7 @@ def let_in(world: Any) -> list[str]:
     return [name for name in (*OTHERS, "demo-etcd-client-tls") if trusts(etcd, world.objects["Secret", name])]
 
 
-def test_only_the_mds_has_a_certificate_for_etcd(world: Any) -> None:
+def test_only_mds_holds_a_client_certificate_that_etcd_trusts(world: Any) -> None:
     world.settle()
     assert let_in(world) == ["demo-etcd-client-tls"]
     holders = [name for (kind, name), item in world.objects.items() if "demo-etcd-client-tls" in str(item.get("spec"))]
@@ -111,7 +111,8 @@ def test_etcd_ca_migration_waits_for_feature_level(world: Any, deleted: bool) ->
     assert not world.status().waiting_for and "feature-level raise" in world.status().notes[-1]
     stolen = objects["Secret", "demo-admin-tls"]
     if deleted:
-        world.later(days=1)  # `trusts` goes by names, which have the day in them
+        # Advance by a day, because `trusts` compares CA names, which contain the creation date.
+        world.later(days=1)
         del objects["Secret", "demo-ca"]
         hours(30)
         del objects["Secret", "demo-ca"]["data"]["retired.crt"]
@@ -148,8 +149,8 @@ def test_members_restart_together_only_when_no_trusted_ca_remains(world: Any, de
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-def test_a_new_authority_signs_only_when_the_members_have_started_with_it(world: Any, deleted: bool) -> None:
-    """While one is down the others are not restarted: they would refuse the MDS, and one another."""
+def test_new_etcd_ca_signs_only_after_all_members_have_restarted_with_it(world: Any, deleted: bool) -> None:
+    """While one member is down the others cannot restart, so they would reject certificates from the new CA."""
 
     def rounds(count: int, hours: int, down: str = "") -> None:
         for _ in range(count):
@@ -185,14 +186,15 @@ def test_certificate_renewal_restarts_no_etcd_member(world: Any) -> None:
 
 
 def test_expired_ca_is_replaced_although_no_member_is_ready(world: Any) -> None:
-    """None can get ready before it has a certificate of the successor."""
+    """No member can become ready until it has a certificate from the new CA."""
     world.settle()
     world.later(days=3650, hours=1)
     for _ in range(4):
         world.step()
         for name in MEMBERS:
             world.run(name, ready=False)
-            world.objects["StatefulSet", name]["status"]["updateRevision"] = "newer"  # current only once it is ready
+            # A StatefulSet's new revision becomes current only after its pod is ready.
+            world.objects["StatefulSet", name]["status"]["updateRevision"] = "newer"
         world.later(hours=9)
     certificate = x509.load_pem_x509_certificate(data(world.objects["Secret", "demo-etcd-tls"], "tls.crt"))
     assert certificate.not_valid_after_utc > world.now

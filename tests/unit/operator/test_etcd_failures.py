@@ -33,7 +33,8 @@ def test_data_from_previous_etcd_cluster_is_kept(start: Any, spec: Any) -> None:
     etcd.foreign.add(A)
     status, etcd.world.resource["status"] = etcd.world.resource["status"], {}
     etcd.run(3)
-    etcd.world.resource["status"] = status  # a pool on new disks
+    # Simulate that the empty cluster has created a pool on new disks.
+    etcd.world.resource["status"] = status
     etcd.run(15, 120)
     assert A not in etcd.members and len(etcd.running) == 3 and A in etcd.data
     assert [(each.name, each.kept) for each in load_or_rebuild(etcd.world.settings, etcd.observed()).former] == [
@@ -54,8 +55,8 @@ def test_data_of_annotated_member_unknown_to_etcd_is_kept(start: Any) -> None:
     assert etcd.data == {A, B, C, "demo-etcd-x"}
 
 
-def test_a_resource_restored_without_status_and_before_its_statefulsets_finds_its_members(start: Any) -> None:
-    """Velero restores objects in this order."""
+def test_resource_restored_without_status_or_statefulsets_finds_its_etcd_members(start: Any) -> None:
+    """Velero restores the ConfigMap and the resource before the StatefulSets."""
     etcd = start()
     for name in (B, C):
         etcd.empty(name)
@@ -67,7 +68,7 @@ def test_a_resource_restored_without_status_and_before_its_statefulsets_finds_it
     assert etcd.foundings == 1 and etcd.running == members
 
 
-def test_members_that_serve_on_nodes_whose_kubelets_have_stopped_are_not_removed_together(start: Any) -> None:
+def test_working_members_on_nodes_with_stopped_kubelets_are_not_removed_together(start: Any) -> None:
     etcd = start()
     etcd.unheard = {"n1", "n2"}
     for node in etcd.unheard:
@@ -146,7 +147,7 @@ def test_recreated_resource_asks_for_annotation_and_then_finds_its_members(start
 
 
 @pytest.mark.parametrize(("spec", "budget"), [({}, "demo-chunkserver"), ({"volumeClaim": {}}, "demo-etcd")])
-def test_the_budget_is_closed_before_etcd_has_two_members(start: Any, spec: Any, budget: str) -> None:
+def test_evictions_are_blocked_before_and_while_etcd_has_two_voters(start: Any, spec: Any, budget: str) -> None:
     etcd = start(**spec)
     etcd.budgets = True
 
@@ -163,8 +164,8 @@ def test_the_budget_is_closed_before_etcd_has_two_members(start: Any, spec: Any,
         assert len(etcd.voters) == count and allowed() == 1
 
 
-def test_an_annotation_that_was_left_on_does_not_bring_back_replaced_members(start: Any) -> None:
-    """The resource is restored without its status, with the ConfigMap."""
+def test_stale_members_annotation_does_not_bring_back_replaced_members(start: Any) -> None:
+    """The resource is restored from a backup that has its ConfigMap but not its status."""
     etcd = start()
     world = etcd.world
     world.resource["metadata"]["annotations"] = {names.ANNOTATION_ETCD_MEMBERS: "etcd-a=n0,etcd-b=n1,etcd-c=n2"}

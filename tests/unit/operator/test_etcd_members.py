@@ -31,7 +31,7 @@ def start(make_world: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     render, rendered = role.workload, {}
 
     def once(settings: Any, name: str, node: str, *more: str) -> Any:
-        """Templates take most of a round's time."""
+        """Render each workload only once, because rendering takes most of the time of a reconcile."""
         key = (name, node, settings.etcd.image, *more)
         if key not in rendered:
             rendered[key] = render(settings, name, node, *more)
@@ -55,7 +55,7 @@ def said(etcd: FakeEtcd) -> str:
 
 
 @pytest.mark.parametrize("spec", [{}, CLAIMS])
-def test_an_emptied_member_is_replaced_at_once_and_the_others_do_not_restart(start: Any, spec: Any) -> None:
+def test_member_that_lost_its_data_is_replaced_immediately_without_restarting_others(start: Any, spec: Any) -> None:
     etcd = start(**spec)
     etcd.empty(B)
     etcd.run(15)
@@ -77,7 +77,7 @@ def test_etcd_is_not_bootstrapped_again_when_all_members_lose_data(start: Any) -
 
 
 @pytest.mark.parametrize(("nodes", "meanwhile"), [(4, ["n0", "n1", "n3"]), (3, ["n0", "n0", "n1"])])
-def test_a_dead_node_loses_its_member_in_time_and_is_cleaned_when_it_returns(
+def test_member_on_dead_node_is_replaced_after_timeout_and_wiped_when_node_returns(
     start: Any, nodes: int, meanwhile: Any
 ) -> None:
     etcd = start(nodes)
@@ -102,12 +102,13 @@ def test_a_dead_node_loses_its_member_in_time_and_is_cleaned_when_it_returns(
     assert len(set(etcd.nodes())) == 3 and etcd.data == set(etcd.members)
 
 
-def test_a_former_member_on_a_dead_node_holds_up_no_drain(start: Any) -> None:
+def test_former_member_on_dead_node_does_not_block_evictions(start: Any) -> None:
     etcd = start(4, replaceAfter=10)
     etcd.set_node("n2", ready=False)
     etcd.run(15)
     world = etcd.world
-    world.objects["StatefulSet", C] = role.workload(world.settings, C, "n2")  # its pod does not end there
+    # The former member's StatefulSet still exists, because its pod cannot terminate on the dead node.
+    world.objects["StatefulSet", C] = role.workload(world.settings, C, "n2")
     here = PlanContext(world.settings, etcd.observed(), place_daemons(world.settings, etcd.observed()), world.now)
     assert C not in etcd.members and compute_budget(here) == (1, ())
 
@@ -116,7 +117,8 @@ def test_only_a_long_drain_moves_an_etcd_member(start: Any) -> None:
     etcd = start(4, replaceAfter=20)
     etcd.set_node("n1", unschedulable=True)
     etcd.run(11, 600)
-    etcd.set_node("n1", unschedulable=False, ready=False)  # it is about to start: its time begins anew
+    # The node is uncordoned but not ready yet. This restarts the replacement timer.
+    etcd.set_node("n1", unschedulable=False, ready=False)
     etcd.run(3)
     etcd.set_node("n1", ready=True)
     etcd.run(3)
@@ -159,7 +161,7 @@ def test_etcd_scales_up_and_down(start: Any, spec: Any) -> None:
     assert steps(etcd) == ["add", "promote"] * 4 + ["remove"] * 4 and etcd.voters == [A]
 
 
-def test_members_spread_to_other_zones_and_each_leaves_after_its_successor_votes(start: Any) -> None:
+def test_members_spread_to_new_zones_and_are_removed_only_after_successor_is_promoted(start: Any) -> None:
     etcd = start(1, lambda index: "x")
     etcd.world.nodes += [
         Node(f"n{index}", {"topology.kubernetes.io/zone": zone}) for index, zone in enumerate("xyyz", 1)
@@ -179,7 +181,7 @@ def test_member_moves_off_node_removed_from_spec(start: Any) -> None:
     assert etcd.nodes() == ["n0", "n2", "n3"] and steps(etcd) == ["add", "promote", "remove"]
 
 
-def test_a_single_member_leaves_a_node_when_the_mds_knows_its_successor(start: Any) -> None:
+def test_single_member_is_removed_only_after_mds_knows_its_successor(start: Any) -> None:
     etcd = start(2, count=1)
     etcd.world.resource["spec"]["nodes"] = ["n1"]
     etcd.run(10)
@@ -188,14 +190,14 @@ def test_a_single_member_leaves_a_node_when_the_mds_knows_its_successor(start: A
     assert etcd.nodes() == ["n1"]
 
 
-def test_a_node_on_which_no_member_starts_is_passed_over(start: Any) -> None:
+def test_node_on_which_etcd_fails_to_start_is_skipped(start: Any) -> None:
     etcd = start(4)
     etcd.broken.add("n2")
     etcd.run(40, 60)
     assert etcd.nodes() == ["n0", "n1", "n3"] and len(etcd.voters) == 3
 
 
-def test_a_damaged_member_is_replaced_and_its_alarm_disarmed(start: Any) -> None:
+def test_corrupt_member_is_replaced_and_its_alarm_disarmed(start: Any) -> None:
     etcd = start()
     etcd.alarms.add((etcd.members[A].id, CORRUPT))
     etcd.run(12)
@@ -216,7 +218,7 @@ def test_only_healthy_fragmented_etcd_is_defragmented(start: Any) -> None:
 
 
 @pytest.mark.parametrize("used", [6 * GiB, 8 * GiB])
-def test_the_alarm_of_a_full_etcd_is_disarmed_when_there_is_room(start: Any, used: int) -> None:
+def test_nospace_alarm_is_disarmed_only_if_defragmentation_frees_space(start: Any, used: int) -> None:
     etcd = start()
     etcd.sizes, etcd.alarms = dict.fromkeys(etcd.members, (8 * GiB, used)), {(1, NOSPACE)}
     etcd.run(12)
@@ -258,7 +260,7 @@ def test_recreated_cluster_uses_members_from_annotation(make_world: Any) -> None
     assert "new" not in world.objects["ConfigMap", "demo-etcd"]["data"].values()
 
 
-def test_an_mds_that_knows_no_present_member_is_restarted(world: Any) -> None:
+def test_mds_that_knows_no_current_etcd_member_is_restarted(world: Any) -> None:
     world.settle()
     ours = world.status().endpoints.etcd[0]
     world.answers = {f"demo-mds-{index}": f"etcd does not answer at {at}: no" for index, at in enumerate((ours, "x:1"))}
@@ -293,7 +295,8 @@ def test_random_faults_and_operator_crashes_lose_neither_quorum_nor_data(start: 
         assert etcd.foundings == 1 and etcd.safe_without("")
     for each in world.nodes:
         etcd.set_node(each.name, ready=True, unschedulable=False)
-    world.later(hours=1)  # nodes on which a member did not start are tried again
+    # After an hour, the operator retries nodes on which a member failed to start.
+    world.later(hours=1)
     for _ in range(20):
         etcd.run(4, 900)
         if not etcd.plan.actions and not etcd.plan.waiting:

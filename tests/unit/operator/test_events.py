@@ -1,4 +1,4 @@
-"""Events and phases: one cause produces one event, and the phase never contradicts the health."""
+"""Tests that one cause produces one event, and that the phase never contradicts the health."""
 
 from __future__ import annotations
 

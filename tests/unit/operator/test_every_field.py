@@ -18,14 +18,15 @@ from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.controllers.cluster.status import build_status
 from tests.support.cluster_edits import FILESYSTEM_EDITS
 
-pytestmark = pytest.mark.timeout(600)  # hundreds of plans: seconds on a free machine
+# These tests compute hundreds of plans. That takes seconds on an idle machine, but much longer on a busy one.
+pytestmark = pytest.mark.timeout(600)
 SCHEMA = structural(ClusterSpec, defaults=False)
 WORDS = ("n0", "/srv/data", "4Gi", "vdb", "@daily", "http://s3")
 Path = tuple[str, ...]
 
 
 def sample(node: dict[str, Any]) -> Any:
-    """A value with every field in it, lists with one item."""
+    """Return a value for the schema `node` in which every field is set and every list has one item."""
     if "enum" in node:
         return next(value for value in node["enum"] if value)
     match node.get("type", "string"):
@@ -74,7 +75,7 @@ def alone(node: dict[str, Any], path: Path) -> Any:
 
 FULL = sample(SCHEMA)
 NOT_ACTED_ON = {"monitor", "snapShotClone", "snapshotclone"}
-"""Only notes come of them: once as a whole is enough."""
+"""Sections that only produce status notes. Each is tested once as a whole instead of field by field."""
 FIELDS = [path for path in optional(SCHEMA) if len(path) == 1 or path[0] not in NOT_ACTED_ON]
 
 
@@ -90,13 +91,13 @@ def render(make_world: Any, spec: Any) -> None:
     deletion.wipe_jobs(settings, world.observed())
 
 
-def test_the_sample_has_every_field() -> None:
+def test_sample_spec_is_valid_and_covers_nested_fields() -> None:
     assert len(FIELDS) > 90 and ("etcd", "volumeClaim", "storageClassName") in FIELDS
     ClusterSpec.model_validate(FULL)
 
 
 @pytest.mark.parametrize("external", [True, False])
-def test_any_field_may_be_left_out(make_world: Any, external: bool) -> None:
+def test_cluster_renders_with_any_optional_field_omitted(make_world: Any, external: bool) -> None:
     full = FULL if external else without(FULL, ("etcd", "endpoints"))
     for path in FIELDS:
         if path[0] == "etcd" if external else path != ("etcd", "endpoints"):
@@ -106,7 +107,7 @@ def test_any_field_may_be_left_out(make_world: Any, external: bool) -> None:
                 raise AssertionError(f"without spec.{'.'.join(path)}") from error
 
 
-def test_any_field_may_be_the_only_one(make_world: Any) -> None:
+def test_cluster_renders_with_any_single_field_set(make_world: Any) -> None:
     for path in FIELDS:
         try:
             render(make_world, alone(SCHEMA, path))
@@ -114,7 +115,7 @@ def test_any_field_may_be_the_only_one(make_world: Any) -> None:
             raise AssertionError(f"only spec.{'.'.join(path)}") from error
 
 
-def test_every_field_of_a_file_system_has_an_edit() -> None:
+def test_every_filesystem_field_is_listed_in_edit_table() -> None:
     fields = structural(FilesystemSpec, defaults=False)["properties"]
     wanted = {f"{name}.{inner}" if inner else name for name in fields for inner in fields[name].get("properties", [""])}
     assert wanted <= FILESYSTEM_EDITS.keys()

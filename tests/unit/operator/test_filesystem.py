@@ -51,7 +51,7 @@ def test_nothing_is_created_in_cluster_being_deleted() -> None:
     assert not place.step().actions
 
 
-def test_quota_and_usage(made: FilesystemHarness) -> None:
+def test_quota_is_applied_and_last_known_usage_is_reported(made: FilesystemHarness) -> None:
     assert not made.step().actions and not made.step().calls
     made.resource["spec"] = {"quota": {"size": "1Gi", "files": 10}}
     made.answers = replace(EMPTY, usage=QuotaUsage(2048, 4))
@@ -72,7 +72,7 @@ def test_usage_change_does_not_trigger_reconcile() -> None:
     assert news(confirmed, deleted=False) and news(confirmed, deleted=True)
 
 
-def test_the_claim_grows_and_never_shrinks(made: FilesystemHarness) -> None:
+def test_store_pvc_grows_and_never_shrinks(made: FilesystemHarness) -> None:
     made.resource["spec"] = {"objectServer": {"size": "1Ti"}}
     assert applied(made.step(), CLAIM[0]) == [CLAIM[1]]
     made.resource["spec"] = {"objectServer": {"size": "20Gi"}}
@@ -87,7 +87,7 @@ def test_object_server_is_upgraded_after_cluster(made: FilesystemHarness) -> Non
     assert applied(made.step()) == [POD[1]]
 
 
-def test_a_corrected_image_reaches_a_pod_that_never_became_ready(made: FilesystemHarness) -> None:
+def test_never_ready_pod_is_deleted_to_apply_corrected_image(made: FilesystemHarness) -> None:
     made.objects[POD]["status"] = {"currentRevision": "bad", "updateRevision": "good"}
     made.pods = ({"metadata": {"name": "shared-objects-0", "labels": {"controller-revision-hash": "bad"}}},)
     made.objects["Pod", "shared-objects-0"] = made.pods[0]
@@ -119,7 +119,7 @@ def test_lost_filesystem_is_not_recreated(made: FilesystemHarness, answers: Repo
 
 
 def test_no_pvc_is_created_while_existence_of_data_is_unknown(made: FilesystemHarness) -> None:
-    """As after a restore from a backup, which brings finalizers and no status."""
+    """A resource that was restored from a backup has its finalizers but no status."""
     del made.objects[CLAIM], made.resource["status"]
     made.answers = ReportedState(error="silence")
     made.step()
@@ -128,13 +128,14 @@ def test_no_pvc_is_created_while_existence_of_data_is_unknown(made: FilesystemHa
 
 @pytest.mark.parametrize("confirmed", [False, True])
 @pytest.mark.parametrize("spec", [{}, {"s3": {"bucket": "b"}}])
-def test_a_claim_kept_for_one_cluster_is_neither_used_nor_deleted_in_another(
+def test_pvc_retained_for_one_cluster_is_neither_used_nor_deleted_by_another(
     made: FilesystemHarness, spec: Any, *, confirmed: bool
 ) -> None:
     """Both clusters number their objects from the start, so the second would overwrite the first's data."""
     made.resource["spec"] = {"objectServer": {"size": "1Ti"}}
     made.answers = ReportedState(error="silence")
-    made.step()  # growing must not lose whose it is
+    # Expanding the PVC must preserve the annotation that names its cluster.
+    made.step()
     place = FilesystemHarness()
     place.resource["spec"], place.answers = spec, ReportedState(cluster_id="c-2")
     place.objects = {CLAIM: made.objects[CLAIM]}
@@ -156,7 +157,7 @@ def test_retained_pvc_is_reused_by_cluster_recreated_from_its_disks(made: Filesy
 
 class TestDeletion:
     def test_pvc_is_kept_when_same_named_filesystem_uses_another_store(self, made: FilesystemHarness) -> None:
-        """As after a restore into another namespace: the store's address is another, the data are its own."""
+        """After a restore into another namespace, the store's address differs, but the PVC still holds the data."""
         made.answers = ReportedState(
             cluster_id="c-1", record=replace(RECORD, store="curve://shared-objects.old.svc:6900")
         )

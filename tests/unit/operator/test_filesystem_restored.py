@@ -72,7 +72,7 @@ def test_known_filesystem_continues_and_lost_one_requires_adoption() -> None:
 
 
 @pytest.mark.parametrize(("found", "number"), [((5,), "5"), ((5, 6), "ID")])
-def test_a_dedicated_claim_gets_its_adopt_command(found: tuple[int, ...], number: str) -> None:
+def test_status_suggests_adopt_command_for_pvc_with_dedicated_filesystem(found: tuple[int, ...], number: str) -> None:
     wanted: Any = SimpleNamespace(name="shared", store="curve://objects:6900", spec=SimpleNamespace(s3=None))
     seen = ObservedFilesystem(
         {}, None, None, replace(NOTHING, found_filesystems=found), {}, [], dedicated=("csi.pvc-1",)
@@ -83,7 +83,7 @@ def test_a_dedicated_claim_gets_its_adopt_command(found: tuple[int, ...], number
 
 
 class Mds:
-    """Cluster, client and services in one."""
+    """A stub that acts as the cluster connection, the MDS client and all of its services."""
 
     def __init__(self, state: metadata_pb2.State | CurveError) -> None:
         self.mds = self.admin = self.filesystems = self.metadata = self

@@ -1,4 +1,4 @@
-"""`Reconciling` and `Stalled`, read as kstatus reads them."""
+"""Tests for the `Reconciling` and `Stalled` conditions, which kstatus-based tools use to wait for a resource."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def edit(world: Any, **spec: Any) -> None:
     world.resource["metadata"]["generation"] += 1
 
 
-def test_a_new_cluster_is_reconciling_until_it_serves(world: Any) -> None:
+def test_new_cluster_is_reconciling_until_it_is_ready(world: Any) -> None:
     assert told(world) == "Reconciling"
     world.settle()
     assert told(world) == ""

@@ -1,4 +1,4 @@
-"""The operator's Kubernetes client against a local HTTPS server: credentials, encoding, timeouts and errors."""
+"""Tests for the operator's Kubernetes client against a local HTTPS server: credentials, encoding and errors."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ async def test_list_encodes_the_selector_and_the_continue_token(kube: KubeClient
 @pytest.mark.parametrize(
     ("status", "error"), [(401, Unauthenticated), (403, PermissionDenied), (409, Aborted), (503, Unavailable)]
 )
-async def test_http_status_selects_the_error(kube: KubeClient, status: int, error: type[CurveError]) -> None:
+async def test_http_status_is_mapped_to_error_class(kube: KubeClient, status: int, error: type[CurveError]) -> None:
     with pytest.raises(error, match="refused"):
         await kube.get("v1", "Node", str(status))
 

@@ -16,7 +16,7 @@ from curve_storage.errors import Aborted, AlreadyExists, Unavailable
 
 
 class FakeApi:
-    """One Lease with optimistic locking; `down` makes every call fail."""
+    """A fake API server that stores one Lease with optimistic locking. While `down` is set, every call fails."""
 
     def __init__(self) -> None:
         self.object: dict[str, Any] | None = None
@@ -81,8 +81,8 @@ async def test_renewal_resets_other_candidates_wait() -> None:
     assert not await two.try_acquire_or_renew()
 
 
-async def test_the_holder_stops_before_another_can_start() -> None:
-    """The margin holds for the worst case: the other saw the last renewal at the very moment it was sent."""
+async def test_holder_stops_leading_before_another_candidate_can_acquire_lease() -> None:
+    """This is the worst case, in which the other candidate saw the last renewal at the moment it was sent."""
     api = FakeApi()
     one, first = candidate(api, "one")
     two, second = candidate(api, "two")
@@ -95,7 +95,7 @@ async def test_the_holder_stops_before_another_can_start() -> None:
     assert not await two.try_acquire_or_renew()
 
 
-async def test_release_hands_over_at_once() -> None:
+async def test_released_lease_can_be_acquired_immediately() -> None:
     api = FakeApi()
     one, _ = candidate(api, "one")
     two, _ = candidate(api, "two")
@@ -129,7 +129,7 @@ async def test_renewal_loop_reports_lost_lease(monkeypatch: pytest.MonkeyPatch) 
     await task
 
 
-async def test_a_renewal_that_hangs_is_given_up_before_another_can_lead(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hanging_renewal_is_abandoned_before_lease_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RENEW_INTERVAL", 0.001)
     api = FakeApi()
     one, clock = candidate(api, "one")
@@ -155,7 +155,7 @@ async def test_renewal_loop_detects_takeover(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize("seed", range(30))
 async def test_lease_never_has_two_holders(seed: int) -> None:
-    """Random renewals, pauses, failures and clock rates; true time advances for all, each clock with its own error."""
+    """Renewals, pauses and API failures are random, and each candidate's clock runs at a slightly different rate."""
     chance = random.Random(seed)
     api = FakeApi()
     members = [(*candidate(api, f"m{index}", chance.uniform(0, 1e6)), chance.uniform(0.98, 1.02)) for index in range(3)]
@@ -172,7 +172,7 @@ async def test_lease_never_has_two_holders(seed: int) -> None:
         assert sum(item.is_leader() for item, _, _ in members) <= 1
 
 
-def test_decide_is_pure() -> None:
+def test_decide_chooses_create_wait_take_or_renew() -> None:
     assert decide(None, "a", LeaseObservation(), 0)[0] == "create"
     held = {"spec": {"holderIdentity": "b", "renewTime": "t", "leaseDurationSeconds": 15}}
     step, seen = decide(held, "a", LeaseObservation(), 100)

@@ -33,7 +33,7 @@ def serving(world: Any, **more: Any) -> None:
 
 @pytest.fixture
 def files(make_world: Any) -> Any:
-    """A cluster with both pools."""
+    """Provide a running cluster that has both a block pool and a metaserver pool."""
     world = make_world(SPEC)
     world.settle()
     world.register(pool=True, level=2)
@@ -56,7 +56,8 @@ class TestPlaces:
             ({**STORAGE, "pool": {"replicas": 1}}, ["n0"]),
             ({**STORAGE, "directories": [{"path": f"/d{n}"} for n in range(3)]}, ["zone1", "zone2", "zone3"]),
             ({**STORAGE, "pool": {"zones": 1}}, ["n0", "n0", "n0"]),
-            (STORAGE, ["zone1"]),  # the others are kept for the nodes that the pool of volumes waits for
+            # The other metaservers are reserved for the nodes that the block pool is still waiting for.
+            (STORAGE, ["zone1"]),
         ],
     )
     def test_single_node_metaservers_use_same_zones_as_block_pool(
@@ -64,7 +65,7 @@ class TestPlaces:
     ) -> None:
         assert places(make_world({**SPEC, "storage": storage}, nodes=1)) == [("n0", zone) for zone in zones]
 
-    def test_a_named_node_that_is_missing_is_waited_for(self, make_world: Any) -> None:
+    def test_plan_waits_for_named_metaserver_node_that_does_not_exist(self, make_world: Any) -> None:
         world = make_world({**SPEC, "metaserver": {"nodes": ["n1", "n2", "late"]}})
         assert places(world) == [("n1", "n1"), ("n2", "n2")]
         assert any("node late: no such node" in sentence for sentence in world.plan().waiting)
@@ -94,7 +95,7 @@ class TestPlaces:
 
     @pytest.mark.parametrize(("disk", "more"), [("/var/lib/curve", {}), ("/data", {"dataDir": "/data/curve"})])
     def test_metaservers_are_added_when_data_dir_is_also_a_disk(self, make_world: Any, disk: str, more: Any) -> None:
-        """The chart adds `metaserver: {}` at an upgrade with unchanged values."""
+        """The chart adds `metaserver: {}` during an upgrade, even if the values are unchanged."""
         spec = {"storage": {**STORAGE, "directories": [{"path": disk, "size": "4Gi"}]}, **more}
         world = make_world(spec)
         world.settle()
@@ -211,7 +212,7 @@ class TestDeletion:
         status = files.status()
         assert said in status.message and paths[0] not in status.message and status.store_volumes == 1
 
-    def test_a_store_whose_driver_is_gone_is_named_and_not_waited_for(self, files: Any) -> None:
+    def test_store_pv_without_csi_driver_is_reported_and_does_not_block_deletion(self, files: Any) -> None:
         serving(files, volumes=1)
         files.filesystems, files.stores = (), (StoreView("pvc-store", leaving=True, stranded=True),)
         assert self.released(files)

@@ -15,7 +15,8 @@ from tests.support.chart_objects import rendered
 from tests.support.operator_pods import pod_of, role_of, workloads
 
 Manifest = dict[str, Any]
-SPEC = {  # some have the number that another one has by default
+# Some ports deliberately equal the default of another port, so that a hard-coded default fails the test.
+SPEC = {
     "etcd": {"clientPort": 6700, "peerPort": 2379},
     "mds": {"port": 6701, "httpPort": 8200},
     "storage": {"useAllNodes": True, "directories": [{"path": "/d0"}], "port": 8201, "httpPort": 6800},
@@ -42,7 +43,10 @@ def is_peer(peer: Mapping[str, Any], pod: Manifest, home: str) -> bool:
 
 
 def admitted(policies: list[Manifest], source: Manifest, target: Manifest, port: Manifest) -> bool:
-    """A pod that no policy selects takes everything; a rule without peers or ports has all of them."""
+    """Return whether the policies allow `source` to connect to `port` of `target`.
+
+    A pod that no policy selects accepts all traffic. A rule without peers or ports matches all peers or ports.
+    """
     home = target["metadata"]["namespace"]
     own = [
         each["spec"]
@@ -110,7 +114,7 @@ def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
     return {port: inside for port, inside in found.items() if inside}
 
 
-def test_each_port_is_open_to_those_that_need_it_and_to_nobody_else() -> None:
+def test_each_port_is_open_only_to_peers_that_need_it() -> None:
     assert connections({}, {}) == expected({"a pod in monitoring"}, set())
 
 

@@ -17,7 +17,7 @@ from curve_storage.errors import InvalidArgument
 from curve_storage.mds.config import MdsConfig
 from tests.support.upstream_samples import ONE_HOST
 
-# The fields and values of upstream's sample resources, which must apply unchanged.
+# These specs have the fields and values of upstream's sample resources, which must be accepted unchanged.
 THREE_NODES = """
 curveVersion: {image: "opencurvedocker/curvebs:v1.2"}
 nodes: [curve-operator-node1, curve-operator-node2, curve-operator-node3]
@@ -59,7 +59,7 @@ def read(spec: str | dict[str, Any], annotations: dict[str, str] | None = None) 
 
 
 @pytest.mark.parametrize("sample", [ONE_HOST, THREE_NODES, REFACTORED, OLDEST])
-def test_upstream_samples_fit_the_schema_and_have_no_problem(sample: str) -> None:
+def test_upstream_samples_match_schema_and_pass_validation(sample: str) -> None:
     schema = crd.definition()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
     strict = _closed(schema)
     jsonschema.validate(yaml.safe_load(sample), strict)
@@ -67,7 +67,7 @@ def test_upstream_samples_fit_the_schema_and_have_no_problem(sample: str) -> Non
 
 
 def _closed(node: Any) -> Any:
-    """As the API server's strict validation: a field that the schema does not name is an error."""
+    """Return a copy of the schema that rejects unknown fields, like the API server's strict validation."""
     if isinstance(node, list):
         return [_closed(item) for item in node]
     if not isinstance(node, dict):
@@ -131,7 +131,7 @@ def test_oldest_sample_ports_and_short_device_names() -> None:
     assert settings.storage.requests[0].disks[0].path == "/dev/sdb"
 
 
-def test_defaults() -> None:
+def test_minimal_spec_gets_default_settings() -> None:
     settings = read({"storage": {"useAllNodes": True, "directories": [{"path": "/d0"}]}})
     assert settings.problems == settings.notes == ()
     assert settings.tls
@@ -216,12 +216,14 @@ def test_malformed_spec_error_names_the_field() -> None:
         ({}, {"operator.curve.io/confirm-deletion": "other"}, False, False),
     ],
 )
-def test_confirmation_of_deletion(spec: Any, annotations: Any, confirmed: bool, wipe: bool) -> None:
+def test_deletion_is_confirmed_by_spec_or_annotation_but_only_spec_enables_wipe(
+    spec: Any, annotations: Any, confirmed: bool, wipe: bool
+) -> None:
     settings = read(spec, annotations)
     assert (settings.confirm_deletion, settings.wipe_data) == (confirmed, wipe)
 
 
-def test_pull_secrets_are_written_as_in_a_pod_or_by_name(make_world: Any) -> None:
+def test_pull_secrets_are_accepted_as_objects_or_plain_names(make_world: Any) -> None:
     spec = {"imagePullSecrets": [{"name": "one"}, "two"]}
     assert parse_cluster(make_world(spec).resource, default_image="i").pull_secrets == ("one", "two")
     with pytest.raises(InvalidArgument, match=r"imagePullSecrets.*write \{name: NAME\}"):

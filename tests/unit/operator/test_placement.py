@@ -1,4 +1,4 @@
-"""Tests that chunkservers and etcd members are spread where possible and never move by themselves."""
+"""Tests that chunkservers and etcd members are spread where possible and that existing ones keep their placement."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def plain(count: int) -> list[Node]:
     return [Node(f"n{index}", {}) for index in range(count)]
 
 
-def test_each_node_is_a_zone_without_labels() -> None:
+def test_each_node_is_its_own_zone_when_nodes_have_no_zone_labels() -> None:
     found = place(plain(4))
     assert [slot.zone for slot in found.slots] == ["n0", "n1", "n2", "n3"]
     assert found.notes == ()
 
 
-def test_zone_labels_when_there_are_enough() -> None:
+def test_zone_labels_are_used_when_there_are_enough_zones() -> None:
     nodes = [Node(f"n{index}", {"topology.kubernetes.io/zone": f"z{index % 3}"}) for index in range(6)]
     assert [slot.zone for slot in place(nodes).slots] == ["z0", "z1", "z2", "z0", "z1", "z2"]
 
@@ -49,7 +49,7 @@ def test_single_node_gets_three_zones_and_a_warning() -> None:
     assert "lost with it" in found.notes[0]
 
 
-def test_a_zone_never_changes() -> None:
+def test_existing_chunkserver_keeps_its_zone_when_nodes_are_added() -> None:
     before = place(plain(1)).slots
     existing = [ExistingDaemon(slot.name, slot.node, slot.disk.path, slot.zone) for slot in before]
     after = place(plain(3), existing).slots
@@ -63,7 +63,7 @@ def test_disk_removed_from_spec_is_kept_and_reported() -> None:
     assert found.removed == (existing[0],)
 
 
-def test_cordoned_and_tainted_nodes_get_nothing_new_but_keep_what_they_have() -> None:
+def test_cordoned_and_tainted_nodes_keep_existing_chunkservers_but_get_no_new_ones() -> None:
     nodes = [
         *plain(3),
         Node("cordoned", {}, unschedulable=True),
@@ -81,13 +81,13 @@ def test_cordoned_and_tainted_nodes_get_nothing_new_but_keep_what_they_have() ->
     assert "control" in {slot.node for slot in place(nodes, storage=tolerant).slots}
 
 
-def test_node_selector() -> None:
+def test_node_selector_restricts_storage_nodes() -> None:
     nodes = [*plain(2), Node("s", {"disk": "yes"})]
     storage = {"useAllNodes": True, "nodeSelector": {"disk": "yes"}, "directories": [{"path": "/d0"}]}
     assert {slot.node for slot in place(nodes, storage=storage).slots} == {"s"}
 
 
-def test_missing_nodes_are_named_and_get_nothing() -> None:
+def test_missing_nodes_are_reported_and_get_no_chunkservers() -> None:
     found = place(plain(1), nodes=["n0", "gone"], storage={"directories": [{"path": "/d0"}]})
     assert found.missing_nodes == ("gone",)
     assert {slot.node for slot in found.slots} == {"n0"}
@@ -100,7 +100,7 @@ def test_etcd_members_are_spread_and_keep_their_nodes() -> None:
     assert compute_layout(chosen, plain(4), [], {0: "n3", 1: "n0"}).etcd_nodes == ("n3", "n0", "n1")
 
 
-def test_etcd_waits_for_the_nodes_that_were_named() -> None:
+def test_etcd_is_not_placed_until_named_nodes_exist() -> None:
     found = place(plain(3), nodes=["gone"], storage={"useAllNodes": True, "directories": [{"path": "/d0"}]})
     assert found.etcd_nodes == () and found.missing_nodes == ("gone",)
 
@@ -116,7 +116,7 @@ def test_workload_names_are_unique_and_within_length_limit() -> None:
     assert all(len(name) <= names.MAX_WORKLOAD_NAME and name == names.slug(name) for name in found)
 
 
-def test_a_chunkserver_whose_workload_was_deleted_keeps_its_zone_beside_others_of_its_node() -> None:
+def test_chunkserver_with_deleted_statefulset_keeps_its_zone() -> None:
     directories = {"useAllNodes": True, "directories": [{"path": f"/s{index}"} for index in range(3)]}
     before = place(plain(1), storage=directories).slots
     there = [ExistingDaemon(slot.name, slot.node, slot.disk.path, slot.zone, slot.server) for slot in before]

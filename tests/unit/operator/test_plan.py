@@ -17,14 +17,16 @@ def test_objects_are_created_in_order_and_plan_becomes_empty(world: Any) -> None
     first = world.step()
     assert any(isinstance(action, SetFinalizers) for action in first.actions)
     assert applied(first)[:3] == ["demo-etcd-a", "demo-etcd-b", "demo-etcd-c"]
-    assert len(world.chunkservers()) == 3  # they prepare their disks meanwhile
+    # The chunkservers are created immediately, so that they can prepare their disks while etcd starts.
+    assert len(world.chunkservers()) == 3
     assert "demo-mds" not in applied(first)
     assert any("etcd to have a quorum" in sentence for sentence in first.waiting)
     assert all(action.reason for action in first.actions)
 
     world.run("demo-etcd-a")
     assert "demo-mds" not in applied(world.step())
-    world.run("demo-etcd-b")  # two of three: a quorum
+    # Two of three members form a quorum.
+    world.run("demo-etcd-b")
     assert applied(world.step()) == ["demo-mds"]
 
     world.run_all()
@@ -38,7 +40,7 @@ def test_objects_are_created_in_order_and_plan_becomes_empty(world: Any) -> None
     assert world.plan().waiting == []
 
 
-def test_certificates_exist_before_anything_needs_them(world: Any) -> None:
+def test_first_reconciles_create_all_certificate_and_keyring_secrets(world: Any) -> None:
     for _ in range(3):
         world.step()
     found = {name for kind, name in world.objects if kind == "Secret"}
@@ -56,7 +58,7 @@ def test_certificates_exist_before_anything_needs_them(world: Any) -> None:
     assert found == {f"demo-{name}" for name in wanted}
 
 
-def test_without_tls_there_are_no_certificates(make_world: Any) -> None:
+def test_no_certificates_are_created_when_tls_is_disabled(make_world: Any) -> None:
     world = make_world({"tls": {"enabled": False}, "storage": {"useAllNodes": True, "directories": [{"path": "/d"}]}})
     for _ in range(3):
         world.step()
@@ -90,7 +92,7 @@ def test_invalid_spec_changes_no_running_workload(world: Any) -> None:
 
 
 @pytest.mark.parametrize("state", ["paused", "invalid"])
-def test_certificates_are_renewed_while_nothing_else_is_changed(world: Any, state: str) -> None:
+def test_certificates_are_renewed_even_when_cluster_is_paused_or_invalid(world: Any, state: str) -> None:
     world.settle()
     if state == "paused":
         world.resource["metadata"]["annotations"] = {names.ANNOTATION_PAUSE: "true"}
@@ -145,7 +147,8 @@ def test_recreated_cluster_gets_new_etcd_token(world: Any) -> None:
 
     world.settle()
     assert tokens() == {"--initial-cluster-token=curve-demo-uid-1"}
-    world.resource["metadata"]["uid"] = "uid-2"  # only to see where the token comes from
+    # Change the UID to show when the token is derived from it.
+    world.resource["metadata"]["uid"] = "uid-2"
     del world.objects["StatefulSet", "demo-etcd-b"]
     world.step()
     assert tokens() == {"--initial-cluster-token=curve-demo-uid-1"}
@@ -155,7 +158,7 @@ def test_recreated_cluster_gets_new_etcd_token(world: Any) -> None:
     assert tokens() == {"--initial-cluster-token=curve-demo-uid-2"}
 
 
-def test_a_deleted_workload_comes_back(world: Any) -> None:
+def test_deleted_statefulset_is_recreated(world: Any) -> None:
     world.settle()
     name = world.chunkservers()[1]
     del world.objects["StatefulSet", name]
@@ -163,7 +166,7 @@ def test_a_deleted_workload_comes_back(world: Any) -> None:
 
 
 class TestRollout:
-    def test_one_failure_domain_at_a_time_in_role_order(self, world: Any) -> None:
+    def test_rollout_restarts_one_failure_domain_at_a_time_in_component_order(self, world: Any) -> None:
         world.settle()
         world.resource["spec"] = {**world.resource["spec"], "image": "curve:next"}
         order: list[str] = []
@@ -235,8 +238,8 @@ class TestRollout:
         assert not world.step().actions
 
     @pytest.mark.parametrize("back", [False, True])
-    def test_nodes_that_do_not_answer_may_have_running_daemons(self, world: Any, back: bool) -> None:
-        """Kubernetes calls all their pods not ready, also for some seconds after the nodes are back."""
+    def test_pods_on_unreachable_nodes_are_not_restarted_as_broken(self, world: Any, back: bool) -> None:
+        """Kubernetes marks all pods of such a node as not ready, even for a few seconds after the node returns."""
         world.settle()
         world.nodes = [replace(node, ready=back, ready_since=world.now if back else None) for node in world.nodes]
         for kind, name in world.objects:
@@ -244,7 +247,8 @@ class TestRollout:
                 world.run(name, ready=False)
         for pod in world.pods:
             pod["status"]["conditions"].append({"type": "ContainersReady", "status": str(back)})
-        for name in ("demo-etcd-a", world.chunkservers()[0]):  # they were on their way to new settings
+        # These two were in the middle of a rollout when the nodes became unreachable.
+        for name in ("demo-etcd-a", world.chunkservers()[0]):
             world.objects["StatefulSet", name]["status"].update(updateRevision="s", updatedReplicas=0)
         world.resource["spec"] = {**world.resource["spec"], "image": "curve:next", "etcd": {"image": "etcd:next"}}
         plan = world.step()
@@ -252,7 +256,7 @@ class TestRollout:
         assert any("whether demo-etcd-" in sentence for sentence in plan.waiting), plan.waiting
 
     def test_pod_with_stale_not_ready_status_is_updated(self, world: Any) -> None:
-        """Its node has been back for a while, and never says again that the pod is ready."""
+        """The node has been back for a while, but its kubelet never marks the pod as ready again."""
         world.settle()
         world.nodes = [replace(node, ready_since=world.now) for node in world.nodes]
         world.run("demo-etcd-b", ready=False)
@@ -276,7 +280,7 @@ class TestRollout:
         world.nodes = [replace(nodes[0], ready=False), *nodes[1:]]
         assert applied(world.step()) == ["demo-mds"]
 
-    def test_only_chunkserver_failing_probes_is_updated_immediately(self, world: Any) -> None:
+    def test_single_chunkserver_failing_probes_is_updated_immediately(self, world: Any) -> None:
         """A bad setting slows it down, so its copysets cannot become healthy before the update."""
         world.settle()
         name = world.chunkservers()[2]
@@ -285,7 +289,7 @@ class TestRollout:
         world.resource["spec"] = {**world.resource["spec"], "storage": {**SPEC["storage"], "config": {"a": "1"}}}
         assert applied(world.step()) == [name]
 
-    def test_no_restart_while_another_daemon_briefly_fails_probe(self, world: Any) -> None:
+    def test_only_chunkserver_with_failing_probe_restarts_while_copysets_are_healthy(self, world: Any) -> None:
         world.settle()
         name = world.chunkservers()[2]
         world.objects["StatefulSet", name]["status"]["readyReplicas"] = 0
@@ -323,14 +327,14 @@ class TestRollout:
         world.resource["spec"] = {**world.resource["spec"], "storage": {**SPEC["storage"], "config": {"a": "1"}}}
         assert applied(world.step()) == world.chunkservers()[:1]
 
-    def test_a_workload_keeps_the_policy_that_earlier_versions_gave_it(self, world: Any) -> None:
+    def test_pod_management_policy_matches_earlier_releases(self, world: Any) -> None:
         """The policy is immutable, so changing it would stop either version from updating the other's workloads."""
         world.settle()
         found = {name: item["spec"].get("podManagementPolicy") for (_, name), item in world.objects.items()
                  if item["kind"] == "StatefulSet"}  # fmt: skip
         assert found.pop("demo-mds") == "Parallel" and set(found.values()) == {None}
 
-    def test_new_certificates_restart_nothing(self, world: Any) -> None:
+    def test_certificate_renewal_restarts_no_daemon(self, world: Any) -> None:
         world.settle()
         world.later(days=300)
         plan = world.step()
@@ -377,7 +381,7 @@ class TestPool:
         world.step()
         assert [(pool.replicas, pool.zones) for pool in world.pools_made] == [(2, 2)], "the advice does not help"
 
-    def test_copysets_per_chunkserver(self, make_world: Any) -> None:
+    def test_pool_copyset_count_is_derived_from_copysets_per_chunkserver(self, make_world: Any) -> None:
         world = make_world({"storage": {**SPEC["storage"], "copySets": 100}})
         self.start(world)
         world.register()

@@ -35,7 +35,7 @@ def rights(items: list[dict[str, Any]]) -> dict[str, set[str]]:
     return found
 
 
-def test_with_directories_no_daemon_is_privileged() -> None:
+def test_no_daemon_is_privileged_when_storage_uses_directories() -> None:
     assert rights(workloads(DIRECTORY, "storage")) == {
         "etcd": {"root", "folder"},
         **{role: {"root", "folder", *FILES} for role in ("chunkserver", "metaserver", "wipe")},
@@ -43,7 +43,7 @@ def test_with_directories_no_daemon_is_privileged() -> None:
     }
 
 
-def test_only_pods_that_mount_are_privileged() -> None:
+def test_only_pods_that_mount_file_systems_are_privileged() -> None:
     spec = {"storage": {"useAllNodes": True, "devices": [{"name": "vdc"}]}, "etcd": {"volumeClaim": {}}}
     assert rights([*workloads(spec, "storage"), *rendered("curve-csi", "storage")]) == {
         **{role: {"privileged", "/dev"} for role in ("chunkserver", "wipe")},

@@ -18,7 +18,7 @@ def pod(name: str, *, ready: bool = False, phase: str = "Running") -> dict[str, 
     return {"metadata": {"name": name}, "status": {"phase": phase, "podIP": "127.0.0.1", "conditions": conditions}}
 
 
-async def test_the_daemon_is_asked_for_its_reason() -> None:
+async def test_not_ready_reason_is_fetched_only_from_running_unready_pods() -> None:
     reasons: list[str | None] = [REASON]
     endpoint = HttpEndpoint("127.0.0.1", 0, CollectorRegistry(), lambda: None, lambda: reasons[0])
     port = await endpoint.start()

@@ -138,7 +138,7 @@ async def test_permission_error_is_reported_but_transient_error_is_not(api: ApiI
     await operator.close()
 
 
-async def test_a_second_cluster_on_the_same_directory_starts_nothing(api: ApiInMemory) -> None:
+async def test_second_cluster_with_same_directory_is_rejected(api: ApiInMemory) -> None:
     """This holds in any reconcile order. The second cluster proceeds once the first is gone."""
     api.cluster("a", "demo", {"storage": DIRECTORY}, created=1)
     api.cluster("b", "demo", {"storage": DIRECTORY}, created=2)
@@ -212,8 +212,8 @@ async def test_clusters_with_default_directories_do_not_conflict(api: ApiInMemor
     await operator.close()
 
 
-async def test_a_directory_is_kept_from_the_cluster_of_another_operator(api: ApiInMemory) -> None:
-    """Although that one is older, and its operator sees nothing of the first but spec and status."""
+async def test_directory_in_use_is_not_taken_by_cluster_of_another_operator(api: ApiInMemory) -> None:
+    """The second cluster is older, and its operator can see only the spec and status of the first."""
     api.cluster("a", "demo", {"storage": DIRECTORY}, created=2)
     first, second = (ClusterReconciler(api, "curve:test", "test", lambda: True, namespaces=[each]) for each in "ab")
     await first.reconcile("a", "demo")
@@ -300,7 +300,7 @@ class TestRunningClusterMeetsAnother:
 
     @pytest.fixture
     async def operator(self, api: ApiInMemory) -> AsyncIterator[ClusterReconciler]:
-        """a/demo has /d0 on three nodes; b/demo is older and asks for the same, on any node."""
+        """Start a/demo with /d0 on three nodes, then add the older b/demo, which requests /d0 on every node."""
         api.cluster("a", "demo", {"storage": DIRECTORY}, created=5)
         found = reconciler(api)
         await found.reconcile("a", "demo")
@@ -309,7 +309,7 @@ class TestRunningClusterMeetsAnother:
         yield found
         await found.close()
 
-    async def test_only_the_disk_in_conflict_is_left_out(self, api: ApiInMemory, operator: ClusterReconciler) -> None:
+    async def test_only_conflicting_disk_is_skipped(self, api: ApiInMemory, operator: ClusterReconciler) -> None:
         api.put({"kind": "Node", "metadata": {"name": "n3"}, "status": {}})
         del api.objects["Secret", "a", "demo-keyring"]
         api.objects[names.KIND, "a", "demo"]["spec"]["image"] = "curve:next"
@@ -327,7 +327,7 @@ class TestRunningClusterMeetsAnother:
         assert {item["node"] for item in api.status("a", "demo")["disks"]} == {"n0", "n1", "n2"}
 
     @pytest.mark.parametrize("component", ["-cs-", "-etcd-", "-"])
-    async def test_deleted_workloads_come_back_to_their_data(
+    async def test_deleted_workloads_are_recreated_on_their_directories(
         self, api: ApiInMemory, operator: ClusterReconciler, component: str
     ) -> None:
         before = workloads(api, "a")
@@ -339,7 +339,7 @@ class TestRunningClusterMeetsAnother:
         await operator.reconcile("a", "demo")
         assert sorted(workloads(api, "a")) == sorted(before)
 
-    async def test_disks_it_never_had_are_not_remembered_as_its_own(
+    async def test_status_does_not_list_disks_that_cluster_never_used(
         self, api: ApiInMemory, operator: ClusterReconciler
     ) -> None:
         cluster = api.objects[names.KIND, "a", "demo"]

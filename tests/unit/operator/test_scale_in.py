@@ -16,7 +16,7 @@ from tests.unit.operator.plan_view import applied
 DISK = {"path": "/d0", "size": "4Gi"}
 ALL = ["n0", "n1", "n2", "n3"]
 LAST = names.chunkserver_name("demo", "n3", "/d0")
-"""Number 4."""
+"""The chunkserver on the last node. Its ID is 4."""
 TiB = 1 << 40
 
 
@@ -109,12 +109,12 @@ def test_readding_retired_disk_reports_remedy(four: Any) -> None:
         (spec([], useAllNodes=True, nodeSelector={"typo": "x"}), "but only 0 in 0 would remain"),
     ],
 )
-def test_a_typo_drains_nothing(four: Any, wanted: Any, words: str) -> None:
+def test_likely_typo_in_spec_drains_no_disk(four: Any, wanted: Any, words: str) -> None:
     four.resource["spec"] = wanted
     assert rounds(four) == [] and words in said(four)
 
 
-def test_copies_are_not_gathered_on_one_node_with_three_zones(four: Any) -> None:
+def test_drain_is_refused_if_all_replicas_would_share_one_node(four: Any) -> None:
     before = four.chunkservers()
     four.resource["spec"] = spec(["n4"], directories=[{"path": f"/d{n}"} for n in range(3)])
     four.step()
@@ -157,7 +157,7 @@ def test_no_disk_is_drained_when_state_is_uncertain(four: Any, doubt: str, retir
     assert four.status().disks[3].id == 4
 
 
-def test_a_deleted_node_is_waited_for_until_it_counts_as_lost(make_world: Any) -> None:
+def test_disk_of_deleted_node_is_drained_only_after_it_is_offline(make_world: Any) -> None:
     world = serving(make_world(spec([], useAllNodes=True), nodes=4))
     del world.nodes[3]
     die(world, LAST, 4, lost=False)
@@ -227,7 +227,7 @@ def test_disk_that_has_served_is_not_wiped_again(make_world: Any) -> None:
     assert ['"served": true' in each for each in owners] == [True, True, True, False]
 
 
-def test_the_chunkserver_that_a_blank_disk_replaces_is_drained_and_retired(four: Any) -> None:
+def test_chunkserver_replaced_by_blank_disk_is_drained_and_retired(four: Any) -> None:
     die(four, LAST, 4, lost=False)
     assert rounds(four) == []
     join(four, LAST, 5)
@@ -247,7 +247,7 @@ def test_temporarily_unmounted_disk_is_reactivated(four: Any) -> None:
     assert rounds(four) == [(old.id, "active"), (5, "draining")]
 
 
-def test_disks_that_swap_their_names_replace_nothing(four: Any) -> None:
+def test_disks_that_swap_device_names_are_not_drained(four: Any) -> None:
     first = four.chunkservers()[0]
     die(four, LAST, 4, lost=False)
     four.change(4, silent=False, address=four.mds.chunkservers[0].address)
@@ -257,7 +257,7 @@ def test_disks_that_swap_their_names_replace_nothing(four: Any) -> None:
 
 
 @pytest.mark.parametrize("blank_first", [False, True])
-def test_a_replaced_disk_is_drained_although_the_names_have_shifted(four: Any, blank_first: bool) -> None:
+def test_replaced_disk_is_drained_even_if_device_names_have_shifted(four: Any, blank_first: bool) -> None:
     """Disk 1 dies. After a reboot, disk 4 has its device name and the new disk has that of disk 4."""
     first = four.chunkservers()[0]
     die(four, first, 1, lost=False)

@@ -27,7 +27,7 @@ def random_bytes(size: int) -> bytes:
 
 
 def handshake(authority: tls.Authority, server: tls.KeyPair, client: tls.KeyPair, name: str, directory: Path) -> None:
-    """A mutual TLS handshake in memory; raises ssl.SSLError when either side refuses."""
+    """Perform a mutual TLS handshake in memory. Raise ssl.SSLError if either side rejects the other."""
     contexts = []
     for side, pair in (("server", server), ("client", client)):
         cert, key, ca = (directory / f"{side}.{kind}" for kind in ("crt", "key", "ca"))
@@ -58,10 +58,11 @@ def handshake(authority: tls.Authority, server: tls.KeyPair, client: tls.KeyPair
 
 @pytest.fixture
 def now() -> datetime:
-    return datetime.now(UTC)  # the TLS library checks dates against the real clock
+    # Use the real time, because the TLS library checks validity periods against the system clock.
+    return datetime.now(UTC)
 
 
-def test_server_and_client_accept_each_other(tmp_path: Path, now: datetime) -> None:
+def test_mutual_tls_succeeds_only_with_same_ca_and_matching_server_name(tmp_path: Path, now: datetime) -> None:
     authority = tls.new_authority("demo", now)
     server = tls.issue(authority, "demo-mds", [SERVER_NAME, "demo-mds-0.demo-mds.curve.svc"], now)
     client = tls.issue(authority, "demo-client", [], now)
@@ -74,14 +75,14 @@ def test_server_and_client_accept_each_other(tmp_path: Path, now: datetime) -> N
         handshake(authority, server, tls.issue(other, "x", [], now), SERVER_NAME, tmp_path)
 
 
-def test_a_client_cannot_pose_as_a_server(tmp_path: Path, now: datetime) -> None:
+def test_client_certificate_is_rejected_as_server_certificate(tmp_path: Path, now: datetime) -> None:
     authority = tls.new_authority("demo", now)
     client = tls.issue(authority, "demo-client", [], now)
     with pytest.raises(ssl.SSLError):
         handshake(authority, client, client, SERVER_NAME, tmp_path)
 
 
-def test_reasons_for_renewal(now: datetime) -> None:
+def test_certificate_is_renewed_for_missing_name_expiry_other_ca_or_corruption(now: datetime) -> None:
     authority = tls.new_authority("demo", now)
     pair = tls.issue(authority, "x", ["a.b"], now)
     assert tls.renewal_reason(pair.cert, authority, ["a.b"], now) == ""
@@ -127,14 +128,16 @@ def test_deleted_ca_is_replaced_without_breaking_trust(world: Any, name: str) ->
         ours = [key for key in world.objects if key[1].endswith("-tls") and ("etcd" in key[1]) == ("etcd" in name)]
         secrets = [world.objects[key] for key in ours]
         read = x509.load_pem_x509_certificates
-        nodes = data(world.objects["Secret", "demo-admin-tls"], "tls.crt")  # their Secret has the bundle alone
+        # The nodes' Secret holds only the CA bundle, so use the administrator's certificate in place of theirs.
+        nodes = data(world.objects["Secret", "demo-admin-tls"], "tls.crt")
         return [(read(data(item, "tls.crt") or nodes)[0], read(data(item, "ca.crt"))) for item in secrets]
 
     def templates() -> list[Any]:
         return [world.objects["StatefulSet", f"demo-etcd-{member}"]["spec"]["template"] for member in "abc"]
 
     world.settle()
-    world.later(days=2)  # the name of a CA has the day in it
+    # Advance the date, because the name of a CA contains its creation date.
+    world.later(days=2)
     started = templates()
     del world.objects["Secret", name]
     for hours in (0, 0, 0, 0, 0, 0, 25):
@@ -150,12 +153,13 @@ def test_deleted_ca_is_replaced_without_breaking_trust(world: Any, name: str) ->
     secret = world.objects["Secret", name]
     new = x509.load_pem_x509_certificate(data(secret, "tls.crt"))
     assert {leaf.issuer for leaf, _ in held()} == {new.subject}
-    del secret["data"]["retired.crt"]  # as the documents advise against a CA that was stolen
+    # This is the documented way to revoke a compromised CA.
+    del secret["data"]["retired.crt"]
     world.step()
     assert all(bundle == [new] for _, bundle in held())
 
 
-def test_certificates_of_the_roles(world: Any) -> None:
+def test_each_role_certificate_has_expected_subject_alternative_names(world: Any) -> None:
     for _ in range(3):
         world.step()
     expected = {
@@ -215,7 +219,7 @@ class TestKeyring:
         ring, _ = keyring.rotate(ring, later, random_bytes)
         assert keyring.parse(ring.document(), ring.history(), later + timedelta(days=1)) == ring
 
-    def test_keys_of_unknown_age_are_not_replaced_at_once(self) -> None:
+    def test_keys_of_unknown_age_are_not_rotated_immediately(self) -> None:
         ring = keyring.parse(keyring.generate(NOW, random_bytes).document(), "", NOW + timedelta(days=100))
         assert keyring.rotate(ring, NOW + timedelta(days=100), random_bytes)[1] == ""
 

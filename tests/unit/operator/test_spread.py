@@ -46,7 +46,7 @@ class Cluster:
         self._started: dict[str, str] = {}
 
     def run(self, rounds: int = 100) -> None:
-        """Until nothing changes any more."""
+        """Run reconciles and scheduler rounds until nothing changes, but at most `rounds` times."""
         for _ in range(rounds):
             plan = self.world.step()
             self._never_two([name for name in applied(plan) if self._restarts(name)], "restart")
@@ -168,7 +168,8 @@ def test_every_replica_ends_up_on_a_separate_node(make_world: Any, others: Any, 
     assert (world.status().health, cluster.said()[0]) == ("Healthy", "TooFewNodes")
     for nodes in arrivals:
         world.nodes.extend(Node(name, {}) for name in nodes)
-        world.resource["spec"]["logLevel"] = "debug" if len(world.nodes) > 2 else "info"  # and a rollout beside it
+        # Change a setting too, so that a rollout runs concurrently with the spreading.
+        world.resource["spec"]["logLevel"] = "debug" if len(world.nodes) > 2 else "info"
         cluster.run()
     assert cluster.is_apart() and cluster.said()[0] == "SpreadComplete"
     status = world.status()
@@ -183,7 +184,7 @@ def test_every_replica_ends_up_on_a_separate_node(make_world: Any, others: Any, 
     assert {*first} <= {*free} and len([name for name in free if "-ms-n0" in name]) == 1
 
 
-def test_a_rollout_takes_the_disks_of_a_node_together_only_when_no_copies_share_it(make_world: Any) -> None:
+def test_rollout_during_spreading_never_restarts_two_members_of_a_copyset(make_world: Any) -> None:
     cluster = started(make_world, spec())
     cluster.world.nodes.extend([Node("n1", {}), Node("n2", {})])
     while "still have two replicas in one zone" not in cluster.said()[1]:
@@ -224,7 +225,7 @@ def test_status_explains_why_spreading_is_blocked(make_world: Any, lack: str, re
 
 
 @pytest.mark.parametrize("arrivals", [[["n1", "n2"]], [["a"], ["z"]]], ids=["at-once", "into-the-same-zone"])
-def test_the_charts_defaults_wait_on_one_node_and_become_a_cluster_on_three(make_world: Any, arrivals: Any) -> None:
+def test_chart_defaults_wait_on_one_node_and_form_healthy_cluster_on_three(make_world: Any, arrivals: Any) -> None:
     wanted = {"storage": {"useAllNodes": True, "directories": [{"percentage": 50}]}, "metaserver": {}}
     cluster = started(make_world, wanted)
     assert any("needs 3 chunkservers in 3 zones" in each for each in cluster.world.status().waiting_for)
@@ -234,7 +235,7 @@ def test_the_charts_defaults_wait_on_one_node_and_become_a_cluster_on_three(make
     assert cluster.is_apart() and (cluster.world.status().health, cluster.said()[0]) == ("Healthy", "SpreadComplete")
 
 
-def test_named_metaservers_follow_their_list(make_world: Any) -> None:
+def test_metaservers_move_when_their_node_list_changes(make_world: Any) -> None:
     cluster = started(make_world, spec(nodes=["n0"]), nodes=3)
     assert cluster.metaservers() == [("n0", f"meta{number}") for number in range(3)]
     cluster.world.resource["spec"] = spec(nodes=["n0", "n1", "n2"])
@@ -280,14 +281,16 @@ def test_colocated_mds_pods_are_moved_one_at_a_time_without_looping(make_world: 
     assert deleted() == []
     world.later(seconds=20)
     assert deleted() == ["demo-mds-2"]
-    placed("demo-mds-2", "n0")  # the scheduler has its reasons
+    # The Kubernetes scheduler may put the recreated pod on the same node again.
+    placed("demo-mds-2", "n0")
     world.later(minutes=30)
     assert deleted() == []
     world.later(minutes=31)
     assert deleted() == ["demo-mds-2"]
     placed("demo-mds-2", "n0")
     world.later(minutes=1)
-    world.resource["spec"]["storage"]["nodes"] = ["n0", "n2"]  # as with useAllNodes, when its cordon goes
+    # A node gets its first chunkserver, as happens with `useAllNodes` when the node is uncordoned.
+    world.resource["spec"]["storage"]["nodes"] = ["n0", "n2"]
     world.step()
     world.objects["StatefulSet", world.chunkservers()[-1]]["metadata"]["creationTimestamp"] = world.now.isoformat()
     assert deleted() == ["demo-mds-2"]

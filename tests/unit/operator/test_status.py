@@ -12,7 +12,7 @@ from curve_operator.status.events import transitions
 from curve_operator.status.publisher import has_changed, rejected_status
 
 
-def test_status_of_healthy_cluster(world: Any) -> None:
+def test_healthy_cluster_status_reports_readiness_capacity_and_endpoints(world: Any) -> None:
     world.settle()
     status = world.status()
     assert (status.phase, status.health, status.ready) == ("Ready", "Healthy", "9/9")
@@ -56,7 +56,7 @@ def test_missing_node_is_reported_first(make_world: Any) -> None:
     assert "node gone: no such node" in message and "n0" in message
 
 
-def test_degraded_and_unavailable(world: Any) -> None:
+def test_health_follows_mds_report_and_is_unavailable_without_mds(world: Any) -> None:
     world.settle()
     world.register(pool=True, health="degraded", reasons=("chunkserver 2 is offline; check its node",))
     world.step()
@@ -127,7 +127,7 @@ def test_status_is_written_only_when_it_changed(world: Any) -> None:
     assert not has_changed(before, world.resource["status"])
 
 
-def test_transition_times(world: Any) -> None:
+def test_transition_time_changes_only_for_conditions_that_changed(world: Any) -> None:
     world.settle()
     before = {item.type: item.last_transition_time for item in world.status().conditions}
     world.later(hours=1)
@@ -138,7 +138,7 @@ def test_transition_times(world: Any) -> None:
     assert after["MdsReady"] != before["MdsReady"]
 
 
-def test_events_only_on_transitions(world: Any) -> None:
+def test_events_are_emitted_only_on_transitions(world: Any) -> None:
     world.settle()
     settled = world.resource["status"]
     world.step()
@@ -155,7 +155,7 @@ def test_first_reconcile_emits_no_warnings(world: Any) -> None:
     assert [event for event in transitions({}, world.status()) if event.type == "Warning"] == []
 
 
-def test_failed_actions_are_shown(world: Any) -> None:
+def test_failed_actions_appear_in_reconciled_condition(world: Any) -> None:
     from curve_operator.controllers.cluster.plan import make_plan
     from curve_operator.controllers.cluster.status import build_status
 
@@ -172,7 +172,7 @@ def test_malformed_spec_keeps_rest_of_status(world: Any) -> None:
     assert {item.type for item in status.conditions} >= {"Accepted", "EtcdReady"}
 
 
-def test_a_status_of_another_version_is_readable() -> None:
+def test_status_with_unknown_fields_can_be_parsed() -> None:
     ClusterStatus.model_validate({"phase": "Ready", "somethingNew": 1})
 
 
@@ -187,7 +187,7 @@ def test_removed_disk_is_listed(world: Any) -> None:
     assert len(removed) == 3 and len(world.chunkservers()) == 6
 
 
-def test_a_silent_disk_is_not_ready(world: Any) -> None:
+def test_disk_with_missed_heartbeats_is_reported_as_failed(world: Any) -> None:
     """The MDS counts it as online for ten more minutes."""
     world.settle()
     world.run(world.chunkservers()[0], ready=False)
@@ -196,7 +196,7 @@ def test_a_silent_disk_is_not_ready(world: Any) -> None:
     assert [disk.state for disk in world.status().disks] == ["Failed", "Ready", "Ready"]
 
 
-def test_the_feature_level_stays_while_the_mds_is_silent(world: Any) -> None:
+def test_feature_level_is_kept_while_mds_is_unreachable(world: Any) -> None:
     """Kubernetes uses it to reject a rollback, which is most likely to be tried during an outage."""
     world.settle()
     world.register(pool=True, level=2)

@@ -90,7 +90,7 @@ def test_one_ready_object_server_is_enough_and_is_reported(made: FilesystemHarne
     assert made.status.phase == "Unavailable"
 
 
-def test_a_cluster_without_chunkservers_says_what_to_do() -> None:
+def test_cluster_without_chunkservers_suggests_storage_class_for_store() -> None:
     place = FilesystemHarness({})
     place.cluster |= {"kind": names.CURVEFS_KIND, "spec": {}}
     assert not calls(place) and not place.objects
@@ -180,9 +180,7 @@ def test_stuck_rollout_is_reported(made: FilesystemHarness) -> None:
 
 
 @pytest.mark.parametrize("record", [RECORD, None])
-def test_an_earlier_volume_that_a_restore_has_put_at_its_path_is_not_served(
-    made: FilesystemHarness, record: Any
-) -> None:
+def test_older_volume_restored_at_store_path_is_not_served(made: FilesystemHarness, record: Any) -> None:
     before = made.objects["ConfigMap", PAIR[1]]["data"]
     assert yaml.safe_load(before["objectserver.yaml"])["volume"]["id"] == VOLUME.id
     stray = replace(VOLUME, path="/lost+found/7")
@@ -237,7 +235,7 @@ def test_lost_store_volume_is_not_replaced_by_empty_one(
     assert not calls(made) and words in made.status.message and made.status.phase != "Ready"
 
 
-def test_an_adopted_volume_gets_its_size_and_then_its_label_before_the_file_system_is_adopted(
+def test_adopted_volume_is_extended_then_labelled_before_filesystem_is_adopted(
     made: FilesystemHarness,
 ) -> None:
     made.answers = replace(NOTHING, volume=StoreVolume(7, PATH, GiB))
@@ -252,11 +250,12 @@ def test_foreign_volume_is_not_used_or_deleted_unless_annotated() -> None:
     assert not calls(place) and not place.objects and f"{names.ANNOTATION_STORE_VOLUME}=9" in place.status.message
     place.resource["metadata"]["annotations"] = {names.ANNOTATION_STORE_VOLUME: "9"}
     assert calls(place) == [LabelVolume]
-    place.delete(confirmed=True)  # and without that annotation
+    # Confirming the deletion also replaces the annotation that selected the volume.
+    place.delete(confirmed=True)
     assert not calls(place) and place.released()
 
 
-def test_a_found_volume_gets_no_empty_file_system_in_place_of_the_found_one() -> None:
+def test_empty_filesystem_is_not_created_on_adopted_store_volume() -> None:
     place = FilesystemHarness({})
     place.resource["metadata"]["annotations"] = {names.ANNOTATION_STORE_VOLUME: "7"}
     place.answers = replace(NOTHING, volume=StoreVolume(7, PATH, 10 * GiB))
@@ -270,7 +269,7 @@ def test_a_found_volume_gets_no_empty_file_system_in_place_of_the_found_one() ->
     assert calls(place) == [LabelVolume] and place.status.phase == "Ready"
 
 
-def test_a_new_resource_serves_data_that_the_mds_has_forgotten_and_can_delete_them() -> None:
+def test_new_resource_serves_store_unknown_to_mds_and_can_delete_it() -> None:
     """Adoption queries the store, and deleting the resource is the documented way to get an empty file system."""
     place = FilesystemHarness({})
     place.answers = replace(NOTHING, volume=VOLUME)
@@ -280,7 +279,7 @@ def test_a_new_resource_serves_data_that_the_mds_has_forgotten_and_can_delete_th
 
 
 class TestDeletion:
-    def test_file_systems_that_a_restore_has_found_may_be_dedicated_claims(self, made: FilesystemHarness) -> None:
+    def test_unadopted_restored_filesystems_block_deletion(self, made: FilesystemHarness) -> None:
         made.answers = replace(made.answers, found_filesystems=(6,))
         made.delete()
         assert not calls(made) and "a restore has found" in made.status.in_use
@@ -293,7 +292,8 @@ class TestDeletion:
         assert not calls(made) and not made.objects
         made.pods = (pod(1, deletionTimestamp=(START + timedelta(seconds=30)).isoformat()),)
         assert not calls(made) and "pods to terminate: p1" in made.status.message
-        made.now += timedelta(minutes=1)  # its node is lost
+        # The pod stays in Terminating past its grace period, as it does on a lost node.
+        made.now += timedelta(minutes=1)
         assert calls(made) == [DeleteVolume] and not made.released()
         made.answers = replace(NOTHING, stray=replace(VOLUME, recycled=True))
         assert made.released()

@@ -52,7 +52,7 @@ async def test_reconcile_runs_periodically_without_events() -> None:
     await workers.close()
 
 
-async def test_failures_are_retried_and_do_not_stop_others() -> None:
+async def test_failed_reconcile_is_retried_and_does_not_block_other_clusters() -> None:
     seen: list[str] = []
 
     async def run(namespace: str, name: str) -> ReconcileResult:
@@ -70,7 +70,7 @@ async def test_failures_are_retried_and_do_not_stop_others() -> None:
     await workers.close()
 
 
-async def test_a_deleted_cluster_is_forgotten_and_may_come_back() -> None:
+async def test_worker_exits_for_deleted_cluster_and_restarts_if_it_is_recreated() -> None:
     rounds = 0
 
     async def run(namespace: str, name: str) -> ReconcileResult:

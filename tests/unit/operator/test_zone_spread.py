@@ -58,7 +58,7 @@ class Mds:
         self.secrets: dict[str, str] = {}
 
     async def restart(self, slot: Slot) -> None:
-        """The slot's chunkserver registers, as on each start. Raises what the MDS refuses with."""
+        """Register the slot's chunkserver, as happens on every start. Raise the MDS's error if it is rejected."""
         record = await self.term.topology.register(
             Registration(
                 uuid=slot.name,
@@ -80,10 +80,12 @@ async def mds(tmp_path: Path) -> Mds:
 
 
 @pytest.mark.parametrize("sizes", [(1, 3, 1), (3, 2, 3), (2, 5), (1, 2, 3, 4)])
-async def test_every_chunkserver_may_restart_after_nodes_came_or_went(mds: Mds, sizes: tuple[int, ...]) -> None:
+async def test_every_chunkserver_can_register_again_after_nodes_are_added_or_removed(
+    mds: Mds, sizes: tuple[int, ...]
+) -> None:
     known: dict[str, ExistingDaemon] = {}
     for number, size in enumerate(sizes):
-        # with each change also a new disk on every node
+        # Each change also adds a new disk to every node.
         found = place(size, list(known.values()), [*DISKS, *({"path": f"/more{index}"} for index in range(number))])
         for slot in found.slots:
             await mds.restart(slot)
@@ -93,7 +95,7 @@ async def test_every_chunkserver_may_restart_after_nodes_came_or_went(mds: Mds, 
 
 
 async def test_server_names_changed_by_older_release_are_repaired(mds: Mds) -> None:
-    """Its configuration says `n0` for three servers in three zones: the second to restart was refused."""
+    """That release named three servers in three zones `n0`, so the MDS rejected the second one to restart."""
     first = place(1, [])
     for slot in first.slots:
         await mds.restart(slot)
@@ -126,14 +128,14 @@ def test_placement_survives_deletion_of_all_workloads(make_world: Any) -> None:
     assert [item for item in world.observed().existing("chunkserver") if item.node == "n0"] == before
 
 
-def test_members_of_etcd_return_to_their_data(make_world: Any) -> None:
+def test_recreated_etcd_members_return_to_node_with_their_data(make_world: Any) -> None:
     """All three members were created on one node, other nodes joined, and then their StatefulSets are deleted."""
     world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=1)
     world.settle()
     world.nodes.extend([Node("n1", {}), Node("n2", {})])
 
     def delete() -> dict[str, str]:
-        """Where they are after the next round."""
+        """Delete the members' StatefulSets, run one reconcile, and return the node of each member."""
         members = [f"demo-etcd-{letter}" for letter in "abc"]
         for name in members:
             del world.objects["StatefulSet", name]
@@ -148,7 +150,7 @@ def test_members_of_etcd_return_to_their_data(make_world: Any) -> None:
     assert set(delete().values()) == {"n0"}, "elsewhere they would have no data"
 
 
-def test_etcd_without_any_member_returns_to_its_data_whatever_the_resource_names(make_world: Any) -> None:
+def test_recreated_etcd_members_keep_their_nodes_despite_changed_node_list(make_world: Any) -> None:
     world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=6)
     world.settle()
     members = [f"demo-etcd-{letter}" for letter in "abc"]
@@ -172,7 +174,7 @@ def test_etcd_without_any_member_returns_to_its_data_whatever_the_resource_names
 
 
 def test_cluster_recreated_on_wrong_nodes_can_be_pointed_at_its_data(make_world: Any) -> None:
-    """Its namespace was deleted, and spec.nodes forgotten: etcd came up empty, and no chunkserver registers there."""
+    """The cluster was recreated without `spec.nodes`, so etcd started empty and no chunkserver can register."""
     world = make_world({"storage": {"useAllNodes": True, "directories": DISKS}}, nodes=5)
     for _ in range(3):
         world.step()
@@ -193,8 +195,8 @@ def test_cluster_recreated_on_wrong_nodes_can_be_pointed_at_its_data(make_world:
     assert (world.status().cluster_id, world.status().health) == ("c-1", "Healthy")
 
 
-def test_the_chart_no_longer_names_a_directory_and_data_stay_where_they_are(make_world: Any) -> None:
-    """An upgrade takes the path out of the resource; a new node's directory has the cluster's name in it."""
+def test_existing_disks_keep_their_path_when_spec_no_longer_names_one(make_world: Any) -> None:
+    """A chart upgrade removes the path from the resource. Only new nodes get the per-cluster default directory."""
     world = make_world({"storage": {"useAllNodes": True, "directories": [{"path": "/var/lib/curve/disk0"}]}})
     world.settle()
     world.resource["spec"] = {"storage": {"useAllNodes": True, "directories": [{}]}}
