@@ -24,7 +24,7 @@ from curve_storage.errors import PermissionDenied
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
 
-def test_a_certificate_that_the_cluster_would_refuse_is_replaced() -> None:
+def test_certificate_check_reports_each_problem_and_renewal_is_due_with_age() -> None:
     ours, another = (tls.new_authority("curve", NOW) for _ in range(2))
     good, second = (tls.issue(ours, "node a", ["curve:node:a"], NOW) for _ in range(2))
     bundle = another.bundle() + ours.bundle()
@@ -122,7 +122,7 @@ async def test_node_with_fast_clock_does_not_renew_continuously(
     assert signer.asked < 10 and signer.plugin.problem is None
 
 
-def test_a_volume_host_uses_the_shared_certificate_until_its_node_has_one(tmp_path: Path) -> None:
+def test_volume_host_uses_shared_certificate_until_its_node_has_its_own(tmp_path: Path) -> None:
     shared, directory, client = tmp_path / "tls", tmp_path / "certificate", tmp_path / "client.yaml"
     shared.mkdir()
     files = {"ca": shared / "ca.crt", "cert": shared / "tls.crt", "key": shared / "tls.key"}

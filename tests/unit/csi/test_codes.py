@@ -27,7 +27,8 @@ FAILED = "failed"
 NEVER = "infeasible"
 # The pod is rescheduled.
 ELSEWHERE = "no space there"
-UNUSED = "not while in use"  # not tried again until the pod has ended
+# The call is not retried until the pod that uses the volume has exited.
+UNUSED = "not while in use"
 ENDED = "the pod is ended"
 
 OPEN = dict.fromkeys(
@@ -38,14 +39,15 @@ GROWTH = {
     **dict.fromkeys((Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND), NEVER),
     Code.FAILED_PRECONDITION: UNUSED,
 }
-READ_AS = {  # any other code: FAILED
-    # checkError; isInfeasibleError of the library
+# This table gives the caller's interpretation of each status code, by method. Any code that is not listed means FAILED.
+READ_AS = {
+    # See checkError in external-provisioner and isInfeasibleError in its library.
     "CreateVolume": {**OPEN, Code.RESOURCE_EXHAUSTED: ELSEWHERE, Code.INVALID_ARGUMENT: NEVER},
-    # isFinalError of the attacher; VerifyExhaustedResource of the kubelet
+    # See isFinalError in external-attacher and VerifyExhaustedResource in the kubelet.
     "ControllerPublishVolume": {**OPEN, Code.RESOURCE_EXHAUSTED: ENDED},
-    # IsFinalError, IsInfeasibleError, inUseError of the resizer (the last one unless it is told otherwise)
+    # See IsFinalError, IsInfeasibleError and inUseError in external-resizer. The last one can be disabled with a flag.
     "ControllerExpandVolume": GROWTH,
-    # isFinalError, isInfeasibleError, inUseError of the kubelet
+    # See isFinalError, isInfeasibleError and inUseError in the kubelet.
     "NodeStageVolume": OPEN,
     "NodePublishVolume": OPEN,
     "NodeExpandVolume": GROWTH,

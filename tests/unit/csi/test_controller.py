@@ -207,7 +207,7 @@ async def test_publish_context_reports_whether_volume_was_written(world: Control
     assert (await world.controller.ControllerPublishVolume(request)).publish_context["written"] == "true"
 
 
-async def test_calls_with_unknown_volume_ids(world: ControllerHarness) -> None:
+async def test_unknown_volume_id_is_ignored_by_delete_and_unpublish_but_fails_expand(world: ControllerHarness) -> None:
     for unknown in ("nonsense", "1.other.default.1", "1.test.default.77"):
         await world.controller.DeleteVolume(csi.DeleteVolumeRequest(volume_id=unknown))
         await world.controller.ControllerUnpublishVolume(csi.ControllerUnpublishVolumeRequest(volume_id=unknown))
@@ -233,7 +233,7 @@ async def test_list_volumes_paginates_and_rejects_bad_token(world: ControllerHar
     assert await code_of(world.controller.ListVolumes(bad)) == grpc.StatusCode.ABORTED
 
 
-async def test_expand_and_capacity_and_health(world: ControllerHarness) -> None:
+async def test_controller_expands_volume_and_reports_capacity_and_health(world: ControllerHarness) -> None:
     volume = (await world.controller.CreateVolume(creation())).volume
     request = csi.ControllerExpandVolumeRequest(
         volume_id=volume.volume_id, capacity_range=csi.CapacityRange(required_bytes=2 * GiB + 1)
@@ -251,7 +251,7 @@ async def test_expand_and_capacity_and_health(world: ControllerHarness) -> None:
     assert listed.entries[0].status.volume_condition.abnormal
 
 
-async def test_zone_topology_only_when_asked(world: ControllerHarness) -> None:
+async def test_volume_has_zone_topology_only_if_storage_class_requests_it(world: ControllerHarness) -> None:
     key = "topology.kubernetes.io/zone"
     wanted = csi.TopologyRequirement(requisite=[csi.Topology(segments={key: "z1"}), csi.Topology(segments={key: "z2"})])
     free = (await world.controller.CreateVolume(creation("a", accessibility_requirements=wanted))).volume

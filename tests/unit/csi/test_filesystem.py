@@ -25,7 +25,8 @@ from curve_storage.errors import (
 )
 from curve_storage.units import GiB, KiB, MiB, TiB
 
-SIZE = 320 * MiB  # mkfs.xfs takes no less than 300
+# mkfs.xfs requires at least 300 MiB.
+SIZE = 320 * MiB
 
 
 @pytest.fixture(autouse=True)
@@ -71,7 +72,7 @@ async def prepare(device: Path, kind: str = "ext4", options: str = "", **more: b
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
-async def test_a_blank_volume_is_formatted_once(device: Path, kind: str) -> None:
+async def test_blank_volume_is_formatted_only_once(device: Path, kind: str) -> None:
     with pytest.raises(FailedPrecondition, match="blank"):
         await prepare(device, kind, read_only=True)
     assert await blank_check.is_blank(str(device), everywhere=True)
@@ -100,8 +101,9 @@ async def test_unallocated_volume_is_checked_only_at_signature_offsets(device: P
         assert await blank_check.is_blank(str(device), everywhere=False) is expected
 
 
-async def test_a_partition_table_is_left_alone(device: Path) -> None:
-    put(device, 446, bytes([0x80, 0, 2, 0, 0x83, 0, 0, 0]) + (2048).to_bytes(4, "little") * 2)  # one entry of an MBR
+async def test_volume_with_partition_table_is_never_formatted(device: Path) -> None:
+    # Write one MBR partition entry, followed by the MBR signature.
+    put(device, 446, bytes([0x80, 0, 2, 0, 0x83, 0, 0, 0]) + (2048).to_bytes(4, "little") * 2)
     put(device, 510, b"\x55\xaa")
     with pytest.raises(FailedPrecondition, match="dos"):
         await prepare(device)
@@ -136,7 +138,8 @@ async def test_xfs_marked_in_progress_is_reformatted(device: Path) -> None:
 
 async def test_corrupt_xfs_superblock_is_not_treated_as_unfinished(device: Path) -> None:
     subprocess.run(["mkfs.xfs", "-q", "-K", "-L", "old", device], check=True)
-    put(device, 126, b"\1")  # without its checksum
+    # Set the in-progress flag without updating the superblock's checksum.
+    put(device, 126, b"\1")
     await prepare(device, "xfs")
     assert "LABEL=old" in (await run(["blkid", "-p", "-o", "export", str(device)], deadline=30)).out
 
@@ -177,7 +180,7 @@ async def test_unparsable_mkfs_options_are_rejected(device: Path) -> None:
     assert await blank_check.is_blank(str(device), everywhere=True)
 
 
-async def test_options_that_mkfs_refuses_can_be_corrected(device: Path) -> None:
+async def test_formatting_succeeds_after_rejected_mkfs_options_are_corrected(device: Path) -> None:
     with pytest.raises(Internal, match="exit code 1"):
         await prepare(device, options="-b 17")
     await prepare(device, options="-b 4096")
@@ -221,15 +224,16 @@ async def test_data_written_after_interrupted_mkfs_is_not_overwritten(device: Pa
     assert device.stat().st_mtime_ns == before, "something was written"
 
 
-async def test_mkfs_that_refuses_its_options_leaves_a_blank_volume(device: Path) -> None:
+async def test_rejected_mkfs_options_leave_volume_blank(device: Path) -> None:
     with pytest.raises(Internal):
         await prepare(device, options="-O no_such_feature")
     assert await blank_check.is_blank(str(device), everywhere=True)
-    await blank_check.remove_marker(str(device))  # as before it is used as a raw block device
+    # The driver removes the marker in the same way before the volume is used as a raw block device.
+    await blank_check.remove_marker(str(device))
     assert device.read_bytes() == bytes(SIZE)
 
 
-async def test_mkfs_that_refuses_its_options_leaves_a_volume_for_any_file_system(device: Path) -> None:
+async def test_volume_can_be_formatted_with_another_type_after_rejected_mkfs_options(device: Path) -> None:
     with pytest.raises(Internal):
         await prepare(device, options="-O no_such_feature")
     await prepare(device, "xfs")
@@ -237,7 +241,9 @@ async def test_mkfs_that_refuses_its_options_leaves_a_volume_for_any_file_system
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
-async def test_mkfs_interrupted_again_after_the_volume_has_grown(device: Path, kind: str) -> None:
+async def test_mkfs_interrupted_before_and_after_volume_growth_is_redone_unless_data_exists(
+    device: Path, kind: str
+) -> None:
     for size in (1, 2):
         os.truncate(device, size * GiB)
         await interrupted(device, kind)

@@ -43,7 +43,7 @@ def test_volume_id_cannot_escape_its_directory(text: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["subDir", "subPath", "rootPath", "readOnly"])
-async def test_a_volume_with_an_unknown_attribute_is_not_mounted(key: str, tmp_path: Path) -> None:
+async def test_volume_with_unknown_attribute_is_not_mounted(key: str, tmp_path: Path) -> None:
     request = csi.NodePublishVolumeRequest(
         volume_id="/shared",
         target_path=str(tmp_path),
@@ -54,7 +54,7 @@ async def test_a_volume_with_an_unknown_attribute_is_not_mounted(key: str, tmp_p
         await NodeService(AsyncMock(), "node").NodePublishVolume(request, None)
 
 
-def test_the_attributes_that_kubernetes_and_the_driver_add_are_accepted() -> None:
+def test_attributes_added_by_kubernetes_and_driver_are_accepted() -> None:
     added = ("filesystem", "csi.storage.k8s.io/pod.name", "storage.kubernetes.io/csiProvisionerIdentity")
     validation.refuse_unknown_attributes(dict.fromkeys(added, "x"), parameters.ATTRIBUTES)
 
@@ -67,7 +67,7 @@ def test_pvc_cannot_use_filesystem_dedicated_to_another_pvc() -> None:
 @pytest.mark.parametrize(
     "raw", [{"filesystem": ""}, {"dedicated": "yes"}, {"maxFiles": "1k"}, {"poolset": "ssd"}, {"onDelete": "purge"}]
 )
-def test_bad_parameters_name_the_key(raw: dict[str, str]) -> None:
+def test_invalid_filesystem_parameter_error_names_the_key(raw: dict[str, str]) -> None:
     with pytest.raises(InvalidArgument, match=next(iter(raw))):
         parameters.parse({"filesystem": "shared", "csi.storage.k8s.io/pvc/name": "x", **raw})
 
@@ -86,7 +86,7 @@ def test_unsupported_request_error_names_the_cause(word: str, how: dict[str, obj
         capabilities.check([csi.VolumeCapability(access_mode={"mode": Mode.MULTI_NODE_MULTI_WRITER}, **how)])
 
 
-def test_sizes_are_whole_mebibytes() -> None:
+def test_filesystem_volume_size_is_rounded_up_to_whole_mebibytes() -> None:
     assert capacity.choose_size(csi.CapacityRange(required_bytes=MiB + 1), "MiB") == 2 * MiB
     with pytest.raises(OutOfRange):
         capacity.choose_size(csi.CapacityRange(required_bytes=2**63 - 1), "MiB")
@@ -108,7 +108,7 @@ def test_fsgroup_change_skips_symlinks_and_correct_directories(tmp_path: Path) -
 
 @pytest.mark.parametrize(("whole", "mode"), [(False, 0o660), (True, 0o600)])
 def test_fsgroup_on_whole_filesystem_does_not_change_pvc_directories(tmp_path: Path, whole: bool, mode: int) -> None:
-    """An example is a backup pod that has an fsGroup."""
+    """For example, a backup pod with an fsGroup may mount the whole file system."""
     key = tmp_path / "pvc-of-another" / "key"
     key.parent.mkdir(mode=0o700)
     key.touch(0o600)

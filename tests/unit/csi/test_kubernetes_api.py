@@ -95,7 +95,7 @@ def plain(port: int | None) -> ConfigurationLoader:
     return lambda: Configuration(host=f"http://127.0.0.1:{port}")
 
 
-async def test_the_connection_that_worked_last_is_used_next() -> None:
+async def test_most_recently_used_connection_is_reused_first() -> None:
     """With round-robin reuse, each pooled connection to a lost API server would cost a five-second timeout."""
     together = asyncio.Barrier(4)
 
@@ -139,7 +139,8 @@ async def test_job_pod_status_update_is_retried_before_deletion(refusals: int) -
 async def test_idle_time_after_large_response_is_not_a_timeout(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def answer(request: web.BaseRequest) -> web.Response:
         response = web.json_response({"text": "x" * size if request.path == "/large" else ""})
-        response.enable_compression()  # as the API server does with large ones
+        # The API server compresses large responses too.
+        response.enable_compression()
         return response
 
     async with test_utils.RawTestServer(answer) as server, asyncio.timeout(30):
@@ -159,7 +160,9 @@ async def test_idle_time_after_large_response_is_not_a_timeout(size: int, monkey
 @pytest.mark.parametrize(
     ("status", "kind"), [(403, PermissionDenied), (404, NotFound), (409, Aborted), (500, Unavailable)]
 )
-async def test_calls_and_watches_have_the_same_errors(status: int, kind: type[CurveError], *, seldom: bool) -> None:
+async def test_reads_creates_and_watches_map_http_status_to_same_error(
+    status: int, kind: type[CurveError], *, seldom: bool
+) -> None:
     async def answer(request: web.BaseRequest) -> web.Response:
         return web.Response(status=status)
 

@@ -1,4 +1,4 @@
-"""The decisions of recovery: which kubelets have stopped, which pods move, which mounts are dead."""
+"""Tests for the decisions of node recovery: which kubelets stopped, which pods move and which mounts are dead."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
         (read(BLOCK, inline={"name": "time", "hostPath": {}}), ""),
     ],
 )
-def test_pod_eligibility_for_failover(pod: Pod, stays: str) -> None:
+def test_pod_that_cannot_fail_over_gets_a_reason_to_stay(pod: Pod, stays: str) -> None:
     assert stays in pod.stay_reason and bool(stays) == bool(pod.stay_reason)
 
 
@@ -96,7 +96,7 @@ def test_finished_pods_and_pods_without_curve_volumes_are_ignored() -> None:
     assert read() is read(volume("other", "x")) is read(BLOCK, status={"phase": "Succeeded"}) is None
 
 
-def test_claims_of_a_pod() -> None:
+def test_pod_claims_include_pvcs_and_ephemeral_volumes() -> None:
     volumes = [{"name": "a", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "b", "ephemeral": {}}]
     assert pod_policy.claims({"metadata": {"name": "p"}, "spec": {"volumes": volumes}}) == ["data", "p-b"]
 
@@ -122,7 +122,7 @@ def test_failed_fence_blocks_only_pods_that_use_it() -> None:
     assert (rest.moved, rest.volumes, rest.filesystems) == ((db,), {1}, set())
 
 
-def test_a_mount_is_dead_when_the_kubelet_has_it_and_the_mds_has_not() -> None:
+def test_mount_is_dead_when_running_pod_uses_it_but_mds_has_revoked_it() -> None:
     dead = [pod("fenced", [1]), pod("released", [], ["gone"])]
     others = [pod("well", [2], ["shared"]), pod("starting", [1], mounted=False), pod("ending", [1], ending=True)]
     assert pod_policy.with_dead_mounts(dead + others, {1}, {"shared"}) == dead

@@ -124,7 +124,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 @pytest.mark.parametrize("kind", DRIVERS)
 @pytest.mark.parametrize("use", ["", "volumeMounts", "volumeDevices"])
 async def test_unused_claim_is_not_treated_as_dead_mount(world: FakeCluster, kind: str, use: str) -> None:
-    """Kubernetes attaches it, and the kubelet never stages it."""
+    """Kubernetes attaches a PVC that no container uses, but the kubelet never stages it."""
     world.pod(kind, use=use)
     world.hold("n1", volumes=[mds.HeldVolume(id=1, epoch=1)])
     await world.watch(world.dead_mounts, 30)
@@ -136,9 +136,11 @@ async def test_unused_claim_is_not_treated_as_dead_mount(world: FakeCluster, kin
     [
         ("n1", 0, "claim", True),
         ("gone", 60, "claim", True),
-        ("n1", 0, "pod", False),  # Kubernetes attaches it again, which changes nothing while the node is its holder
+        # Kubernetes will attach the volume again, which is a no-op while the node still holds it.
+        ("n1", 0, "pod", False),
         ("of-another-kubernetes", 60, "", False),
-        ("n1", 0, "", False),  # which has a node of the same name
+        # Without a PV, the volume may belong to another Kubernetes cluster that has a node of the same name.
+        ("n1", 0, "", False),
     ],
 )
 async def test_stale_attachments_are_released_only_when_safe(
@@ -176,12 +178,13 @@ async def test_daemonset_mount_is_released_when_node_is_deleted(world: FakeClust
     del world.stored[f"{NODES}/n1"], world.stored[f"{LEASES}/n1"]
     await world.watch(world.lost_nodes, 30)
     assert not world.released
-    del world.stored[f"{PODS}/pod"]  # by Kubernetes
+    # Kubernetes garbage-collects the pods of a deleted node.
+    del world.stored[f"{PODS}/pod"]
     await world.watch(world.lost_nodes, 30)
     assert world.released == [MOUNT.id]
 
 
-async def test_a_node_that_is_back_between_fence_and_release_has_dead_mounts(world: FakeCluster) -> None:
+async def test_pod_is_restarted_when_its_node_returns_between_fence_and_release(world: FakeCluster) -> None:
     world.pod("fs")
     world.hold("n1", silent_ms=60_000, mounts=[MOUNT])
     world.running.remove("n1")

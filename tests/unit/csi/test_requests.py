@@ -1,4 +1,4 @@
-"""Sizes, parameters, capabilities, locks, health: the pure part of the CSI driver."""
+"""Tests for the CSI driver's logic that performs no I/O: sizes, parameters, capabilities, locks and health."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def capability(mode: int, kind: str = "mount", fs: str = "") -> csi.VolumeCapabi
     required=st.integers(min_value=0, max_value=100 * GiB),
     limit=st.integers(min_value=0, max_value=100 * GiB),
 )
-def test_chosen_size_is_inside_the_range(required: int, limit: int) -> None:
+def test_chosen_size_is_whole_gibibytes_within_requested_range(required: int, limit: int) -> None:
     try:
         size = capacity.choose_size(csi.CapacityRange(required_bytes=required, limit_bytes=limit))
     except OutOfRange:
@@ -44,13 +44,13 @@ def test_chosen_size_is_inside_the_range(required: int, limit: int) -> None:
     assert not limit or size <= limit
 
 
-def test_default_and_negative_size() -> None:
+def test_missing_size_gets_default_and_negative_size_is_rejected() -> None:
     assert capacity.choose_size(csi.CapacityRange()) == capacity.DEFAULT
     with pytest.raises(InvalidArgument):
         capacity.choose_size(csi.CapacityRange(required_bytes=-1))
 
 
-def test_parameters() -> None:
+def test_storage_class_parameters_are_parsed() -> None:
     parsed = parameters.parse(
         {"poolset": "ssd", "csi.storage.k8s.io/fstype": "xfs", "onDelete": "purge", "csi.storage.k8s.io/pvc/name": "x"}
     )
@@ -73,7 +73,7 @@ def test_parameters() -> None:
         {"mkfsOptions": "discard"},
     ],
 )
-def test_bad_parameters_name_the_key(raw: dict[str, str]) -> None:
+def test_invalid_block_parameter_error_names_the_key(raw: dict[str, str]) -> None:
     with pytest.raises(InvalidArgument) as caught:
         parameters.parse(raw)
     assert next(iter(raw)) in str(caught.value)
@@ -83,7 +83,7 @@ def test_bad_parameters_name_the_key(raw: dict[str, str]) -> None:
     "mode", [Mode.SINGLE_NODE_WRITER, Mode.SINGLE_NODE_SINGLE_WRITER, Mode.SINGLE_NODE_READER_ONLY]
 )
 @pytest.mark.parametrize("kind", ["mount", "block"])
-def test_served_capabilities(mode: int, kind: str) -> None:
+def test_single_node_access_modes_are_accepted(mode: int, kind: str) -> None:
     capabilities.check([capability(mode, kind)])
 
 
@@ -97,18 +97,18 @@ def test_served_capabilities(mode: int, kind: str) -> None:
         capability(Mode.SINGLE_NODE_WRITER, fs="ntfs"),
     ],
 )
-def test_refused_capabilities(refused: csi.VolumeCapability) -> None:
+def test_unsupported_volume_capabilities_are_rejected(refused: csi.VolumeCapability) -> None:
     assert capabilities.unsupported_reason(refused)
     with pytest.raises(InvalidArgument):
         capabilities.check([refused])
 
 
-def test_no_capability_at_all() -> None:
+def test_empty_capability_list_is_rejected() -> None:
     with pytest.raises(InvalidArgument):
         capabilities.check([])
 
 
-def test_one_operation_per_volume() -> None:
+def test_only_one_operation_runs_per_volume_at_a_time() -> None:
     locks = OperationLocks()
     with locks.hold("v", "first"), pytest.raises(Aborted, match="first"), locks.hold("v", "second"):
         pass
@@ -146,7 +146,7 @@ MOUNTINFO = """22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
 """
 
 
-def test_mountinfo() -> None:
+def test_mountinfo_lookup_handles_escaped_paths_and_bind_mounts() -> None:
     table = mountinfo.parse(MOUNTINFO)
     staged = mountinfo.find_topmost("/var/lib/kubelet/a b", table)
     assert staged is not None and staged.device == (7, 3) and not staged.read_only
@@ -156,7 +156,7 @@ def test_mountinfo() -> None:
     assert mountinfo.find_topmost("/nowhere", table) is None
 
 
-def test_usage_of_a_real_file_system() -> None:
+def test_filesystem_usage_is_parsed_from_stat_output() -> None:
     one, two = usage.parse("4096 100 40 30 50 20", "/x")
     assert (one.total, one.available, one.used) == (409600, 122880, 245760)
     assert (two.total, two.available, two.used) == (50, 20, 30)

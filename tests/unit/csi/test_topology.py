@@ -24,8 +24,11 @@ COPY = f"topology.{DRIVER}/zone"
 
 
 def label(node: dict[str, str]) -> dict[str, str]:
-    """The node after a registration: the kubelet makes labels of the segments and refuses another value of an existing
-    one (updateTopologyLabels in pkg/volume/csi/nodeinfomanager)."""
+    """Return the node's labels after the driver has registered.
+
+    The kubelet copies topology segments into labels, and rejects the driver if an existing label has a different value
+    (see updateTopologyLabels in pkg/volume/csi/nodeinfomanager).
+    """
     named = topology.segments(node, DRIVER)
     assert all(node.get(key, value) == value for key, value in named.items()), "the kubelet refuses the driver"
     return {**node, **named}
@@ -41,7 +44,7 @@ async def registered(socket: Path) -> str:
 
 
 async def test_node_without_zone_still_reports_topology_segment(tmp_path: Path) -> None:
-    """Without one the external-provisioner makes no volume: `no topology key found for node`."""
+    """Without a segment, external-provisioner fails with `no topology key found for node` and creates no volume."""
     volumes = VolumeHostClient(str(tmp_path / "host.sock"))
     try:
         service = NodeService(volumes, FixedNodes({"n1": "", "n2": "z2"}), "n1", DRIVER)
@@ -72,7 +75,7 @@ def test_allowed_topologies_may_name_either_zone_key(key: str) -> None:
     assert topology.zones([allowed], DRIVER) == [allowed]
 
 
-def test_a_volume_is_bound_to_the_zones_that_are_asked_for() -> None:
+def test_volume_topology_lists_each_requested_zone_once() -> None:
     nodes = [topology.segments({topology.ZONE: zone} if zone else {}, DRIVER) for zone in ("z2", "z1", "z2", "")]
     assert topology.zones(nodes, DRIVER) == [{topology.ZONE: "z1"}, {topology.ZONE: "z2"}]
     assert topology.zones(nodes[3:], DRIVER) == [], "no zone to be bound to: usable everywhere"
@@ -134,9 +137,10 @@ async def test_driver_reregisters_after_failed_first_node_lookup(tmp_path: Path)
         await made.close()
 
 
-async def test_a_failed_registration_is_tried_again(tmp_path: Path) -> None:
+async def test_failed_kubelet_registration_is_retried(tmp_path: Path) -> None:
     """Until then the kubelet does not know the driver, so no volume can be used on the node."""
-    directory, away = tmp_path / "r", tmp_path / "a"  # a socket's path has at most 107 bytes
+    # The names are short because the path of a Unix socket is limited to 107 bytes.
+    directory, away = tmp_path / "r", tmp_path / "a"
     directory.mkdir()
     made = Registration(directory, DRIVER, "/csi/csi.sock")
     labels: dict[str, str] = {}
@@ -161,14 +165,17 @@ async def test_a_failed_registration_is_tried_again(tmp_path: Path) -> None:
         async with asyncio.timeout(10):
             await looks(2)
             directory.rename(away)
-            directory.touch()  # a file where the folder was: no socket can be made
+            # Replace the directory with a file, so that the socket cannot be created.
+            directory.touch()
             labels[topology.ZONE] = "z1"
             with pytest.raises(OSError):
                 while True:
                     _, writer = await asyncio.open_unix_connection(away / f"{DRIVER}-reg.sock")
                     writer.close()
                     await asyncio.sleep(0.001)
-            reachable = False  # the kubelet has forgotten the driver: it must be told of it all the same
+            # The kubelet has dropped the driver, so the driver must register again even while the API server is
+            # unreachable.
+            reachable = False
             directory.unlink()
             away.rename(directory)
             while not (directory / f"{DRIVER}-reg.sock").exists():

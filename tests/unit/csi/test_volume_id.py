@@ -11,23 +11,23 @@ from curve_storage.errors import InvalidArgument, NotFound
 
 
 @given(number=st.integers(min_value=0, max_value=2**64 - 1))
-def test_round_trip(number: int) -> None:
+def test_block_volume_id_round_trips_through_string(number: int) -> None:
     made = volume_id.create("c-1", "ssd", number)
     assert volume_id.parse(str(made)) == made
     assert len(str(made)) <= volume_id.MAX_ID_LENGTH
 
 
-def test_longest_parts_fit() -> None:
+def test_longest_volume_id_fits_csi_limit_of_128_bytes() -> None:
     assert len(str(volume_id.create("c" * 48, "p" * 48, 2**64 - 1))) <= 128
 
 
 @pytest.mark.parametrize("text", ["nonsense", "1.a.b", "2.a.b.1", "1.a.b.xyz", "1.a.b.", "x" * 500])
-def test_foreign_ids_are_not_found(text: str) -> None:
+def test_malformed_volume_id_raises_not_found(text: str) -> None:
     with pytest.raises(NotFound):
         volume_id.parse(text)
 
 
-def test_empty_id_is_invalid() -> None:
+def test_empty_volume_id_raises_invalid_argument() -> None:
     with pytest.raises(InvalidArgument):
         volume_id.parse("")
 
@@ -38,7 +38,7 @@ def test_invalid_id_components_are_rejected(word: str) -> None:
         volume_id.create("cluster", word, 1)
 
 
-def test_path_of_plain_and_odd_names() -> None:
+def test_plain_volume_name_is_kept_in_path_and_unsafe_name_is_hashed() -> None:
     assert volume_id.path_for("pvc-12") == "/csi/pvc-12"
     odd = volume_id.path_for("Ünï/../x" * 10)
     assert odd.startswith("/csi/h.") and "/" not in odd[5:]
