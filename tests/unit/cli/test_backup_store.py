@@ -35,7 +35,7 @@ async def test_concurrent_backups_do_not_remove_each_other(tmp_path: Path) -> No
     assert left(tmp_path) == {FIRST, SECOND}
 
 
-async def test_a_backup_that_fails_removes_none(tmp_path: Path) -> None:
+async def test_failed_backup_does_not_prune_older_backups(tmp_path: Path) -> None:
     (tmp_path / OLD).touch()
     with pytest.raises(CurveError):
         async with BackupLocation(str(tmp_path), {}).pruned(FIRST, 1):

@@ -114,7 +114,7 @@ async def test_mds_error_is_printed_with_remedy(mds: tuple[FakeMds, Path]) -> No
     assert err.splitlines() == ["error: /full: the pool has 1 GiB left", "  → Add chunkservers"]
 
 
-async def test_list_reads_all_pages(mds: tuple[FakeMds, Path]) -> None:
+async def test_volume_list_reads_all_pages(mds: tuple[FakeMds, Path]) -> None:
     fake, config = mds
     code, out, _err = await curve(config, "volume", "list", "-o", "json")
     assert code == 0 and [row["path"] for row in json.loads(out)] == ["/a", "/b", "/c"]

@@ -20,7 +20,7 @@ class Node:
         self.paths = paths
         self.mounted: set[int] = set()
         self.released: list[int] = []
-        # The number of MDS requests that fail.
+        # This many upcoming MDS requests fail.
         self.silent = 0
 
     async def call(self, method: str, request: Any, timeout: float = 0) -> Any:

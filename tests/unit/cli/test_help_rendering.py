@@ -1,4 +1,4 @@
-"""The help of every command can be rendered. Rich treats square brackets in a help text as markup."""
+"""Tests that the help of every command renders, although Rich treats square brackets in it as markup."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -17,7 +17,7 @@ from curve_storage.cli.output import Column, Format, format_timestamp, message_t
 from curve_storage.proto import mds_pb2, volumehost_pb2
 
 
-def test_messages_become_plain_data() -> None:
+def test_protobuf_messages_are_converted_to_json_compatible_data() -> None:
     volume = mds_pb2.Volume(
         id=2**40,
         path="/a",
@@ -85,7 +85,7 @@ def test_volume_argument_accepts_path_or_id() -> None:
         parse_labels(["a"])
 
 
-def test_host_socket_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_socket_defaults_to_playground_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert find_host_socket(tmp_path / "x") == tmp_path / "x"
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     socket = tmp_path / "curve/playground/volumehost/host.sock"
@@ -134,7 +134,8 @@ def test_invalid_commands_fail_with_remedy(
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     monkeypatch.delenv("CURVE_CLIENT_CONFIG", raising=False)
     monkeypatch.delenv("CURVE_VOLUMEHOST", raising=False)
-    monkeypatch.setenv("CURVE_ETCD", sys.executable)  # some program: these never come to start it
+    # Any existing program will do, because these commands fail before they start etcd.
+    monkeypatch.setenv("CURVE_ETCD", sys.executable)
     monkeypatch.setenv("COLUMNS", "200")
     code, _out, err = run(monkeypatch, capsys, *arguments)
     assert code == status, err
@@ -162,7 +163,9 @@ def test_unreachable_cluster_is_reported(
     assert "no MDS answered" in err and "127.0.0.1:1" in err
 
 
-def test_help_is_there_for_every_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_groups_list_their_commands_in_help(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     for group in ("volume", "server", "chunkserver", "pool", "copyset", "scheduler", "playground"):
         code, out, _err = run(monkeypatch, capsys, group, "--help")
         assert code == 0 and "Commands" in out

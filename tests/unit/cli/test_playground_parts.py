@@ -45,7 +45,7 @@ def sleeper(tmp_path: Path, mark: str, *, stubborn: bool = False) -> ProcessIden
     return known
 
 
-def test_a_process_is_known_by_pid_and_start_time(tmp_path: Path) -> None:
+def test_process_is_identified_by_pid_and_start_time(tmp_path: Path) -> None:
     mark = state.new_mark()
     known = sleeper(tmp_path, mark)
     try:
@@ -99,7 +99,7 @@ def test_playground_lock_allows_one_command_at_a_time(tmp_path: Path) -> None:
         pass
 
 
-def test_ports_stay_and_are_distinct() -> None:
+def test_ports_are_distinct_and_only_taken_ones_are_replaced() -> None:
     known = state.PlaygroundState(chunkservers=5)
     choose_ports(known, replace_taken=True)
     assert set(known.ports) == set(needed_ports(known))
@@ -119,7 +119,7 @@ def test_ports_stay_and_are_distinct() -> None:
     }
 
 
-def test_configurations_are_what_the_daemons_accept(tmp_path: Path) -> None:
+def test_generated_daemon_configs_are_valid_and_consistent(tmp_path: Path) -> None:
     from curve_storage.block.chunkserver.config import ChunkServerConfig
     from curve_storage.client.config import ClientConfig
     from curve_storage.config import load
@@ -188,8 +188,8 @@ def test_zombies_do_not_count_as_alive() -> None:
     child.wait()
 
 
-def test_a_process_is_alive_until_its_last_thread_has_ended() -> None:
-    """Until then a successor would find its ports taken."""
+def test_process_counts_as_alive_until_its_last_thread_exits() -> None:
+    """Until then its ports are still bound, so a replacement process could not start."""
     code = "import ctypes, threading, time; threading.Thread(target=time.sleep, args=(300,)).start(); "
     child = subprocess.Popen([sys.executable, "-c", code + "ctypes.CDLL(None).pthread_exit(0)"])
     try:

@@ -74,7 +74,7 @@ def test_process_in_namespace_is_tracked_by_its_own_pid(tmp_path: Path) -> None:
             terminate([known])
 
 
-def test_open_files_of_a_process(tmp_path: Path) -> None:
+def test_holds_open_detects_whether_process_has_file_open(tmp_path: Path) -> None:
     path = tmp_path / "file"
     assert not holds_open(os.getpid(), str(path))
     with path.open("w"):
