@@ -33,7 +33,7 @@ def test_attached_volume_with_kept_descriptor_is_not_aborted() -> None:
         assert fuse_abort.is_abandoned(phase, kept=True, served=False)
 
 
-def test_an_attached_volume_is_not_ended_by_mistake(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_is_aborted_for_detaching_volume_but_not_for_attached_one(monkeypatch: pytest.MonkeyPatch) -> None:
     aborted: list[int] = []
     monkeypatch.setattr(fuse_abort, "abort", aborted.append)
     fuse_abort.abort_if_abandoned(STATE, MOUNTED, DEVICE, kept=True)
@@ -65,7 +65,8 @@ def test_listener_returns_pid_of_socket_owner(tmp_path: Path) -> None:
         server.bind(str(path))
         server.listen(1)
         assert find_listener_pid(path) == os.getpid()
-        while (found := find_listener_pid(path)) == os.getpid():  # nobody accepts
+        # Nothing accepts connections, so repeated lookups fill the socket's backlog.
+        while (found := find_listener_pid(path)) == os.getpid():
             pass
         assert found == 0, "full, so there is somebody"
     assert find_listener_pid(path) is None

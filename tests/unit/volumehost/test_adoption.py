@@ -73,7 +73,7 @@ async def test_waiting_successor_from_first_release_is_replaced() -> None:
     assert alone.kill.called
 
 
-async def test_a_keeper_restarted_during_an_upgrade_that_fails_gets_the_descriptor_from_the_host() -> None:
+async def test_keeper_restarted_during_failed_upgrade_gets_descriptor_from_host() -> None:
     attachment = await adopting()
     attachment.process = Mock(ask=AsyncMock(return_value={"withheld": 1}))
     attachment._spawn = Mock(side_effect=OSError("no successor"))
@@ -86,7 +86,7 @@ async def test_a_keeper_restarted_during_an_upgrade_that_fails_gets_the_descript
     keeper.store.assert_awaited_once()
 
 
-async def test_the_last_holder_of_the_descriptor_gives_it_to_the_keeper_before_it_is_killed() -> None:
+async def test_descriptor_is_stored_in_keeper_before_its_last_holder_is_killed() -> None:
     last = AsyncMock(report={"stage": "standby", "facts": {}}, kill=Mock())
     last.descriptor.side_effect = lambda **_: -1 if last.kill.called else os.open(os.devnull, os.O_RDONLY)
     gone = Mock(report={"stage": "serving", "facts": {}}, descriptor=AsyncMock(side_effect=Unavailable("ended")))

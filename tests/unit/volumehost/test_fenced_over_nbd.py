@@ -30,9 +30,11 @@ async def test_fenced_nbd_write_closes_connection_without_error_reply(tmp_path: 
     try:
         async with asyncio.timeout(10):
             await reader.readexactly(18)
-            writer.write(struct.pack(">I8sII", 3, b"IHAVEOPT", 1, 1) + b"1")  # NBD_OPT_EXPORT_NAME
+            # Send the client flags and NBD_OPT_EXPORT_NAME.
+            writer.write(struct.pack(">I8sII", 3, b"IHAVEOPT", 1, 1) + b"1")
             await reader.readexactly(10)
-            writer.write(struct.pack(">IHHQQI", 0x25609513, 0, 1, 7, 0, 4096) + bytes(4096))  # NBD_CMD_WRITE
+            # Send NBD_CMD_WRITE for one block.
+            writer.write(struct.pack(">IHHQQI", 0x25609513, 0, 1, 7, 0, 4096) + bytes(4096))
             assert await reader.read(16) == b""
     finally:
         writer.close()

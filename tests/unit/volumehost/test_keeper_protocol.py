@@ -1,4 +1,4 @@
-"""The keeper's frozen protocol, with real sockets and descriptors, and its behaviour towards bad clients."""
+"""Tests for the keeper's frozen protocol and its handling of bad clients, using real sockets and descriptors."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def closed(write: int) -> bool:
     return False
 
 
-def test_store_get_list_delete() -> None:
+def test_keeper_stores_returns_lists_and_deletes_descriptor() -> None:
     keeper = Keeper()
     read, write = pipe_end()
     assert call(keeper, [read], op="store", name="v", blob={"a": 1})[0] == {"ok": True}
@@ -73,7 +73,7 @@ def test_large_list_reply_is_paginated() -> None:
         call(keeper, op="delete", name=name)
 
 
-def test_a_replaced_descriptor_is_closed() -> None:
+def test_keeper_closes_replaced_descriptor() -> None:
     keeper = Keeper()
     first, first_write = pipe_end()
     second, second_write = pipe_end()
@@ -101,7 +101,7 @@ def test_rejected_request_returns_error_and_closes_descriptors(message: dict[str
     os.close(write)
 
 
-def test_a_blob_without_a_descriptor_needs_a_known_name() -> None:
+def test_store_without_descriptor_is_rejected_for_unknown_name() -> None:
     assert "no descriptor" in call(Keeper(), op="store", name="new", blob=1)[0]["error"]
 
 
@@ -152,7 +152,9 @@ def ask(path: Path, message: dict[str, Any], descriptors: tuple[int, ...] = ()) 
             return received
 
 
-def test_descriptors_outlive_their_process(running: tuple[Path, subprocess.Popen[bytes]], tmp_path: Path) -> None:
+def test_keeper_holds_descriptor_after_sender_closes_it(
+    running: tuple[Path, subprocess.Popen[bytes]], tmp_path: Path
+) -> None:
     path, process = running
     assert os.stat(path).st_mode & 0o777 == 0o600
     read, write = pipe_end()
@@ -184,7 +186,7 @@ def test_keeper_survives_misbehaving_clients(running: tuple[Path, subprocess.Pop
         connection.close()
 
 
-def test_only_one_keeper_per_socket(running: tuple[Path, subprocess.Popen[bytes]]) -> None:
+def test_second_keeper_on_same_socket_exits_with_error(running: tuple[Path, subprocess.Popen[bytes]]) -> None:
     path, process = running
     second = subprocess.run(
         [sys.executable, "-m", "curve_storage.volumehost.keeper", "--socket", str(path)],

@@ -29,7 +29,7 @@ def put(store: StateStore, **more: object) -> dict[Path, bytes]:
     return dict.fromkeys(files, data)
 
 
-def test_unknown_fields_are_written_back(tmp_path: Path) -> None:
+def test_unknown_state_fields_are_preserved_on_save(tmp_path: Path) -> None:
     store = StateStore(tmp_path)
     put(store, snapshot=4)
     state = store.load(7)

@@ -1,4 +1,4 @@
-"""A volume host's root directory belongs to one cluster."""
+"""Tests that a volume host's root directory is used by only one cluster at a time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def config(tmp_path: Path) -> VolumeHostConfig:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the volume host runs only as root")
-def test_a_host_of_another_cluster_exits_before_any_handover(config: VolumeHostConfig, tmp_path: Path) -> None:
+def test_volume_host_of_another_cluster_exits_before_handover(config: VolumeHostConfig, tmp_path: Path) -> None:
     client, host = tmp_path / "client.yaml", tmp_path / "host.yaml"
     client.write_text(f"mds: {SECOND}")
     host.write_text(f"{{root: {config.root}, node: n1, client: {client}, http: '127.0.0.1:0', hand_over: 120}}")
@@ -44,7 +44,7 @@ def test_successor_with_additional_mds_addresses_is_accepted(config: VolumeHostC
     os.close(running)
 
 
-def test_record_follows_members_that_are_replaced_across_handovers(config: VolumeHostConfig) -> None:
+def test_owner_record_tracks_mds_addresses_replaced_across_handovers(config: VolumeHostConfig) -> None:
     running = owner.claim(config, ["a", "b"])
     for members in (["b", "c"], ["c", "d"]):
         successor = owner.claim(config, members)
@@ -54,7 +54,9 @@ def test_record_follows_members_that_are_replaced_across_handovers(config: Volum
 
 
 @pytest.mark.parametrize("state", ["volumes", "mounts", "salvage"])
-def test_state_without_a_record_is_adopted_and_then_protected(config: VolumeHostConfig, state: str) -> None:
+def test_existing_state_without_owner_record_is_adopted_and_then_protected(
+    config: VolumeHostConfig, state: str
+) -> None:
     (config.root / state / "0000000000000001").mkdir(parents=True)
     os.close(owner.claim(config, FIRST))
     with pytest.raises(InUse, match="still has state"):
@@ -62,7 +64,7 @@ def test_state_without_a_record_is_adopted_and_then_protected(config: VolumeHost
     os.close(owner.claim(config, FIRST))
 
 
-def test_an_unused_directory_goes_to_another_cluster_without_its_caches(config: VolumeHostConfig) -> None:
+def test_unused_root_can_be_claimed_by_another_cluster_and_its_caches_are_removed(config: VolumeHostConfig) -> None:
     os.close(owner.claim(config, FIRST))
     config.volumes.mkdir()
     (config.caches / "old").mkdir(parents=True)

@@ -74,8 +74,11 @@ def test_corrupt_state_error_names_the_file(tmp_path: Path, data: bytes) -> None
     assert raised.value.where.endswith("7/state.json") and raised.value.todo
 
 
-def test_any_flipped_bit_of_a_state_is_repaired_from_its_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "fsync", lambda _descriptor: None)  # thousands of files
+def test_state_file_with_any_flipped_bit_is_repaired_from_its_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Skip fsync, because this test rewrites the file thousands of times.
+    monkeypatch.setattr(os, "fsync", lambda _descriptor: None)
     store = StateStore(tmp_path)
     store.save(STATE)
     path = tmp_path / "7" / "state.json"
@@ -125,7 +128,7 @@ def test_fuse_resend_support_is_detected_from_kernel_release(release: str, resen
     assert kernel_supports_resend(release) is resends
 
 
-def test_configuration(tmp_path: Path) -> None:
+def test_volume_host_config_derives_socket_paths_and_rejects_invalid_values(tmp_path: Path) -> None:
     path = tmp_path / "host.yaml"
     path.write_text("node: n1\nroot: /r\n")
     config = load(VolumeHostConfig, path, {})
