@@ -36,11 +36,13 @@ from tests.support.operator_pods import cluster_objects
 
 pytestmark = pytest.mark.timeout(300)
 Leaf = tuple[str, ...]
-"""Keys; "[]" stands for each item of a list."""
+"""The path of keys to a value. "[]" stands for each item of a list."""
 
 WITHOUT_EFFECT = {
-    ("global",),  # of curve-cluster: Helm gives it to every chart below another
-    ("filesystem", "spec", "clusterName"),  # can only be what `name` is
+    # Helm passes `global` to every subchart, so curve-cluster accepts it without using it.
+    ("global",),
+    # The only value that is allowed here is the chart's own `name`.
+    ("filesystem", "spec", "clusterName"),
 }
 FILES: dict[str, Any] = {
     "mds.yaml": MdsConfig,
@@ -49,7 +51,7 @@ FILES: dict[str, Any] = {
     "volumehost.yaml": VolumeHostConfig,
 }
 NEEDED = {"--enable-capacity": {"POD_NAME", "NAMESPACE"}}
-"""What a sidecar looks for in its environment once it has an option, and ends without."""
+"""The environment variables that a sidecar requires when it is given an option. It exits if one is missing."""
 
 
 def described(node: Any, path: Leaf = ()) -> Iterator[tuple[Leaf, Any, bool]]:
@@ -110,14 +112,14 @@ def containers(chart: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("chart", NAMES)
-def test_every_value_has_a_case(chart: str) -> None:
+def test_every_chart_value_has_a_non_default_test_case(chart: str) -> None:
     given = cases(chart)
     missing = [".".join(leaf) for leaf in leaves(chart) if not any(changes(chart, case, leaf) for case in given)]
     assert not missing, f"give these something other than their default in every_value/{chart}.yaml"
 
 
 @pytest.mark.parametrize("chart", NAMES)
-def test_every_value_has_an_effect(chart: str) -> None:
+def test_every_chart_value_changes_rendered_manifests(chart: str) -> None:
     """Removing the value from its test case must change the manifests. A cluster's `spec` is passed through whole."""
     given = written(chart)
     tried: list[tuple[Leaf, int, Any]] = []
@@ -133,7 +135,7 @@ def test_every_value_has_an_effect(chart: str) -> None:
     assert not [".".join(leaf) for leaf in leaves(chart) if leaf[0] != "spec" and leaf not in felt]
 
 
-def test_every_field_of_spec_reaches_the_resource() -> None:
+def test_every_spec_value_is_passed_to_curvecluster_resource() -> None:
     for case, items in results("curve-cluster"):
         (cluster,) = [item for item in items if item["kind"] == "CurveCluster"]
         for leaf in leaves("curve-cluster"):
@@ -141,13 +143,13 @@ def test_every_field_of_spec_reaches_the_resource() -> None:
                 assert [each[leaf[-1]] for each in holders(cluster, leaf)] == [each[leaf[-1]] for each in given]
 
 
-def test_a_file_system_cannot_be_given_to_another_cluster() -> None:
+def test_chart_rejects_filesystem_that_names_another_cluster() -> None:
     with pytest.raises(AssertionError, match="the file system belongs to this chart's cluster, curve"):
         rendered("curve-cluster", "curve", {"filesystem": {"spec": {"clusterName": "other"}}})
 
 
 def read_files(items: list[dict[str, Any]]) -> set[str]:
-    """Names of the configuration files among them, each read as its daemon does."""
+    """Parse each daemon configuration file in `items` as its daemon would, and return the file names."""
     data = [item["data"] for item in items if item["kind"] == "ConfigMap"]
     files = {(name, text) for each in data for name, text in each.items() if name in FILES}
     for name, text in files:

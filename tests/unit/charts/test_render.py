@@ -64,7 +64,7 @@ def pods(documents: list[dict[str, Any]]) -> list[tuple[str, dict[str, Any]]]:
 
 
 @pytest.mark.parametrize("chart", NAMES)
-def test_values_fit_their_schema(chart: str) -> None:
+def test_default_values_match_chart_schema(chart: str) -> None:
     jsonschema.Draft7Validator.check_schema(schema(chart))
     jsonschema.validate(values(chart), schema(chart))
 
@@ -95,7 +95,7 @@ def test_every_value_is_described_by_the_schema(chart: str) -> None:
         ("curve-csi", {"csiDriver": {"fsGroupPolicy": "Always"}}),
     ],
 )
-def test_typos_are_refused(chart: str, wrong: dict[str, Any]) -> None:
+def test_chart_schema_rejects_misspelled_or_invalid_values(chart: str, wrong: dict[str, Any]) -> None:
     with pytest.raises(jsonschema.ValidationError):
         jsonschema.validate({**values(chart), **wrong}, schema(chart))
 
@@ -109,7 +109,7 @@ def test_charts_pass_helm_lint(chart: str) -> None:
 
 
 @pytest.mark.parametrize("chart", NAMES)
-def test_values_of_the_release_before_still_render(chart: str, tmp_path: Path) -> None:
+def test_values_of_previous_release_still_render(chart: str, tmp_path: Path) -> None:
     """`helm upgrade --reuse-values` applies the old chart's defaults, so all new values are missing."""
     before = Path(__file__).with_name("values_of_0.1.0") / f"{chart}.yaml"
     reused = tmp_path / chart
@@ -127,7 +127,7 @@ def test_images_can_come_from_another_registry(chart: str) -> None:
             assert container["imagePullPolicy"] == "IfNotPresent"
 
 
-def test_crd_is_in_the_operator_chart_and_kept() -> None:
+def test_operator_chart_has_optional_crds_that_survive_uninstall() -> None:
     found = [item for item in render("curve-operator") if item["kind"] == "CustomResourceDefinition"]
     assert [item["metadata"]["annotations"]["helm.sh/resource-policy"] for item in found] == ["keep"] * 3
     assert not [
@@ -273,7 +273,7 @@ def test_csidriver_object_has_expected_settings() -> None:
 
 
 @pytest.mark.parametrize(("off", "on", "sidecars"), [("fs", "block", 3), ("block", "fs", 2)])
-def test_each_driver_can_be_left_out(off: str, on: str, sidecars: int) -> None:
+def test_each_csi_driver_can_be_disabled(off: str, on: str, sidecars: int) -> None:
     from curve_csi.options import parse
 
     documents = render("curve-csi", f"drivers.{off}=false", "driverName=block.second.example")
@@ -301,7 +301,7 @@ def test_each_driver_name_has_its_own_directory_on_the_nodes(driver: str, direct
     assert set(re.findall(r"/var/lib/curve[\w.-]*", text)) == {directory}
 
 
-def test_the_example_of_a_second_cluster_shares_no_global_name_with_the_first() -> None:
+def test_second_cluster_example_shares_no_cluster_scoped_name_with_defaults() -> None:
     example = ROOT / "examples" / "second-cluster"
     first, second = [], []
     for chart in ("curve-cluster", "curve-csi"):
@@ -364,7 +364,7 @@ def test_rendered_driver_arguments_are_valid(role: str) -> None:
     assert options.endpoint == "unix:///csi/csi.sock"
 
 
-def test_default_storage_class_and_cluster() -> None:
+def test_cluster_chart_renders_default_storage_class_and_valid_cluster() -> None:
     documents = render("curve-cluster", "storageClasses[0].default=true", "storageClasses[0].name=fast")
     classes = [item for item in documents if item.get("provisioner") == "block.csi.curve.io"]
     assert classes[0]["metadata"]["annotations"]["storageclass.kubernetes.io/is-default-class"] == "true"
@@ -376,7 +376,7 @@ def test_default_storage_class_and_cluster() -> None:
     assert parse_cluster(cluster, default_image="i").problems == ()
 
 
-def test_a_shared_file_system_comes_by_default_and_can_be_turned_off() -> None:
+def test_shared_filesystem_is_rendered_by_default_and_can_be_disabled() -> None:
     def parts(*settings: str) -> dict[str, Any]:
         return {item.get("provisioner", item["kind"]): item for item in render("curve-cluster", *settings)}
 
@@ -399,7 +399,7 @@ def test_a_shared_file_system_comes_by_default_and_can_be_turned_off() -> None:
 
 
 @pytest.mark.parametrize("chart", NAMES)
-def test_optional_parts_render(chart: str) -> None:
+def test_network_policy_and_pod_monitor_are_rendered_when_enabled(chart: str) -> None:
     monitor = {
         "curve-operator": "metrics.serviceMonitor.enabled",
         "curve-cluster": "monitoring.podMonitor.enabled",
@@ -425,7 +425,7 @@ def test_sidecar_arguments_can_reference_pod_variables() -> None:
         assert known.items() >= named.items(), container["name"]
 
 
-def test_capacity_is_published_when_asked_for() -> None:
+def test_storage_capacity_setting_configures_driver_provisioner_and_rbac() -> None:
     documents = render("curve-csi", "csiDriver.storageCapacity=true")
     driver, _ = [item for item in documents if item["kind"] == "CSIDriver"]
     assert driver["spec"]["storageCapacity"] is True

@@ -26,7 +26,8 @@ def classes(**given: Any) -> list[dict[str, Any]]:
     ("given", "made"),
     [
         ({}, ["curve-block", "curve-block-xfs"]),
-        ({"xfsClass": None}, ["curve-block", "curve-block-xfs"]),  # --reuse-values of an earlier release
+        # With `--reuse-values`, an upgrade from an earlier release has no `xfsClass` value.
+        ({"xfsClass": None}, ["curve-block", "curve-block-xfs"]),
         ({"xfsClass": {"enabled": False}}, ["curve-block"]),
         ({"storageClasses": []}, []),
         ({"storageClasses": [{"name": "a"}, {"name": "curve-block"}]}, ["a", "curve-block", "curve-block-xfs"]),
@@ -34,7 +35,7 @@ def classes(**given: Any) -> list[dict[str, Any]]:
         ({"storageClasses": [{"name": "a", "parameters": {"fstype": "xfs"}}]}, ["a"]),
     ],
 )
-def test_every_install_has_exactly_one_xfs_class(given: dict[str, Any], made: list[str]) -> None:
+def test_xfs_class_is_added_unless_disabled_or_already_present(given: dict[str, Any], made: list[str]) -> None:
     assert [item["metadata"]["name"] for item in classes(**given)] == made
 
 
