@@ -57,7 +57,8 @@ def leader(tmp_path: Path) -> Iterator[tuple[socket.socket, socket.socket, socke
 def test_write_is_acknowledged_after_a_follower_has_it(leader: tuple[socket.socket, ...], size: int) -> None:
     door, first, second = leader
     data = os.urandom(size)
-    door.sendall(request(WRITE, 7, 4096, size, data)[:100])  # it may come in pieces
+    # Send the request in two parts, because the leader must handle partial reads.
+    door.sendall(request(WRITE, 7, 4096, size, data)[:100])
     door.sendall(request(WRITE, 7, 4096, size, data)[100:])
     for follower in (first, second):
         assert receive(follower, nbd.REQUEST.size + size)[nbd.REQUEST.size :] == data

@@ -42,7 +42,8 @@ def test_sweep_removes_only_workspaces_of_dead_processes(tmp_path: Path) -> None
         assert maker.stdout is not None
         left = Path(maker.stdout.readline().strip())
         assert (left / "data").exists()
-        assert remove_stale_runs(tmp_path, print) == []  # its maker lives
+        # The workspace is kept while the process that created it is alive.
+        assert remove_stale_runs(tmp_path, print) == []
         maker.send_signal(signal.SIGKILL)
         maker.wait(30)
         with workspace(tmp_path, print) as own:

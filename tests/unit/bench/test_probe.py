@@ -50,7 +50,7 @@ def test_goal_result_depends_on_worst_value(goal: Goal, worst: float, before: fl
     assert goal.verdict(worst, before) == word
 
 
-def test_the_probe_works_and_reports_errors(tmp_path: Path) -> None:
+def test_latency_probe_records_requests_and_raises_io_errors(tmp_path: Path) -> None:
     file = tmp_path / "device"
     file.write_bytes(bytes(1 << 20))
     probe = Probe(str(file), 1 << 20, threads=2)
@@ -59,7 +59,8 @@ def test_the_probe_works_and_reports_errors(tmp_path: Path) -> None:
     probe.until_progress(began, 30)
     probe.stop(30)
     assert probe.waits(began, time.monotonic()).requests > 0
-    beyond = Probe(str(tmp_path), 1 << 20, threads=1)  # a directory cannot be written
+    # A directory cannot be opened for writing, so this probe fails.
+    beyond = Probe(str(tmp_path), 1 << 20, threads=1)
     beyond.start()
     with pytest.raises(OSError):
         beyond.stop(30)

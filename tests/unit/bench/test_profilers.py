@@ -45,7 +45,7 @@ def test_py_spy_stacks_are_parsed() -> None:
     assert profilers.parse_stacks(text) == {"send (b.py:2)": 5, "run (a.py:1)": 1}
 
 
-def test_stat_with_a_name_in_parentheses() -> None:
+def test_proc_stat_is_parsed_when_process_name_contains_parentheses() -> None:
     ticks = os.sysconf("SC_CLK_TCK")
     fields = ["S", *["0"] * 10, str(3 * ticks), str(ticks), "0"]
     assert proc_stats.parse_stat(f"12 (a) b) {' '.join(fields)}") == (3.0, 1.0)
@@ -77,7 +77,7 @@ def test_resource_usage_is_grouped_by_process_name() -> None:
     assert found["volume"].cpu == pytest.approx(2.5)
 
 
-def test_this_process_is_counted() -> None:
+def test_cpu_and_memory_usage_are_read_for_own_process() -> None:
     own = identity(os.getpid())
     assert own is not None
     read = proc_stats.read({own: "own", ProcessIdentity(own.pid, -1): "another of this pid"})

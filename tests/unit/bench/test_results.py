@@ -1,4 +1,4 @@
-"""Goals, ratios, tables, history and comparison."""
+"""Tests for benchmark results: goals, ratios, tables, the history file and comparisons."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ SHOWN = [job for job in JOBS if job.key in RESULTS]
 
 
 @pytest.mark.parametrize(("value", "word"), [(1999, "missed"), (2000, "met"), (3000, "aim")])
-def test_goals_where_more_is_better(value: float, word: str) -> None:
+def test_lower_limit_goal_is_rated_missed_met_or_aim(value: float, word: str) -> None:
     assert goals.verdict(goals.GOALS["write_4k_qd1"], value) == word
 
 
 @pytest.mark.parametrize(("value", "word"), [(3.01, "missed"), (3.0, "met"), (1.0, "aim")])
-def test_goals_where_less_is_better(value: float, word: str) -> None:
+def test_upper_limit_goal_is_rated_missed_met_or_aim(value: float, word: str) -> None:
     assert goals.verdict_for_upper_limit(footprint.IDLE_CPU, value) == word
 
 
@@ -53,7 +53,7 @@ def test_every_goal_refers_to_a_job() -> None:
     assert set(goals.GOALS) <= {job.key for job in JOBS}
 
 
-def test_ratios_of_durable_writes_are_to_the_durable_disk() -> None:
+def test_write_ratios_use_synchronous_raw_disk_as_baseline() -> None:
     assert history.ratios(RESULTS["write_4k_qd32"]) == {"nbd/raw": 2.0, "fuse/raw": 1.6, "fuse/nbd": 0.8}
     assert history.ratios(RESULTS["read_4k_qd32"]) == {"nbd/raw": 0.4, "nbd/bare": 0.8}
     assert history.ratios({"nbd": 5.0}) == {}
@@ -112,24 +112,26 @@ def test_history_entry_records_time_and_ratios(tmp_path: Path) -> None:
         history.read(file)
 
 
-def test_the_recorded_history_can_be_read() -> None:
+def test_checked_in_history_file_is_valid() -> None:
     for line in history.read(history.HISTORY):
         assert line["commit"] and line["machine"]["cores"] and line["values"]
 
 
-def test_facts_of_this_machine() -> None:
+def test_machine_description_has_cores_memory_kernel_and_cpu_model() -> None:
     found = history.describe_machine()
     assert found["cores"] > 0 and found["memory"] > 0 and found["kernel"]
     assert history.cpu_model("processor\t: 0\nmodel name\t: A CPU: fast\n") == "A CPU: fast"
     assert history.cpu_model("") == ""
 
 
-def test_comparison_takes_ratios_within_rounds() -> None:
+def test_comparison_computes_ratios_within_each_round() -> None:
     rounds: list[compare.Round] = [
         ({"j": {"nbd": 100.0}}, {"j": {"nbd": 110.0}}),
-        ({"j": {"nbd": 50.0}}, {"j": {"nbd": 60.0}}),  # a slow moment of the machine
+        # The machine was slow for both sides in this round.
+        ({"j": {"nbd": 50.0}}, {"j": {"nbd": 60.0}}),
         ({"j": {"nbd": 100.0}}, {"j": {"nbd": 100.0}}),
-        ({}, {"j": {"nbd": 900.0}}),  # no pair
+        # This round has a result for only one side, so it is ignored.
+        ({}, {"j": {"nbd": 900.0}}),
     ]
     (found,) = compare.compare(rounds, ["j", "other"], ["nbd", "fuse"])
     assert found.ratios == pytest.approx((1.1, 1.2, 1.0)) and found.median == pytest.approx(1.1)
@@ -165,7 +167,9 @@ def test_peak_memory_is_merged_per_process() -> None:
         (footprint.parse_arguments, ["--parts", "soul"]),
     ],
 )
-def test_bad_arguments_are_refused(parse: Any, arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_benchmark_arguments_are_usage_errors(
+    parse: Any, arguments: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as ended:
         parse(arguments)
     assert ended.value.code == 2 and "usage:" in capsys.readouterr().err
