@@ -94,7 +94,7 @@ def run_load(path: Path) -> ShadowLoad:
     return load
 
 
-def test_a_load_finds_one_changed_byte(tmp_path: Path) -> None:
+def test_shadow_load_detects_one_changed_byte(tmp_path: Path) -> None:
     path = file_of(tmp_path / "file", 64)
     load = run_load(path)
     load.verify()
@@ -106,8 +106,9 @@ def test_a_load_finds_one_changed_byte(tmp_path: Path) -> None:
     assert [problem.lost for problem in load.problems] == [True] and "block 5 " in load.problems[0].what
 
 
-def test_a_load_reports_an_io_error(tmp_path: Path) -> None:
-    path = file_of(tmp_path / "file", 8)  # 56 of the 64 blocks are missing: reads come short
+def test_shadow_load_reports_io_error_without_counting_it_as_data_loss(tmp_path: Path) -> None:
+    # The file has only 8 of the 64 blocks, so most reads are short.
+    path = file_of(tmp_path / "file", 8)
 
     class Missing(DirectFile):
         def write(self, offset: int, data: bytes) -> None:
@@ -121,7 +122,8 @@ def test_a_load_reports_an_io_error(tmp_path: Path) -> None:
 
 def test_stalls_are_clipped_to_time_window() -> None:
     waits = StallTracker()
-    waits.note(1.0, 1.01)  # too short to be noted
+    # This wait is too short to be recorded as a stall.
+    waits.note(1.0, 1.01)
     waits.note(2.0, 5.0)
     waits.begin(1, 20.0)
     assert waits.longest(0.0, 1.5, 30.0) == 0.0
@@ -199,7 +201,7 @@ def test_run_summary_reports_pass_or_failure() -> None:
 
 
 @pytest.mark.skipif(shutil.which("fio") is None, reason="fio is not installed")
-def test_fio_finds_one_changed_byte_at_the_end(tmp_path: Path) -> None:
+def test_fio_final_verification_detects_one_changed_byte(tmp_path: Path) -> None:
     path = tmp_path / "file"
     job = FioJob([f"--filename={path}", "--ioengine=psync"], tmp_path / "work", 16 * BLOCK_SIZE, 2000)
     load = FioLoad("fio", "/v", job, dict(os.environ))

@@ -13,13 +13,13 @@ from e2e.chaos.run import TARGETS
 HOUR = 3600.0
 
 
-def test_same_seed_same_schedule() -> None:
+def test_fault_schedule_is_determined_by_seed() -> None:
     assert plan.create_schedule(7, HOUR, 13, TARGETS) == plan.create_schedule(7, HOUR, 13, TARGETS)
     assert plan.create_schedule(7, HOUR, 13, TARGETS) != plan.create_schedule(8, HOUR, 13, TARGETS)
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_an_hour_has_two_hundred_faults_of_all_kinds(seed: int) -> None:
+def test_one_hour_schedule_has_at_least_220_faults_and_every_kind(seed: int) -> None:
     faults = plan.create_schedule(seed, HOUR, 13, TARGETS)
     assert len(faults) >= 220
     assert {fault.kind for fault in faults} == set(KINDS)
@@ -30,7 +30,7 @@ def test_an_hour_has_two_hundred_faults_of_all_kinds(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_one_fault_of_a_domain_at_a_time(seed: int) -> None:
+def test_faults_in_same_domain_never_overlap(seed: int) -> None:
     """A copyset must keep its majority, so no chunkserver is hit before the previous one has recovered."""
     for domain in Domain:
         end = 0.0
@@ -46,10 +46,10 @@ def test_faults_of_different_domains_overlap() -> None:
     assert sum(later.at < earlier.at + earlier.seconds for earlier, later in pairs) > 10
 
 
-def test_extensions_are_counted() -> None:
+def test_volume_extensions_are_limited_to_requested_count() -> None:
     faults = plan.create_schedule(1, HOUR, 5, TARGETS, extends=2)
     assert sum(fault.kind.action == Action.EXTEND for fault in faults) == 2
 
 
-def test_every_kind_has_a_description_of_its_own() -> None:
+def test_fault_kind_names_are_unique() -> None:
     assert len({kind.name for kind in KINDS}) == len(KINDS)

@@ -68,7 +68,7 @@ def builds(tmp_path: Path) -> int:
     return calls.read_text().count("build ") if calls.exists() else 0
 
 
-def test_builds_once_under_its_own_name_with_aliases(builder: GoBuilder, tmp_path: Path) -> None:
+def test_program_is_built_once_and_installed_under_its_name_and_aliases(builder: GoBuilder, tmp_path: Path) -> None:
     builder.ensure([TOOL])
     builder.ensure([TOOL])
     assert builds(tmp_path) == 1
@@ -112,7 +112,7 @@ def test_cached_binaries_are_usable_without_go(builder: GoBuilder, monkeypatch: 
     assert "playground" in str(caught.value)
 
 
-def test_an_unreachable_proxy_is_told_apart_from_a_compile_error(
+def test_unreachable_module_proxy_is_distinguished_from_compile_error(
     builder: GoBuilder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COMPLAINT", "go: example.org/a@v1.2.3: dial tcp: lookup proxy: no such host")
@@ -123,7 +123,7 @@ def test_an_unreachable_proxy_is_told_apart_from_a_compile_error(
         builder.ensure([TOOL])
 
 
-def test_a_failed_build_leaves_the_old_program(
+def test_failed_build_keeps_previous_binary(
     builder: GoBuilder, sources: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     builder.ensure([TOOL])
@@ -137,12 +137,12 @@ def test_a_failed_build_leaves_the_old_program(
     assert builds(tmp_path) == 3
 
 
-def test_versions_are_read_from_blocks_and_single_lines() -> None:
+def test_go_mod_versions_are_parsed_from_require_blocks_and_single_lines() -> None:
     text = "require example.org/a v1.0.0\nrequire (\n\texample.org/b/v2 v2.1.0 // indirect\n)\n"
     assert module_versions(text) == {"example.org/a": "v1.0.0", "example.org/b/v2": "v2.1.0"}
 
 
-def test_every_program_has_a_pinned_version_and_a_place_in_its_module() -> None:
+def test_every_program_has_pinned_version_and_is_declared_in_its_module() -> None:
     for program in PROGRAMS:
         assert version_of(program).startswith("v")
         module = PROGRAM_SOURCES / program.module
@@ -153,7 +153,7 @@ def test_every_program_has_a_pinned_version_and_a_place_in_its_module() -> None:
             assert {f"\t{program.package}", f"tool {program.package}"} & {*lines}, f"no tool line for {program.package}"
 
 
-def test_kubernetes_carries_its_version() -> None:
+def test_linker_flags_embed_kubernetes_version() -> None:
     (kube,) = find(["kubelet"])
     flags = linker_flags(kube, "v1.36.3")
     assert "-X k8s.io/component-base/version.gitVersion=v1.36.3" in flags

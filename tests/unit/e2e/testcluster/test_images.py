@@ -1,4 +1,4 @@
-"""Images: the archive writer, what makes an image stale, the configuration that builds are given."""
+"""Tests for the test cluster's images: the OCI archive writer, cache keys and build configuration."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_every_blob_is_named_by_its_digest_and_referenced_with_its_size(archive:
     assert config["config"]["Entrypoint"] == ["/usr/bin/program"]
 
 
-def test_layers_hold_parents_first_and_programs_can_be_run(tmp_path: Path) -> None:
+def test_layer_is_reproducible_lists_parents_first_and_sets_file_modes(tmp_path: Path) -> None:
     program = tmp_path / "program"
     program.write_bytes(b"ELF")
     content = oci.layer({"usr/bin/program": program, "etc/name": b"text", "tmp/": b""})
@@ -90,7 +90,7 @@ def test_blob_directory_is_archived_without_existing_layers(tmp_path: Path) -> N
     )
 
 
-def test_every_image_has_a_name_that_is_never_pulled() -> None:
+def test_image_references_are_unique_local_and_not_tagged_latest() -> None:
     names = catalog.references()
     assert len(set(names.values())) == len(names)
     for name in names.values():
@@ -98,7 +98,7 @@ def test_every_image_has_a_name_that_is_never_pulled() -> None:
         assert not name.endswith(":latest")
 
 
-def test_only_the_newest_archive_is_kept(tmp_path: Path) -> None:
+def test_only_newest_archive_of_an_image_is_kept(tmp_path: Path) -> None:
     places = ClusterPaths(tmp_path)
     places.images.mkdir()
     old, new = (places.images / f"curve-{digit * 16}.tar" for digit in "ab")
@@ -124,7 +124,7 @@ def test_image_cache_key_ignores_files_excluded_from_build(tmp_path: Path) -> No
     assert len({first, second, content_key(target, tmp_path)}) == 3
 
 
-def test_the_dockerfile_copies_nothing_that_is_not_part_of_the_key() -> None:
+def test_every_file_copied_by_dockerfile_is_part_of_cache_key() -> None:
     text = (REPOSITORY / "Dockerfile").read_text()
     copied = {word for line in re.findall(r"^COPY (?!--from)(.*)$", text, re.MULTILINE) for word in line.split()[:-1]}
     product = next(target for target in TARGETS if target.stage == "curve")
@@ -141,7 +141,7 @@ def test_dockerfile_has_no_machine_specific_urls_or_proxies() -> None:
     assert not re.search(r"https?://|index-url|trusted-host|ENV .*PROXY", text)
 
 
-def test_pip_settings_of_the_machine_are_passed_on_without_its_paths() -> None:
+def test_host_pip_settings_are_passed_to_build_without_local_paths() -> None:
     listed = (
         ":env:.cert='/etc/ssl/certs/x.crt'\n:env:.find-links='/opt/wheels'\nglobal.index-url='https://mirror/simple'\n"
         "global.extra-index-url='file:///somewhere'\n:env:.default-timeout='180'\n"
@@ -158,15 +158,16 @@ def pins(file: str) -> dict[str, str]:
     return dict(re.findall(r"^([\w.-]+)==(\S+)", (REPOSITORY / file).read_text(), re.MULTILINE))
 
 
-def test_the_image_installs_the_versions_that_are_tested() -> None:
+def test_runtime_lock_file_matches_tested_versions() -> None:
     runtime, everything = pins("requirements.runtime.lock"), pins("requirements.lock")
     assert runtime.items() <= everything.items(), "run `make lock`"
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
     needed = {re.split(r"[^\w.-]", line)[0].lower().replace("_", "-") for line in project["dependencies"]}
     assert needed <= set(runtime), "run `make lock`"
-    assert "setuptools" in everything  # the Dockerfile takes the build backend from there
+    # The Dockerfile takes the version of the build backend from this lock file.
+    assert "setuptools" in everything
     assert not {"pytest", "mypy", "ruff"} & set(runtime)
 
 
-def test_the_base_is_made_of_named_packages() -> None:
+def test_base_image_packages_include_python() -> None:
     assert "python3" in dockerfile.BASE_PACKAGES

@@ -36,7 +36,7 @@ def test_cgroup_hierarchies_are_parsed_from_mountinfo() -> None:
     assert len(found) == 3
 
 
-def test_devices_of_mounts_are_numbered_as_the_kernel_does() -> None:
+def test_mounted_device_numbers_match_st_dev() -> None:
     assert mounted_devices([MOUNTS]) >= {DISK, FUSE, os.makedev(0, 29)}
     status = os.stat("/")
     own = mounted_devices([mountinfo.mounts()])
@@ -109,7 +109,7 @@ def test_reused_pid_is_not_mistaken_for_supervisor() -> None:
     assert State("/c", boot_id()).supervisor_pid() is None
 
 
-def test_one_operation_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_lock_allows_one_command_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state, "NAME", f"curve-box-unit-{os.getpid()}")
     with cluster_lock(), pytest.raises(DeadlineExceeded, match="another command"), cluster_lock(timeout=0.0):
         pass
@@ -127,7 +127,7 @@ def test_one_operation_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     assert reached.is_set()
 
 
-def test_sysctls_go_back_unless_somebody_else_changed_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sysctls_are_restored_unless_changed_by_someone_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(teardown, "SYSCTLS", tmp_path)
     (tmp_path / "mine").write_text("1024\n")
     (tmp_path / "theirs").write_text("4096\n")
@@ -136,7 +136,7 @@ def test_sysctls_go_back_unless_somebody_else_changed_them(tmp_path: Path, monke
     assert (tmp_path / "theirs").read_text() == "4096\n"
 
 
-def test_logs_stay_when_the_data_goes(tmp_path: Path) -> None:
+def test_removing_cluster_data_keeps_logs(tmp_path: Path) -> None:
     where = ClusterPaths(tmp_path).cluster_dir
     (where / "logs").mkdir(parents=True)
     (where / "curve-box-1/upper").mkdir(parents=True)

@@ -27,7 +27,7 @@ def repository(tmp_path: Path) -> Path:
     return directory
 
 
-def test_a_wheel_is_made_once_for_each_state_of_the_sources(tmp_path: Path, repository: Path) -> None:
+def test_wheel_is_rebuilt_only_for_changed_sources_and_cache_is_bounded(tmp_path: Path, repository: Path) -> None:
     places = ClusterPaths(tmp_path / "cache")
     first = wheel.ensure(places, repository)
     (made,) = first.glob("*.whl")
