@@ -27,7 +27,7 @@ from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.units import GiB
 
-Cluster = Any  # conftest.MiniCluster
+Cluster = Any  # At run time, this is conftest.MiniCluster.
 DRIVER = "block.csi.curve.io"
 
 

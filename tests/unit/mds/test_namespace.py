@@ -20,7 +20,7 @@ from curve_storage.errors import (
 from curve_storage.mds.state.records import DELETING
 from curve_storage.units import GiB
 
-Cluster = Any  # conftest.MiniCluster
+Cluster = Any  # At run time, this is conftest.MiniCluster.
 
 
 async def test_create_volume_is_idempotent_and_rejects_different_parameters(pooled: Cluster) -> None:

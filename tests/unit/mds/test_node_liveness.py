@@ -12,7 +12,7 @@ from curve_storage.mds.state.records import MountRecord
 from curve_storage.mds.volumes.attachment import attached_by
 from curve_storage.units import GiB
 
-Cluster = Any  # conftest.MiniCluster
+Cluster = Any  # At run time, this is conftest.MiniCluster.
 
 
 async def written(cluster: Cluster, path: str, node: str) -> Any:
