@@ -1,4 +1,5 @@
-# Each document is a case. Together they have every value of the chart, none as in values.yaml; what hides others comes later.
+# Each YAML document is one test case. Together they set every value of the chart to something other than its default.
+# A value that would hide the effect of other values is set in a later document.
 global: {imagePullSecrets: [{name: pull-secret}]}
 image: {registry: own.example.com, repository: team/product, tag: "9.8.7", pullPolicy: Always}
 cluster: {name: second}
