@@ -1,4 +1,4 @@
-"""Generate the references of the CLI, configuration, CRDs and chart values in docs/reference from the code (`make docs`).
+"""Generate the CLI, configuration, CRD and chart value references in docs/reference from the code (`make docs`).
 
 A test fails when the committed pages are out of date.
 """

@@ -164,7 +164,8 @@ def table(results: dict[str, dict[str, Any]], jobs: list[Job]) -> Table:
         out.add_row(
             f"{job.key} ({job.unit})", cell("raw"), cell("raw_sync"),
             cell("bare"), cell("unsynced"), cell("nbd"), share("nbd/raw"), share("nbd/bare"),
-            format_compact(goal.acceptable) if goal else "", format_compact(goal.aim) if goal else "", verdict(goal, entry.get("nbd")),
+            format_compact(goal.acceptable) if goal else "", format_compact(goal.aim) if goal else "",
+            verdict(goal, entry.get("nbd")),
             cell("fuse"), share("fuse/raw"), share("fuse/nbd"), verdict(FUSE_OF_NBD, shares.get("fuse/nbd")),
             f"{cpu['volume']:.0f}" if "volume" in cpu else "-", f"{servers:.0f}" if servers else "-",
         )  # fmt: skip

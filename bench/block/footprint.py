@@ -191,7 +191,8 @@ def table(found: Footprint) -> Table:
         for name, kinds in sorted(values.items()):
             out.add_row(
                 f"{name}: {what}", f"{kinds['rss'] / MB:.0f} MB", f"{kinds['private'] / MB:.0f} MB",
-                f"{goal.acceptable / MB:.0f} MB", f"{goal.aim / MB:.0f} MB", verdict_for_upper_limit(goal, kinds["rss"]),
+                f"{goal.acceptable / MB:.0f} MB", f"{goal.aim / MB:.0f} MB",
+                verdict_for_upper_limit(goal, kinds["rss"]),
             )  # fmt: skip
     if found.cpu:
         total = sum(found.cpu.values())

@@ -66,7 +66,10 @@ class Probe:
             thread.start()
 
     def stop(self, timeout: float) -> None:
-        """Stop the threads. Raise TimeoutError if a request is stuck for `timeout` seconds, or OSError if one failed."""
+        """Stop the threads.
+
+        Raise TimeoutError if a request is stuck for `timeout` seconds, or OSError if one failed.
+        """
         self._stop.set()
         deadline = time.monotonic() + timeout
         for thread in self._threads:

@@ -54,7 +54,8 @@ def main() -> None:
         for piece in (4 * KiB, 16 * KiB, 32 * KiB, 64 * KiB, 128 * KiB, 256 * KiB, MiB):
             filled, written = measure(Path(directory), piece)
             print(
-                f"{piece // KiB:>6} KiB  {filled:18.0f}  {written:20.2f}{'   chunk_file.PIECE' * (piece == MAX_WRITE_PIECE)}"
+                f"{piece // KiB:>6} KiB  {filled:18.0f}  "
+                f"{written:20.2f}{'   MAX_WRITE_PIECE' * (piece == MAX_WRITE_PIECE)}"
             )
 
 

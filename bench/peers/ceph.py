@@ -97,7 +97,10 @@ class Ceph:
         return f"{POOL}/{IMAGE}"
 
     def mounted(self) -> Path:
-        """Start the cluster with CephFS, and return a ceph-fuse mount. Not every kernel has the faster native client."""
+        """Start the cluster with CephFS, and return a ceph-fuse mount.
+
+        Not every kernel has the faster native client.
+        """
         conf, mount = self._start(GiB), self._directory / "mnt"
         for pool in ("metadata", "data"):
             command(self._ceph("osd", "pool", "create", pool, "32", "32", "replicated"), timeout=90)

@@ -220,7 +220,10 @@ class BigCluster:
     async def heartbeat_round(
         self, *, full: bool, changed: int = 0, silent: frozenset[int] = frozenset(), number: int = 0
     ) -> tuple[Cost, int]:
-        """Process a heartbeat from the first `number` chunkservers (default: all), and return the cost and reply bytes."""
+        """Process a heartbeat from the first `number` chunkservers (default: all).
+
+        Return the cost and the reply bytes.
+        """
         cost, sent = Cost(), 0
         end = (number or self.size.chunkservers) + 1
         for start in range(1, end, 100):

@@ -151,7 +151,10 @@ class LifecycleInstallation:
         return next((each for each in self.status().get("conditions", []) if each["type"] == kind), {})
 
     def wait(self, what: str, done: Callable[[], object], timeout: float = TIMEOUT) -> None:
-        """Wait until `done` returns a true value. Polling is slow so that it takes little CPU from the measured load."""
+        """Wait until `done` returns a true value.
+
+        Polling is slow so that it takes little CPU from the measured load.
+        """
         self.kube_cluster.wait(what, done, timeout, every=2)
 
     def await_healthy(self) -> None:

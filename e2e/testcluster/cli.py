@@ -30,7 +30,10 @@ app = typer.Typer(
 def tools(
     only: Annotated[list[str] | None, typer.Option(help="Build just this program; may be repeated.")] = None,
 ) -> None:
-    """Build and cache the Go programs (etcd, containerd, Kubernetes, CSI sidecars, helm). The first run takes minutes."""
+    """Build and cache the Go programs (etcd, containerd, Kubernetes, CSI sidecars, helm).
+
+    The first run takes minutes.
+    """
     places = ClusterPaths.default()
     GoBuilder(places, Progress()).ensure(find(only) if only else PROGRAMS)
     print(places.bin)

@@ -116,7 +116,10 @@ def changed_files(root: Path) -> list[str] | None:
 
 
 def _git(root: Path, *arguments: str, missing: str | None = None) -> str:
-    """Run git regardless of the checkout's owner and of inherited GIT_ variables. Return `missing` on failure, if set."""
+    """Run git regardless of the checkout's owner and of inherited GIT_ variables.
+
+    Return `missing` on failure, if set.
+    """
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
     command = ["git", "-c", f"safe.directory={root}", *arguments]
     done = subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True, check=missing is None)

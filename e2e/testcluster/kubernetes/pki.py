@@ -66,7 +66,10 @@ class Authority:
         return self._certificate.public_bytes(serialization.Encoding.PEM).decode()
 
     def issue(self, name: str, organization: str = "", alternatives: Sequence[str] = ()) -> Credential:
-        """Issue a client and server certificate. Kubernetes treats `name` as the user and `organization` as the group."""
+        """Issue a client and server certificate.
+
+        Kubernetes treats `name` as the user and `organization` as the group.
+        """
         attributes = [x509.NameAttribute(NameOID.COMMON_NAME, name)]
         if organization:
             attributes.insert(0, x509.NameAttribute(NameOID.ORGANIZATION_NAME, organization))

@@ -186,7 +186,10 @@ def _plan_level(context: PlanContext, plan: Plan) -> None:
             )
         )
         return
-    text = f"file systems need feature level {REQUIRED_FEATURE_LEVEL}: {mds.level_note or 'the MDS must be upgraded first'}"
+    text = (
+        f"file systems need feature level {REQUIRED_FEATURE_LEVEL}: "
+        f"{mds.level_note or 'the MDS must be upgraded first'}"
+    )
     plan.conditions.append(ConditionUpdate("MetaserverReady", None, "FeatureLevel", text))
 
 

@@ -182,9 +182,9 @@ def _ensure_formatted(device: Path, *, wipe: bool) -> dict[str, str]:
         if found and not wipe:
             what = ", ".join(f"{key} {value}" for key, value in sorted(found.items()) if key in REPORTED_BLKID_FIELDS)
             raise DiskSetupError(
-                f"{device} on {node_name()} holds other data ({what or 'a partition table'}) and was not modified. Choose "
-                f"another device, or erase the data: wipefs -a {device}; dd if=/dev/zero of={device} bs=1M count=1. "
-                "Setting spec.storage.wipeDevices does this for devices that have never been in service"
+                f"{device} on {node_name()} holds other data ({what or 'a partition table'}) and was not modified. "
+                f"Choose another device, or erase the data: wipefs -a {device}; dd if=/dev/zero of={device} bs=1M "
+                "count=1. Setting spec.storage.wipeDevices does this for devices that have never been in service"
             )
         if found:
             _run(["wipefs", "-a", str(device)])
@@ -204,8 +204,8 @@ def _mounted(device: Path, target: Path, found: Mapping[str, str]) -> Iterator[N
     claimed = try_lock(found.get("UUID") or str(device))
     if claimed is None:
         raise DiskSetupError(
-            f"{device} on {node_name()} is in use under another name or by a running chunkserver, and was not modified. "
-            "List each disk only once in spec.storage"
+            f"{device} on {node_name()} is in use under another name or by a running chunkserver, "
+            "and was not modified. List each disk only once in spec.storage"
         )
     try:
         mount(device, target)
@@ -268,8 +268,8 @@ def _foreign_owner_reason(directory: Path, owner: Owner, what: str) -> str:
         )
     if registered and not owner.cluster_id:
         raise DiskSetupError(
-            f"{what} on {node_name()} has data of cluster {registered}, and this resource never learned its own cluster "
-            "ID from the MDS. The data was kept; erase it manually if it is not needed"
+            f"{what} on {node_name()} has data of cluster {registered}, and this resource never "
+            "learned its own cluster ID from the MDS. The data was kept; erase it manually if it is not needed"
         )
     if registered and registered != owner.cluster_id:
         return f"wipe refused: {what} on {node_name()} has data of cluster {registered} and was not modified"
@@ -320,7 +320,8 @@ def _wipe_etcd(directory: Path, skipped: list[str]) -> None:
             # One matching member suffices, because someone may have added another by IP address or by its full name.
             if ours and peers and not any(f".{ours}." in f"{host}." for host in peers):
                 skipped.append(
-                    f"{directory} on {node_name()} has metadata of another cluster (member {peers[0]}) and was not modified"
+                    f"{directory} on {node_name()} has metadata of another cluster (member {peers[0]}) "
+                    "and was not modified"
                 )
                 return
             _remove(list(directory.iterdir()))
@@ -398,7 +399,8 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
         others = sorted(entry.name for entry in directory.iterdir() if entry.name not in known)
         if others:
             raise DiskSetupError(
-                f"the directory on {node_name()} is not empty ({', '.join(others[:3])}{', …' if len(others) > 3 else ''}) "
+                f"the directory on {node_name()} is not empty "
+                f"({', '.join(others[:3])}{', …' if len(others) > 3 else ''}) "
                 "and was not modified. Name an empty directory in spec.storage"
             )
     elif (
@@ -408,8 +410,8 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
     ):
         other_cluster = present[0].get("name") or f"with the uid {present[0]['cluster']}"
         raise DiskSetupError(
-            f"{what} on {node_name()} belongs to another CurveCluster, {other_cluster}, and was not modified. Use another path in "
-            "spec.storage, or empty this one if that cluster is gone and its data is not needed"
+            f"{what} on {node_name()} belongs to another CurveCluster, {other_cluster}, and was not modified. "
+            "Use another path in spec.storage, or empty this one if that cluster is gone and its data is not needed"
         )
     marker = owner.marker()
     for name in (MARKER, MARKER_COPY):
@@ -506,7 +508,8 @@ def probe(device: Path) -> dict[str, str]:
             ) from None
         if (readable := min(len(head), len(tail))) < HEAD_BYTES:
             raise DiskSetupError(
-                f"{device} on {node_name()} cannot be examined: only {readable} bytes are readable. Check that it is connected"
+                f"{device} on {node_name()} cannot be examined: only {readable} bytes are readable. "
+                "Check that it is connected"
             )
         # Raw data has no signature, so check the bytes as well.
         return _signatures(device) or ({"TYPE": "unknown data"} if any(head) else {})

@@ -55,8 +55,8 @@ def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
             waits.append(f"{member.name} {why}, and will be replaced when {blocker}")
         elif member.votes and member.down_since:
             waits.append(
-                f"{member.name} to recover; it will be replaced at {_format_time(_deadline(context, member))} unless it "
-                "is back by then"
+                f"{member.name} to recover; "
+                f"it will be replaced at {_format_time(_deadline(context, member))} unless it is back by then"
             )
     for member_id, kind in view.alarms:
         if kind == CORRUPT and member_id and all(member_id != each.id for each in view.members):
@@ -146,7 +146,8 @@ def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange |
         )
         if removal_time > context.now:
             return NextChange(
-                waiting=f"the MDS to learn of the new etcd members: {surplus.name} will be removed at {_format_time(removal_time)}"
+                waiting=f"the MDS to learn of the new etcd members: "
+                f"{surplus.name} will be removed at {_format_time(removal_time)}"
             )
         return _remove(context, membership, surplus, f"exceeds the desired count of {count}")
     # An etcd that started empty on the wrong nodes must be pointed to its data, not moved onto the nodes that hold it.

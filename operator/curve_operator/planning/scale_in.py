@@ -191,7 +191,10 @@ class _ScaleInPlanner:
         if item.name not in self._disks.drain_immediately and (
             not since or self._now - parse_time(since) < GRACE_PERIOD
         ):
-            return f"the drain starts {GRACE_PERIOD.seconds // 60} minutes after the removal, unless the disk is added back"
+            return (
+                f"the drain starts {GRACE_PERIOD.seconds // 60} minutes after the removal, "
+                "unless the disk is added back"
+            )
         return ""
 
     def _find_shortage(self) -> str:

@@ -86,8 +86,8 @@ class Ownership:
             return
         self._last_warned[key] = now
         text = (
-            f"operator {self.operator_id} is ignoring this resource because operator {owner} manages it. To transfer it: "
-            f"kubectl annotate {self.publisher.kind.lower()} {name} -n {namespace} --overwrite "
+            f"operator {self.operator_id} is ignoring this resource because operator {owner} manages it. "
+            f"To transfer it: kubectl annotate {self.publisher.kind.lower()} {name} -n {namespace} --overwrite "
             f"{names.ANNOTATION_OPERATOR}={self.operator_id}"
         )
         await self.publisher.emit_event(resource, EventText("Warning", "ManagedByAnotherOperator", text))

@@ -46,7 +46,8 @@ def check_chunkserver(context: MdsContext, level: int, where: str) -> None:
     cluster = context.tables.level
     if supported_level(level) < cluster:
         raise FailedPrecondition(
-            f"this chunkserver supports only feature level {supported_level(level)}, but the cluster is at level {cluster}",
+            f"this chunkserver supports only feature level {supported_level(level)}, "
+            f"but the cluster is at level {cluster}",
             where=where,
             todo="Upgrade it to at least the version of the other chunkservers. Its data is not modified",
         )

@@ -168,14 +168,15 @@ def _check_chunkservers(context: MdsContext, in_use: list[ChunkServerRecord], no
         if state is not None and state.beat.disk is DiskState.ERROR:
             yield HealthReason(
                 "disk_error",
-                f"the disk of {describe_server(record)} has failed: {state.beat.disk_message or 'I/O errors'}. Replace it; {what}",
+                f"the disk of {describe_server(record)} has failed: {state.beat.disk_message or 'I/O errors'}. "
+                f"Replace it; {what}",
             )
         elif failing_disks.is_exempt_from_drain(record, context.now_ms()):
             yield HealthReason(
                 "disk_error",
-                f"{_describe_failures(record)}. Other disks failed at the same time, so it stays in use; look for a common "
-                f"cause. Then run `curve chunkserver activate {record.id}`, or if the disk is faulty, "
-                f"`curve chunkserver drain {record.id}`",
+                f"{_describe_failures(record)}. Other disks failed at the same time, so it stays in use; look for a "
+                f"common cause. Then run `curve chunkserver activate {record.id}`, or if the disk is faulty, `curve "
+                f"chunkserver drain {record.id}`",
             )
         elif failing_disks.is_failing(record) and record.admin != READWRITE:
             yield HealthReason(
@@ -186,16 +187,16 @@ def _check_chunkservers(context: MdsContext, in_use: list[ChunkServerRecord], no
         elif online is not OnlineState.ONLINE and record.admin == PENDING and holds:
             yield HealthReason(
                 "chunkserver_offline" if online is OnlineState.OFFLINE else "chunkserver_unstable",
-                f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is being drained; {holds} copysets "
-                "still lack its replica. Restart it if its disk is healthy",
+                f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is being drained; "
+                f"{holds} copysets still lack its replica. Restart it if its disk is healthy",
             )
         elif online is OnlineState.OFFLINE:
             if record.admin == PENDING and not holds:
                 continue
             yield HealthReason(
                 "chunkserver_offline",
-                f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is considered offline; {what}. Restart "
-                f"it, or drain it: curve chunkserver drain {record.id}",
+                f"{describe_server(record)} has sent no heartbeat for {silent:.0f} s and is considered offline; "
+                f"{what}. Restart it, or drain it: curve chunkserver drain {record.id}",
             )
         elif online is OnlineState.UNSTABLE:
             left = max(0.0, context.config.heartbeat.offline_after - silent)
@@ -227,8 +228,9 @@ def _halted_reason(record: ChunkServerRecord, found: list[tuple[str, int]]) -> H
     when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(since / 1000))
     return HealthReason(
         "replica_halted",
-        f"{len(found)} replicas on {describe_server(record)} have halted because they received data from a newer version, the "
-        f"first at {when}: {why}. Upgrade that daemon; the replicas then resume automatically, without data loss",
+        f"{len(found)} replicas on {describe_server(record)} have halted because they received data from a newer "
+        f"version, the first at {when}: {why}. Upgrade that daemon; the replicas then resume automatically, without "
+        "data loss",
     )
 
 
@@ -296,9 +298,9 @@ def _check_lagging_replicas(context: MdsContext, cluster_view: ClusterView) -> I
     for chunkserver_id, groups in sorted(found.items()):
         yield HealthReason(
             "replica_behind",
-            f"{describe_server(context.tables.chunkservers[chunkserver_id])} is running, but lacks the latest writes of {len(groups)} "
-            f"copysets: {_names(groups)}. Do not stop any other chunkserver. Unless it is catching up after an "
-            f"outage, check its disk and network, or drain it: curve chunkserver drain {chunkserver_id}",
+            f"{describe_server(context.tables.chunkservers[chunkserver_id])} is running, but lacks the latest writes "
+            f"of {len(groups)} copysets: {_names(groups)}. Do not stop any other chunkserver. Unless it is catching "
+            f"up after an outage, check its disk and network, or drain it: curve chunkserver drain {chunkserver_id}",
         )
 
 
@@ -306,9 +308,9 @@ def _check_drains(context: MdsContext, cluster_view: ClusterView) -> Iterable[He
     for chunkserver_id, groups in sorted(copyset_balance.find_stuck_drains(cluster_view).items()):
         yield HealthReason(
             "drain_stuck",
-            f"{describe_server(context.tables.chunkservers[chunkserver_id])} cannot be drained: no chunkserver in an unused zone can take "
-            f"{len(groups)} of its copysets: {_names(groups)}. Add a chunkserver, or cancel the drain: curve "
-            f"chunkserver activate {chunkserver_id}",
+            f"{describe_server(context.tables.chunkservers[chunkserver_id])} cannot be drained: no chunkserver in an "
+            f"unused zone can take {len(groups)} of its copysets: {_names(groups)}. Add a chunkserver, or cancel the "
+            f"drain: curve chunkserver activate {chunkserver_id}",
         )
 
 

@@ -166,7 +166,8 @@ class LeaderTerm:
             return
         if configured and configured != cluster.cluster_id:
             raise FailedPrecondition(
-                f"etcd holds the metadata of cluster {cluster.cluster_id}, but the configured cluster_id is {configured}",
+                f"etcd holds the metadata of cluster {cluster.cluster_id}, "
+                f"but the configured cluster_id is {configured}",
                 where=",".join(context.config.etcd.endpoints),
                 todo="Correct cluster_id, or the endpoints or prefix of etcd",
             )

@@ -1,7 +1,7 @@
-"""Regenerates the protobuf modules beside every .proto of the repository: `make proto`.
+"""Regenerate the protobuf modules next to each .proto file in the repository (`make proto`).
 
-The generated files are committed, so that an installation needs no compiler; a test runs this into a
-temporary folder and fails when the committed ones differ.
+The generated files are committed, so that an installation needs no compiler. A test generates them in a temporary
+directory and fails if the committed files differ.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ ROOTS = ("storage_daemon", "csi")
 
 
 def generate(repository: Path, out: Path) -> list[Path]:
-    """Writes *_pb2.py, *_pb2.pyi, *_pb2_grpc.py and *_pb2_grpc.pyi under out/<root>/; returns the .proto files."""
+    """Write the generated modules and their type stubs under `out/<root>/`, and return the .proto files."""
     done: list[Path] = []
     for root in ROOTS:
         base = repository / root

@@ -205,7 +205,8 @@ class ReplicaDaemon:
         """Start the background tasks for heartbeats to the MDS and for disk housekeeping."""
         assert self.host is not None
         self.heartbeat = HeartbeatSender(
-            self.mds, self.identity, self.address, self.host, copysets, store, self.address_book, self.mark, self.cluster_clock,
+            self.mds, self.identity, self.address, self.host, copysets, store, self.address_book, self.mark,
+            self.cluster_clock,
             interval=self.config.heartbeat_interval, full_every=self.config.full_report_every, level=self.level,
         )  # fmt: skip
         self.heartbeat.unreached = self.handover.unreached

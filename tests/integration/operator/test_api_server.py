@@ -94,7 +94,7 @@ async def test_deleting_curvefs_named_like_a_curvecluster_keeps_the_clusters_obj
 
 
 async def test_object_store_volumes_do_not_block_cluster_deletion(kubernetes: ControlPlane, kube: KubeClient) -> None:
-    """This applies to the PVC of an existing file system, and to the volume of a deleted PVC that is being reclaimed."""
+    """This applies to an existing file system's PVC, and to the volume of a deleted PVC that is being reclaimed."""
 
     def volume(name: str, claim: str, policy: str = "Delete", handle: str = "1.c-9.default.1", **csi: str) -> Any:
         spec = {"csi": {"driver": "block.csi.curve.io", "volumeHandle": handle, **csi},

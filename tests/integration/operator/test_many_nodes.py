@@ -74,7 +74,7 @@ async def test_operator_memory_api_requests_and_status_size_stay_bounded_with_ma
             async with cluster.operator("second", "curve:1") as second:
 
                 async def after(rounds: float) -> dict[str, float]:
-                    """Wait until the operator has completed this many reconciles and is idle, and return its metrics."""
+                    """Wait until the operator is idle after this many reconciles, and return its metrics."""
                     last: dict[str, float] = {}
                     while True:
                         await second.assert_still_running()

@@ -204,7 +204,7 @@ def test_playground_up_succeeds_after_interrupted_start(playground: Playground) 
 
 
 def _fail_at(count: int) -> Any:
-    """Return a `save` function that raises on call number `count`, after a process started but before it is recorded."""
+    """Return a `save` function that raises on call number `count`, between starting a process and recording it."""
     from curve_storage.playground.state import save
 
     left = [count]

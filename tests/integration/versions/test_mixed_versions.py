@@ -191,7 +191,8 @@ async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[MixedVers
     2,
     "storage_daemon/curve_storage/feature_level.py", "storage_daemon/curve_storage/mds/feature_level.py",
     "storage_daemon/curve_storage/mds/state/records.py", "storage_daemon/curve_storage/proto/mds.proto",
-    "storage_daemon/curve_storage/block/chunkserver/copyset/commands.py", "storage_daemon/curve_storage/block/chunkserver/copyset/checkpoint.py",
+    "storage_daemon/curve_storage/block/chunkserver/copyset/commands.py",
+    "storage_daemon/curve_storage/block/chunkserver/copyset/checkpoint.py",
     "storage_daemon/curve_storage/consensus/wal/record.py", "storage_daemon/curve_storage/consensus/host/codec.py",
 )  # fmt: skip
 @pytest.mark.timeout(400)

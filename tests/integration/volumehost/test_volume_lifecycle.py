@@ -283,7 +283,7 @@ def test_volume_host_reports_statistics_and_metrics(node: Any, tmp_path: Path) -
 def test_loop_device_of_another_node_with_same_backing_path_is_not_detached(
     make_node: MakeNode, tmp_path: Path
 ) -> None:
-    """Nodes that share a kernel can have loop devices with identical backing paths, for example after a volume moved."""
+    """Nodes that share a kernel can have loop devices with the same backing path, for example after a volume moved."""
     node = make_node()
     node.create(1, 64 * MiB)
     # Simulate the other node: the same path in a separate mount namespace, backed by a different file.

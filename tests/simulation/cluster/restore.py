@@ -84,7 +84,7 @@ class Restore:
             self._director.history.refused(session.writer, session.volume.name)
 
     async def _restore(self, cluster: Cluster, rng: random.Random) -> metadata_pb2.State:
-        """Restore the backup into an etcd that is intact, empty or rolled back, and return the MDS's resulting state."""
+        """Restore the backup into an etcd that is intact, empty or rolled back, and return the MDS's new state."""
         world, etcd, director = self._world, self._world.etcd, self._director
         pairs = records(self._backup)
         ways = ["in service"]

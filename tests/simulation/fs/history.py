@@ -123,7 +123,7 @@ class FileHistory:
         )
 
     def excused(self, call: Call) -> bool:
-        """Return whether an outage explains the failure: the mount may have lost a lock, a lease or an unlinked file."""
+        """Return whether an outage explains the failure: the mount may have lost a lock, lease or unlinked file."""
         return call.error in (errno.EIO, errno.ESTALE) and any(
             each.start < call.done and each.end != NEVER for each in self.silent(call.mount)
         )

@@ -30,7 +30,7 @@ _SHORT_SEARCH, _LONG_SEARCH = 6_000, 400_000
 
 
 class Outcome(NamedTuple):
-    """What the model allows for a call: any of `errors`, or, if `after` is set, success with that state and `result`."""
+    """The allowed outcomes of a call: any of `errors` or, if `after` is set, success with that state and `result`."""
 
     errors: frozenset[int] | set[int]
     after: State | None = None

@@ -322,7 +322,10 @@ class FilesLife(ClusterRun):
             world.step()
 
     def _watch_replicas(self) -> None:
-        """Fail on any corrupt replica. No corruption is injected here, and a rebuild would hide data lost in a crash."""
+        """Fail on any corrupt replica.
+
+        No corruption is injected here, and a rebuild would hide data lost in a crash.
+        """
         for machine in self.world.metaservers:
             if machine.serving and machine.server.copysets.damaged:
                 self.world.fail(f"a replica of {machine.process.name} is damaged: {machine.server.copysets.damaged}")

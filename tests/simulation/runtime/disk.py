@@ -44,7 +44,7 @@ close them.
 
 
 def close(fd: int, real: Callable[[int], None] = real_os.close) -> None:
-    """Close a real file descriptor, and ignore a simulated one. This replaces `os.close` from the first simulation on."""
+    """Close a real file descriptor and ignore a simulated one. Replaces `os.close` from the first simulation on."""
     if fd < FIRST_HANDLE:
         real(fd)
 

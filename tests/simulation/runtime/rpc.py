@@ -26,7 +26,10 @@ def failure(code: grpc.StatusCode, details: str, trailing: Any = ()) -> aio.AioR
 
 
 class Rpc:
-    """The registry of gRPC servers. Each address maps to a process and its `serve(method, request, timeout, answer)`."""
+    """The registry of gRPC servers.
+
+    Each address maps to a process and its `serve(method, request, timeout, answer)`.
+    """
 
     def __init__(self, world: Any) -> None:
         self.world = world

@@ -34,7 +34,8 @@ class Member:
         self.lab = lab
         self.storage = Storage()
         self.raft = Raft(
-            number, 1, config or lab.config, random.Random(number), self.storage, RestoredState(configs=[(0, membership)]),
+            number, 1, config or lab.config, random.Random(number), self.storage,
+            RestoredState(configs=[(0, membership)]),
             lab.now,
         )  # fmt: skip
         self.persist = True

@@ -61,7 +61,8 @@ def test_volume_state_is_written_atomically(tmp_path: Path, monkeypatch: pytest.
     [
         b"", b"{", b"[]", b"{}", b'{"version": 9}', mirrored_file.encode(STATE.body())[:-10],
         mirrored_file.encode({"version": 2, "x": 2}), mirrored_file.encode({**STATE.body(), "version": 1}),
-        mirrored_file.encode({**STATE.body(), "phase": "lost"}), mirrored_file.encode(replace(STATE, volume_id=8).body()),
+        mirrored_file.encode({**STATE.body(), "phase": "lost"}),
+        mirrored_file.encode(replace(STATE, volume_id=8).body()),
     ],
 )  # fmt: skip
 def test_corrupt_state_error_names_the_file(tmp_path: Path, data: bytes) -> None:

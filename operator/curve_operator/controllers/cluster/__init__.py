@@ -10,7 +10,7 @@
 No progress is kept in memory. Each reconcile derives the next step from the observed state, so the operator can be
 stopped at any point.
 
-`parse_spec` converts the resource to `Settings`. `dependents` and `path_conflicts` add to the observed state. The
-remaining modules each plan one concern: `secrets` and `etcd_ca` (certificates and keys), `backup`, `etcd_cleanup`,
+`parse_spec` converts the resource to `ClusterSettings`. `dependents` and `path_conflicts` add to the observed state.
+The remaining modules each plan one concern: `secrets` and `etcd_ca` (certificates and keys), `backup`, `etcd_cleanup`,
 `deletion_blockers` and `deletion`.
 """

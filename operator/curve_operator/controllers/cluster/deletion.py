@@ -75,8 +75,8 @@ def plan_filesystems(settings: ClusterSettings, observed: ObservedCluster, now: 
     remaining = [store.volume for store in observed.stores if store.leaving]
     if remaining:
         text = (
-            f"object store PersistentVolume {names.abbreviate(remaining)} was not removed by its CSI driver: delete its pod "
-            "with --force, remove the volume's finalizers, and restart the node that had it mounted"
+            f"object store PersistentVolume {names.abbreviate(remaining)} was not removed by its CSI driver: "
+            "delete its pod with --force, remove the volume's finalizers, and restart the node that had it mounted"
         )
         plan.conditions.append(ConditionUpdate("DataRemoved", False, "StoreLeft", text))
     return False

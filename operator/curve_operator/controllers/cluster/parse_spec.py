@@ -1,4 +1,4 @@
-"""Parse a cluster resource into `Settings`, resolving deprecated field names and collecting notes and errors."""
+"""Parse a cluster resource into `ClusterSettings`, resolving deprecated field names and collecting notes and errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ M = TypeVar("M", bound=BaseModel)
 
 
 def parse_cluster(resource: Mapping[str, Any], *, default_image: str) -> ClusterSettings:
-    """Parse a CurveCluster or Curvefs. Invalid combinations of fields are returned in `Settings.problems`.
+    """Parse a CurveCluster or Curvefs. Invalid combinations of fields are returned in `ClusterSettings.problems`.
 
     Raises:
         InvalidArgument: The spec does not match the schema.

@@ -94,8 +94,8 @@ def _conflict_message(path: str, theirs: str, cluster: str, nodes: Sequence[str]
     more = f" and {len(nodes) - MAX_NODES_SHOWN} more" if len(nodes) > MAX_NODES_SHOWN else ""
     relation = "belongs to" if path == theirs else f"overlaps {theirs} of"
     return (
-        f"{path} on {', '.join(nodes[:MAX_NODES_SHOWN])}{more} {relation} {cluster}: use another path in spec, or delete "
-        "that cluster first"
+        f"{path} on {', '.join(nodes[:MAX_NODES_SHOWN])}{more} {relation} {cluster}: "
+        "use another path in spec, or delete that cluster first"
     )
 
 

@@ -61,7 +61,8 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
     for node in layout.missing_nodes:
         known_nodes = ", ".join(sorted(item.name for item in observed.nodes)[:5])
         plan.wait_for(
-            f"node {node}: no such node (existing nodes include {known_nodes}); correct the name in spec or add the node"
+            f"node {node}: no such node (existing nodes include {known_nodes}); "
+            "correct the name in spec or add the node"
         )
     if observed.path_conflicts:
         text = "; ".join(dict.fromkeys(observed.path_conflicts.values()))

@@ -68,8 +68,12 @@ def build_status(
     message = _message(settings, phase, health, waiting, reasons)
     updates.append(ConditionUpdate("Ready", ready, "Serving" if ready else "NotServing", message))
     updates.append(
-        ConditionUpdate("Progressing", bool(waiting or plan.actions), "Working" if waiting or plan.actions else "Settled",
-                "; ".join(waiting[:3]))
+        ConditionUpdate(
+            "Progressing",
+            bool(waiting or plan.actions),
+            "Working" if waiting or plan.actions else "Settled",
+            "; ".join(waiting[:3]),
+        )
     )  # fmt: skip
     return ClusterStatus(
         observed_generation=settings.generation,

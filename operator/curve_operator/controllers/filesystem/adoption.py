@@ -19,9 +19,9 @@ def adoption_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -
     if not found or observed.reported.record is not None:
         return ""
     return (
-        f"a restore has found unnamed file systems ({names.abbreviate([str(each) for each in found])}), so no empty file "
-        f"system is created under this name. If this resource is one of them: {adopt_command(desired, 'ID')}. An empty one "
-        "is created once each of them is adopted under another name (curve metadata status) or permanently "
+        f"a restore has found unnamed file systems ({names.abbreviate([str(each) for each in found])}), so no empty "
+        f"file system is created under this name. If this resource is one of them: {adopt_command(desired, 'ID')}. An "
+        "empty one is created once each of them is adopted under another name (curve metadata status) or permanently "
         "discarded: curve metadata accept ID"
     )
 

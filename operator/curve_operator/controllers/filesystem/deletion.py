@@ -32,7 +32,8 @@ def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> lis
         found.append(f"the file system is mounted at {names.abbreviate(record.mounts)}")
     if record is not None and reported.usage is not None and reported.usage.files > 1:
         found.append(
-            f"the file system holds {reported.usage.files - 1} files and directories, {format_size(reported.usage.bytes)}"
+            f"the file system holds {reported.usage.files - 1} files and directories, "
+            f"{format_size(reported.usage.bytes)}"
         )
     if reported.sharing and (record is not None or desired.spec.s3 is None):
         others = [each.name for each in reported.sharing]
@@ -120,8 +121,8 @@ def plan_teardown(
             text += f"; {observed.store_description} also remains: curve volume release, then curve volume delete"
         if kept and own_store:
             text = (
-                f"the cluster is gone, so {observed.store_description} is kept. A cluster that is recreated from the same disks will "
-                "find the data there"
+                f"the cluster is gone, so {observed.store_description} is kept. "
+                "A cluster that is recreated from the same disks will find the data there"
             ) + ("" if observed.on_volume else "; otherwise delete it")
         plan.conditions.append(ConditionUpdate("DataRemoved", False, "NoCluster", text))
     claim = observed.get(CLAIM, names.store_claim(desired.name))

@@ -101,9 +101,9 @@ def plan_store_on_pvc(
     why = next((text for pod in observed.pods if (text := pod_failure(pod))), "")
     if claim is None or (claim.get("status") or {}).get("phase") != "Bound":
         why = (
-            f"PersistentVolumeClaim {claim_name} is not bound. It needs StorageClass {_storage_class(desired, claim)}, its "
-            f"CSI driver, and {desired.spec.object_server.size} of free space: kubectl describe pvc {claim_name} -n "
-            f"{desired.namespace}"
+            f"PersistentVolumeClaim {claim_name} is not bound. It needs StorageClass "
+            f"{_storage_class(desired, claim)}, its CSI driver, and {desired.spec.object_server.size} of free space: "
+            f"kubectl describe pvc {claim_name} -n {desired.namespace}"
         ) + (f" ({why})" if why else "")
     return ConditionUpdate("StoreReady", False, "NotReady", f"pod {name}-0 is not ready" + (f": {why}" if why else ""))
 

@@ -134,8 +134,9 @@ def _rejection(desired: FilesystemSettings, observed: ObservedFilesystem) -> Con
         return ConditionUpdate("Accepted", False, "NameTaken", text)
     if observed.has_orphaned_data and desired.spec.s3 is None:
         text = (
-            f"the file system was deleted in the MDS, or etcd was restored from an older backup. Its {observed.store_description} "
-            f"still has its objects: adopt it (curve metadata status), restore a newer backup, or {recreate_hint}"
+            "the file system was deleted in the MDS, or etcd was restored from an older backup. Its "
+            f"{observed.store_description} still has its objects: adopt it (curve metadata status), restore a newer "
+            f"backup, or {recreate_hint}"
         )
         if observed.on_volume and observed.volume is None:
             text += f". Before it is adopted, {recovery_advice(desired, observed)}"

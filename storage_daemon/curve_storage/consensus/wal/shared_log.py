@@ -1,8 +1,8 @@
 """The write-ahead log (WAL) that all Raft groups of a process share, with one sync per batch.
 
 A record is assigned its position in a preallocated segment when it is appended. `take_batch` returns everything
-appended since the previous batch, `Batch.write` writes and syncs it, and `finish` reports that it is durable. Batches
-are strictly sequential.
+appended since the previous batch, `WalBatch.write` writes and syncs it, and `finish` reports that it is durable.
+Batches are strictly sequential.
 
 If a new segment is needed and none is ready, the WAL is `stalled`: appends are queued in order until one is available.
 """
@@ -43,7 +43,8 @@ def _random_salt() -> int:
 class SharedLog(RelocatingAppender):
     """The shared WAL: recovery at startup, appends, batching and reclamation of segments.
 
-    Methods that append take a `token`, which is returned in `Batch.tokens` of the batch that makes the records durable.
+    Methods that append take a `token`, which is returned in `WalBatch.tokens` of the batch that makes the records
+    durable.
     """
 
     def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int] = _random_salt) -> None:

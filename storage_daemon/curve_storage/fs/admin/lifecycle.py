@@ -59,15 +59,16 @@ async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:
         found = await store.get(MARKER_NAME, 0, len(marker_content(filesystem)))
     except NotFound:
         raise FailedPrecondition(
-            f"the object store does not contain file system {filesystem.name}: the marker object `{MARKER_NAME}` is missing",
+            f"the object store does not contain file system {filesystem.name}: "
+            f"the marker object `{MARKER_NAME}` is missing",
             where=store.where,
             todo="Every machine with a mount must see the same store. If only the marker was deleted, for example by "
             f"a lifecycle rule, run `curve fs repair-marker {filesystem.name}`",
         ) from None
     if found != marker_content(filesystem):
         raise FailedPrecondition(
-            f"the object store does not contain file system {filesystem.name}: the marker object `{MARKER_NAME}` has other "
-            "content",
+            f"the object store does not contain file system {filesystem.name}: "
+            f"the marker object `{MARKER_NAME}` has other content",
             where=store.where,
             todo="Every machine with a mount must see the same store",
         )

@@ -168,7 +168,7 @@ class _FileRecovery:
         return staging_file
 
     async def _commit(self, staging_file: StagingFile, base_version: BaseVersion) -> BaseVersion:
-        """Commit a staging file on top of `basis`, and return the file's resulting version."""
+        """Commit a staging file on top of `base_version`, and return the file's resulting version."""
         if not base_version.is_known:
             raise _RejectedError(
                 "earlier writes are missing, or the file version on which the writes are based is unknown"

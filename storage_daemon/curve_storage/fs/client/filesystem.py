@@ -527,7 +527,8 @@ class Filesystem:
     def _on_writes_dropped(self, file: OpenFile, cause: Exception) -> None:
         _log.error(
             "discarding staged writes after a failed flush; the next fsync of the file reports the error",
-            ino=file.ino, lost_bytes=sum([staging_file.written for staging_file in file.staging_files]), reason=str(cause),
+            ino=file.ino, lost_bytes=sum([staging_file.written for staging_file in file.staging_files]),
+            reason=str(cause),
         )  # fmt: skip
         self.handles.record_error(file.ino, errno_of(cause))
         # An exhausted quota raises OSError instead. It affects only one tenant, so it must not slow down the others.

@@ -104,8 +104,10 @@ class _ConsistencyCheck:
 
     def run(self) -> Iterator[Problem]:
         steps: tuple[tuple[bytes, Callable[[bytes, bytes], Iterator[Problem]]], ...] = (
-            (keys.ENTRY, self._check_entry), (keys.POSITION, self._check_position), (keys.UNLINKED, self._check_unlinked),
-            (keys.SLICE, self._check_inode_exists), (keys.XATTR, self._check_inode_exists), (keys.DELETED_DIR, self._check_inode_exists),
+            (keys.ENTRY, self._check_entry), (keys.POSITION, self._check_position),
+            (keys.UNLINKED, self._check_unlinked),
+            (keys.SLICE, self._check_inode_exists), (keys.XATTR, self._check_inode_exists),
+            (keys.DELETED_DIR, self._check_inode_exists),
             (keys.INODE, self._check_inode), (keys.QUOTA_DIR, self._check_quota_dir),
         )  # fmt: skip
         if self._index_of(ROOT_INO) is None and not self._partition.number:

@@ -372,7 +372,7 @@ class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
 
 
 class EvictSession(BaseCommand[Reply], tag=34):
-    """End a mount's session as `Leave` does, on behalf of an administrator."""
+    """End a mount's session as `EndSession` does, on behalf of an administrator."""
 
     session: Number
 
@@ -786,13 +786,14 @@ AdminCommand = (
     FormatPartition | DropPartition | SetQuota | CreateQuotaDirectory | DeleteQuotaDirectory | ImportPage | EvictSession
 )
 Command = (
-    AdminCommand | RenewSession | EndSession | CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write | Append
-    | Allocate | SetLock | CloseLocks | CollectGarbage | AcquireLease | ReplayJournal | InvalidateInodes | ReleaseLeases | LateWrite
-    | ReserveQuota | RecallReservations | SetWriteError | OpenUnlinked | CloseUnlinked
+    AdminCommand | RenewSession | EndSession | CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write
+    | Append | Allocate | SetLock | CloseLocks | CollectGarbage | AcquireLease | ReplayJournal | InvalidateInodes
+    | ReleaseLeases | LateWrite | ReserveQuota | RecallReservations | SetWriteError | OpenUnlinked | CloseUnlinked
 )  # fmt: skip
 Query = (
-    Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork | GetQuotaDirectory | ListQuotaDirectories
-    | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease | ListLocks | GetDeletionBacklog
+    Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork
+    | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
+    | ListLocks | GetDeletionBacklog
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -312,7 +312,8 @@ class FilesystemRegistry:
                     todo="See `curve fs mounts`",
                 )
             mount = MountRecord(
-                id=requested.id, filesystem=record.id, node=requested.node, path=requested.path, read_only=requested.read_only,
+                id=requested.id, filesystem=record.id, node=requested.node, path=requested.path,
+                read_only=requested.read_only,
                 mounted_ms=self._context.now_ms(),
             )  # fmt: skip
             await self._context.state.commit(mount)

@@ -286,7 +286,8 @@ class RestoreProcedure:
             await inventory.collect(tables, self._caller, sorted(keys), cluster_inventory)
             if cluster_inventory.unreached:
                 raise Unavailable(
-                    f"cannot verify the claimed segments: copysets {_names(sorted(cluster_inventory.unreached))} do not respond",
+                    "cannot verify the claimed segments: "
+                    f"copysets {_names(sorted(cluster_inventory.unreached))} do not respond",
                     where=claim.path,
                     todo="Start their chunkservers",
                 )

@@ -77,8 +77,10 @@ def apply_claim(entry: EntryRecord, claim: WriterClaim) -> EntryRecord:
         kept = entry.attach_epoch if session.epoch == entry.epoch else 0
         entry = replace(entry, hosts=claimed_entry.hosts if session.write else (), attach_epoch=attach_epoch or kept)
     return replace(
-        entry, epoch=session.epoch, generation=session.generation, fenced_epoch=0, size=max(entry.size, claimed_entry.size),
-        attached_node=claimed_entry.attached_node, read_only_attach=claimed_entry.read_only_attach, labels=claimed_entry.labels,
+        entry, epoch=session.epoch, generation=session.generation, fenced_epoch=0,
+        size=max(entry.size, claimed_entry.size),
+        attached_node=claimed_entry.attached_node, read_only_attach=claimed_entry.read_only_attach,
+        labels=claimed_entry.labels,
     )  # fmt: skip
 
 

@@ -30,7 +30,8 @@ def validate_claim(
     claimed = request.volume
     entry = EntryRecord(
         id=claimed.id, parent=ROOT_ID, name=str(claimed.id), owner=claimed.owner, created_ms=claimed.created_ms,
-        size=min(claimed.size, context.config.max_volume_size), poolset=claimed.poolset, attached_node=claimed.attached_node,
+        size=min(claimed.size, context.config.max_volume_size), poolset=claimed.poolset,
+        attached_node=claimed.attached_node,
         read_only_attach=claimed.read_only_attach, labels=dict(claimed.labels), iops=claimed.throttle.iops,
         bytes_per_second=claimed.throttle.bytes_per_second, attach_epoch=request.attach_epoch,
         hosts=(request.host,) if request.host else (),

@@ -222,7 +222,8 @@ class TopologyRegistry:
         check_not_rolled_back(record, registration.kept_ms)
         if registration.kind != record.kind:
             raise FailedPrecondition(
-                f"the disk of daemon {record.id} was registered for pools of kind {record.kind}, not {registration.kind}",
+                f"the disk of daemon {record.id} was registered for pools of kind {record.kind}, "
+                f"not {registration.kind}",
                 where=registration.address,
                 todo="Start the kind of daemon (chunkserver or metaserver) that wrote the data, or empty the "
                 "data directory",

@@ -166,7 +166,8 @@ class Worker(ABC):
 
     def _start_session(self, ops: Operations, on_end: Callable[[], None], slabs: int = DEFAULT_SLABS) -> FuseSession:
         self._session = session = FuseSession(
-            self._arguments.descriptor, ops, clock=self._clock, parameters=self._facts, on_negotiated=self._on_negotiated,
+            self._arguments.descriptor, ops, clock=self._clock, parameters=self._facts,
+            on_negotiated=self._on_negotiated,
             on_end=on_end, slabs=slabs,
         )  # fmt: skip
         session.start(takeover=self._arguments.takeover)

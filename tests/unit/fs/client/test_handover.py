@@ -34,7 +34,8 @@ def connection() -> Iterator[tuple[socket.socket, socket.socket]]:
 def process(directory: Path, *, descriptor: int = -1, standby: bool = False) -> Any:
     """Return a data process without a file system, which answers every request with ESTALE."""
     arguments: Any = SimpleNamespace(
-        filesystem="shared", path="/mnt", facts="", control=directory / "control", folder=directory, descriptor=descriptor,
+        filesystem="shared", path="/mnt", facts="", control=directory / "control", folder=directory,
+        descriptor=descriptor,
         standby=standby, takeover=standby, write_behind=True, cache_size=0, cache_free=0, passthrough="never",
         caches=directory / "caches", entry_timeout=1.0, attribute_timeout=1.0,
         kept=directory / "kept", late_limit=3600.0,

@@ -95,7 +95,8 @@ class ChunkMerger:
                     old_file.mark_bad(bad)
                     chunks.mark_dirty(old_file)
                 raise Aborted(
-                    f"cannot complete the Raft snapshot: local blocks {bad[:8]} of chunk {self._chunk_id} have gone bad",
+                    "cannot complete the Raft snapshot: "
+                    f"local blocks {bad[:8]} of chunk {self._chunk_id} have gone bad",
                     where=self._copyset.path.name,
                     todo="The snapshot is retried automatically",
                 )
