@@ -11,14 +11,14 @@ def test_paused_replica_appends_entries_and_applies_them_after_resuming(tmp_path
     lab = Lab(tmp_path)
     leader = lab.lead(1)
     follower = lab.members[2]
-    settle = follower.machine.settle
+    flush_applied = follower.machine.flush_applied
 
     # Pause the group from within the engine's apply loop, as a state machine with a full disk does.
     def full() -> None:
-        settle()
+        flush_applied()
         follower.engine.set_apply_paused(GROUP, True)
 
-    follower.machine.settle = full  # type: ignore[method-assign]
+    follower.machine.flush_applied = full  # type: ignore[method-assign]
     leader.propose(b"a")
     lab.run(0.5)
     for command in (b"b", b"c"):
@@ -27,7 +27,7 @@ def test_paused_replica_appends_entries_and_applies_them_after_resuming(tmp_path
     assert leader.ended == [b"a", b"b", b"c"] and lab.leader is leader
     assert follower.machine.applied == [b"a"]
     assert follower.status.last_index == leader.status.last_index
-    follower.machine.settle = settle  # type: ignore[method-assign]
+    follower.machine.flush_applied = flush_applied  # type: ignore[method-assign]
     follower.engine.set_apply_paused(GROUP, False)
     follower.engine.set_apply_paused(GROUP + 1, False)
     lab.run(0.5)
