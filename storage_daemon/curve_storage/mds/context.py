@@ -29,10 +29,14 @@ MAX_PLAUSIBLE_TIME = 3 << 30
 
 
 class Fencer(Protocol):
-    """Sends fencing, deletion and leader transfer requests to copysets."""
+    """The interface for sending fencing, chunk deletion and leader transfer requests to copysets."""
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:
-        """Make every copyset commit the volume's epoch. Raise Unavailable if one cannot be reached in time."""
+        """Make each copyset commit the volume's new epoch, so that it rejects writers with an older one.
+
+        Raises:
+            Unavailable: A copyset cannot be reached within `timeout` seconds.
+        """
         ...
 
     async def delete(self, volume: int, copyset: CopysetKey, chunks: list[int], timeout: float) -> None:
@@ -100,7 +104,10 @@ class MdsContext:
         return int(self.clock.wall() * 1000)
 
     def is_time_trusted(self) -> bool:
-        """Return whether `now_ms` can be trusted: most chunkservers have reported, or the grace period is over."""
+        """Return whether the cluster's wall time can be trusted, because it was compared with the chunkservers' clocks.
+
+        This is the case once most chunkservers have reported, or when the grace period after a leader change is over.
+        """
         now = self.clock.monotonic()
         if now - self.monitor.started >= self.config.heartbeat.grace:
             return True
@@ -122,7 +129,7 @@ class MdsContext:
         return self.tables.schedulers.get(name, configured)
 
     def next_epoch(self, previous: int) -> int:
-        """Return the epoch or generation that follows the given one.
+        """Return the next fencing epoch or writer generation of a volume, which is greater than `previous`.
 
         The result is at least the wall time in seconds, so that values issued just before a loss of metadata are not
         issued again. A clock that is decades ahead is ignored, because these values have only 32 bits.
@@ -166,7 +173,10 @@ class MdsContext:
         return sorted(self.tables.members_in.get(pool.id, ()))
 
     def disk_usage(self, chunkserver: int) -> tuple[int, int]:
-        """Return a chunkserver's (capacity, used) bytes from its last heartbeat, or else from its record."""
+        """Return a chunkserver's (capacity, used) bytes from its last heartbeat.
+
+        Before the first heartbeat, return the capacity that is stored in etcd, and 0 used bytes.
+        """
         state = self.monitor.servers.get(chunkserver)
         if state is not None and state.beat.capacity:
             return state.beat.capacity, state.beat.used

@@ -80,7 +80,7 @@ class CopysetCaller:
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         # Leader transfers have their own limit, so that they never delay fencing.
         self._handovers = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
-        # By address: when the outage began, and when a request last went unanswered.
+        # For each unresponsive chunkserver address: when its outage began, and when a request last went unanswered.
         self._outages: dict[str, tuple[float, float]] = {}
 
     async def fence(self, volume: int, epoch: int, copysets: list[CopysetKey], timeout: float) -> None:

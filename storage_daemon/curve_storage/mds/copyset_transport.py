@@ -10,7 +10,10 @@ from curve_storage.wire.token import CLUSTER_SCOPE
 
 
 class WireTransport:
-    """Sends requests with a cluster token that is valid for `ttl` seconds and is renewed after half of that time."""
+    """Sends requests from the MDS to chunkservers, authenticated with a cluster-wide access token.
+
+    The token is valid for `ttl` seconds and is renewed after half of that time.
+    """
 
     def __init__(self, signer: Signer, clock: Clock, *, name: str, ttl: float, tls: TlsFiles | None) -> None:
         self._signer = signer

@@ -22,9 +22,9 @@ NAME = "level"
 """The name of the scheduler that raises the level."""
 INTERVAL = 5.0
 _CHECKPOINTS = 24
-"""How many times during the delay the elapsed time is stored, so that a new leader can continue from it."""
+"""How many times during `feature_level_delay` the elapsed time is saved in etcd, for the next MDS leader."""
 _SECONDS, _TERM = "level_{}_seconds", "level_term"
-"""The names of the counters that store the elapsed time and the ID of the term that stored it."""
+"""The names of the etcd counters that hold the elapsed part of the delay, and the leadership term that saved it."""
 
 
 class PendingLevel(NamedTuple):
@@ -65,7 +65,7 @@ class FeatureLevelManager:
         self._elapsed = 0.0
         """Seconds for which all daemons have supported the next level."""
         self._checked_at: float | None = None
-        """When that was last checked, in monotonic seconds."""
+        """When the daemons' support for the next level was last checked, in monotonic seconds."""
 
     def check_supported(self) -> None:
         """Raise NewerVersion if this MDS does not support the cluster's level and therefore must not lead."""
@@ -103,7 +103,10 @@ class FeatureLevelManager:
         return not self._context.tables.schedulers.get(NAME, self._context.config.schedulers.level)
 
     def note(self) -> str:
-        """Describe what the next level is waiting for, or return "" if there is no higher level."""
+        """Describe for an administrator when the feature level will rise, or what prevents that.
+
+        Return "" if the cluster is already at the highest level that this MDS supports.
+        """
         pending = self.pending_level()
         if pending is None:
             return ""
@@ -137,7 +140,10 @@ class FeatureLevelManager:
             await self._store(pending.next, self._elapsed)
 
     def _stored(self, level: int) -> int:
-        """Return the seconds that the previous leader counted, or 0 if that leader did not track feature levels."""
+        """Return the seconds of `feature_level_delay` that had elapsed under the previous MDS leader.
+
+        The result is 0 if that leader ran a version that does not track feature levels.
+        """
         tables = self._context.tables
         terms = tables.cluster.terms if tables.cluster is not None else ()
         if len(terms) < 2 or terms[-2][0] != tables.counters.get(_TERM):

@@ -288,7 +288,10 @@ def _check_copysets(context: MdsContext, now: float) -> Iterable[HealthReason]:
 
 
 def _check_lagging_replicas(context: MdsContext, cluster_view: ClusterView) -> Iterable[HealthReason]:
-    """Report online chunkservers whose replicas lag behind, unless they are already reported as lost or halted."""
+    """Report online chunkservers whose replicas lag behind the Raft leader.
+
+    Replicas that are already reported as lost, or as halted until an upgrade, are left out.
+    """
     found: dict[int, list[CopysetView]] = {}
     for group in cluster_view.suspect_groups():
         record = context.tables.copysets[group.key]

@@ -84,7 +84,8 @@ class LeaderTerm:
             self.context.on_event = on_event
         self.context.fencer = caller = CopysetCaller(transport, self._locate, clock)
         self.sessions = Sessions(self.context)
-        # Restart the session timers on confirmation, because no client could renew its session before then.
+        # Restart the session timers when the MDS begins to serve volumes, because no client could renew its session
+        # before then.
         self.version_guard = MetadataVersionGuard(self.context, transport, on_confirmed=self._restart_timers)
         self.namespace = Namespace(self.context, self.sessions)
         self.attachments = Attachments(self.context, self.namespace, self.sessions)
@@ -228,9 +229,10 @@ class LeaderTerm:
         *,
         refused: bool = False,
     ) -> None:
-        """Run `work` every `interval` seconds, or as soon as `wake` is set, until the metadata is rejected.
+        """Run a background task every `interval` seconds, or as soon as `wake` is set.
 
-        With `refused`, run it only for as long as the metadata is rejected.
+        The loop ends with the leadership term, or when the metadata in etcd is found to be outdated. With `refused`, it
+        instead runs only for as long as the metadata is considered outdated.
         """
         with suppress(CurveError):
             await self.version_guard.wait_confirmed(math.inf)

@@ -1,4 +1,4 @@
-"""Run the schedulers on the current cluster view, and start operations for the steps that they return."""
+"""Run the schedulers periodically, and start the replica moves and leader transfers that they propose."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ class SchedulerLoop:
         )
 
     def run_once(self) -> list[Step]:
-        """Run all enabled schedulers once and return the steps that were started.
+        """Run all enabled schedulers once, and return the replica moves and leader transfers that were started.
 
-        No step is started while a new leader is still collecting chunkserver reports.
+        Nothing is started while a new MDS leader is still collecting chunkserver reports.
         """
         context = self._context
         now = context.clock.monotonic()

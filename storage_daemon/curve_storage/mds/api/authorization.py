@@ -92,7 +92,11 @@ def authorize(peer: Caller, method: str, on_behalf: str | None) -> Caller:
 
 
 def check_server(entry: EntryRecord) -> None:
-    """Raise PermissionDenied if the caller has the server role and the volume does not belong to an object server."""
+    """Raise PermissionDenied if a caller with a server certificate accesses a volume that is not an object server's.
+
+    Object servers keep file data in volumes that carry the label `VOLUME_LABEL`. Callers with other roles are not
+    restricted here.
+    """
     if caller_identity.current.get().role is CallerRole.SERVER and VOLUME_LABEL not in entry.labels:
         raise PermissionDenied(
             f"a server certificate allows access only to volumes with the label {VOLUME_LABEL}",

@@ -48,9 +48,10 @@ class MetadataService(Service, rpc.MetadataServicer):
         self._loading = asyncio.Lock()
 
     async def Backup(self, request: pb.BackupRequest, context: Context[Any, Any]) -> pb.BackupPiece:
-        """Return the next piece of an etcd snapshot.
+        """Return the next piece of a metadata backup, which is an etcd snapshot.
 
-        Only confirmed, non-empty metadata is backed up. Other backups would push good ones out of the retention limit.
+        The request is rejected if the metadata has no pool, or if the chunkservers have not confirmed that it is up to
+        date. Such backups would push good ones out of the retention limit.
         """
         if not (await self._confirmed_term(context)).context.tables.pools:
             raise FailedPrecondition("there is no pool, so there is nothing to back up", todo="See `curve status`")
@@ -78,7 +79,7 @@ class MetadataService(Service, rpc.MetadataServicer):
         backup.offset, backup.piece = backup.offset + len(backup.piece), bytes(piece)
 
     async def Stage(self, request: pb.StageRequest, context: Context[Any, Any]) -> pb.Empty:
-        """Buffer some records of a backup in memory for a subsequent `Restore` call."""
+        """Buffer part of an uploaded backup in memory, until a `Restore` call writes all of it to etcd."""
         self._leadership.term()
         if any(not pair.key.startswith(PREFIX) for pair in request.pairs):
             raise InvalidArgument(f"cannot restore a key that does not begin with {PREFIX}")
@@ -88,7 +89,10 @@ class MetadataService(Service, rpc.MetadataServicer):
         return pb.Empty()
 
     async def Restore(self, request: pb.RestoreRequest, context: Context[Any, Any]) -> pb.Empty:
-        """Load the staged records into etcd, or reuse the records in etcd, and start the restore procedure."""
+        """Write the backup that `Stage` has buffered to etcd, and start the restore procedure.
+
+        If no backup was uploaded (an in-place restore), the procedure starts from the records that are already in etcd.
+        """
         async with self._loading:
             term = self._leadership.term()
             mds_context, current_restore = term.context, term.context.tables.restore
@@ -127,10 +131,10 @@ class MetadataService(Service, rpc.MetadataServicer):
         )
 
     async def Accept(self, request: pb.AcceptRequest, context: Context[Any, Any]) -> pb.Empty:
-        """Delete restore findings that an administrator has reviewed.
+        """Delete the findings (notices that a restore left for the administrator) that have been reviewed.
 
-        The finding about a file system is the only reference to it, so it is deleted only if its ID is given
-        explicitly.
+        The finding about a file system is the only reference to that file system, so it is deleted only if its ID is
+        given explicitly.
         """
         mds_context = (await self._confirmed_term(context)).context
         every = [f for f in mds_context.tables.findings.values() if request.kind in ("", f.kind)]

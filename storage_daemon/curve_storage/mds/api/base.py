@@ -23,7 +23,7 @@ class Leadership(Protocol):
     """What this process knows about the MDS leader."""
 
     def term(self) -> LeaderTerm:
-        """Return the current term, or raise NotLeader with the address of the leader."""
+        """Return the services of the current leadership term, or raise NotLeader with the leader's address."""
         ...
 
     def leader(self) -> tuple[str, str]:
@@ -53,13 +53,13 @@ class Service:
         self._leadership = leadership
 
     async def _confirmed_term(self, context: Context[Any, Any]) -> LeaderTerm:
-        """Return the current term once chunkservers have confirmed that its metadata is up to date."""
+        """Return the leader's services, after waiting for chunkservers to confirm that its metadata is up to date."""
         term = self._leadership.term()
         await term.version_guard.wait_confirmed(time_left(context))
         return term
 
     async def _term_for_client(self, context: Context[Any, Any]) -> LeaderTerm:
-        """Return the confirmed term for a client that is using a volume or a file system.
+        """Like `_confirmed_term`, for a request from a client that is already using a volume or a file system.
 
         If there is no pool, etcd must have lost its data. The client then gets a retryable error, so that it waits for
         a restore instead of concluding that its volume was deleted.

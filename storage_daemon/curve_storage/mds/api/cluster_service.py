@@ -100,9 +100,10 @@ class TopologyService(Service, rpc.TopologyServicer):
         )
 
     async def SetChunkServerState(self, request: pb.SetChunkServerStateRequest, context: Context[Any, Any]) -> pb.Empty:
-        # Do not wait for confirmation: retiring lost chunkservers may be what allows the metadata to be confirmed.
+        # Do not wait until the chunkservers have confirmed that the metadata is up to date: retiring lost chunkservers
+        # may be what makes that confirmation possible.
         term = self._leadership.term()
-        # During a restore the chunkserver may hold more copysets than the records show.
+        # During a restore, the chunkserver may hold more copysets than the restored metadata shows.
         if term.restore.running:
             raise term.version_guard.restore_in_progress_error()
         await term.run(term.topology.set_state(request.chunkserver_id, request.admin))

@@ -209,9 +209,10 @@ _CHANGES = {change.value: change for change in ChangeState}
 
 
 def replicas(request: pb.HeartbeatRequest, tables: Tables) -> list[tuple[CopysetKey, ReplicaReport]]:
-    """Extract the replica reports from a heartbeat.
+    """Extract the status of each replica from a chunkserver's heartbeat.
 
-    A voter list that equals the recorded one reuses the record's tuple, because there may be millions of replicas.
+    A voter list that equals the one in the copyset's record reuses the record's tuple to save memory, because there may
+    be millions of replicas.
     """
     found = []
     for report in request.copysets:
@@ -266,9 +267,10 @@ def heartbeat_reply(result: HeartbeatResult, deleted: list[int]) -> pb.Heartbeat
 
 
 def nodes(context: MdsContext, holders: dict[str, NodeHoldings], silent: float) -> pb.ListNodesReply:
-    """Describe the nodes that hold volumes or mounts.
+    """Build the ListNodes reply: each node with the volumes attached to it and its file system mounts.
 
-    A volume that its node has opened is listed only if the node has been silent for at least `silent` seconds.
+    A volume that its node has opened is listed only if the node has not contacted the MDS for at least `silent`
+    seconds.
     """
     reply = pb.ListNodesReply(cluster_id=context.tables.cluster.cluster_id if context.tables.cluster else "")
     for name, holder in sorted(holders.items()):
@@ -279,7 +281,7 @@ def nodes(context: MdsContext, holders: dict[str, NodeHoldings], silent: float) 
                 epoch = entry.attach_epoch or entry.epoch
                 node.volumes.add(id=entry.id, epoch=epoch, opened=opened, by=attached_by(entry), poolset=entry.poolset)
         for mount in holder.mounts:
-            # There is no record for a file system that a restore has found until it is adopted.
+            # A file system that a restore has discovered has no record until an administrator adopts it.
             record = context.tables.filesystems.get(mount.filesystem)
             node.mounts.add(id=mount.id, filesystem=record.name if record is not None else "", path=mount.path)
     return reply

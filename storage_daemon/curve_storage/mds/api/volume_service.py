@@ -20,7 +20,10 @@ from curve_storage.rpc import caller_identity
 
 
 def _restrict_server(term: LeaderTerm, path: str, volume: int) -> None:
-    """Apply `check_server` if the volume exists. The handler itself decides how to treat a missing volume."""
+    """Raise PermissionDenied if a server certificate is used for a volume that is not an object server's.
+
+    A volume that does not exist is not an error here; the handler decides how to treat it.
+    """
     if caller_identity.current.get().role is caller_identity.CallerRole.SERVER:
         with suppress(NotFound):
             check_server(term.namespace.find(path, volume))
@@ -196,9 +199,9 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         return await self._refresh(request.volume.id, request.session, context)
 
     async def _term_for_volume(self, volume: int, context: Context[Any, Any]) -> LeaderTerm:
-        """Return the current term for a request about one volume.
+        """Return the leader's services for a request about one volume, or raise Unavailable if it cannot be served yet.
 
-        During a restore, a volume is served as soon as its own records are complete.
+        During a metadata restore, a volume is served as soon as its own records are complete.
         """
         term = self._leadership.term()
         if not term.restore.running:

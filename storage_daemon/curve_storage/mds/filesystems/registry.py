@@ -140,9 +140,9 @@ class FilesystemRegistry:
     async def adopt(
         self, filesystem_id: int, name: str, store: str, prefix: str, options: Mapping[str, str], *, trial: bool
     ) -> FilesystemRecord:
-        """Create the record of a file system that a restore has found on the metaservers.
+        """Register a file system that a metadata restore has found on the metaservers but that was not in the backup.
 
-        With `trial`, the record is returned but not stored.
+        With `trial`, the new record is returned but not stored.
 
         Raises:
             NotFound: The restore found no file system with this ID.
@@ -252,7 +252,7 @@ class FilesystemRegistry:
             self._context.on_event("filesystem_deleted", {"filesystem": record.name, "id": filesystem_id})
 
     async def publish(self, name: str, add: Collection[str], remove: Collection[str]) -> FilesystemRecord:
-        """Add and remove nodes that may create new mounts of the file system."""
+        """Update the list of nodes that are allowed to create new mounts of the file system."""
         async with self._lock:
             record = self.find(name)
             nodes = tuple(sorted({*record.nodes, *add} - {*remove}))
@@ -328,7 +328,10 @@ class FilesystemRegistry:
 
 
 def check_published(record: FilesystemRecord, node: str) -> None:
-    """Raise PermissionDenied if the file system is not published to `node`. An empty `node` is an administrator."""
+    """Raise PermissionDenied if `node` is not among the nodes that may mount the file system.
+
+    An empty `node` stands for an administrator, who is always allowed.
+    """
     if node and node not in record.nodes:
         raise PermissionDenied(
             f"the file system is not published to node {node}",

@@ -3,9 +3,9 @@
 `load_backup` writes the records of the backup to etcd, together with a `RestoreRecord`. The next leadership term finds
 that record and runs `procedure` before it serves requests.
 
-The procedure collects an `inventory` of every copyset, and the `writer_claims` of clients that still have volumes open.
-The rules in `volumes`, `filesystems` and `pools`, which perform no I/O, reconcile these with the records. Anything that
-an administrator must review is stored as a finding (`state.restore_findings`).
+The procedure collects an `inventory` of the chunks in every copyset, and `writer_claims`, in which clients describe the
+volumes that they still have open. The rules in `volumes`, `filesystems` and `pools`, which perform no I/O, reconcile
+these with the records. Anything that an administrator must review is stored as a finding (`state.restore_findings`).
 
 A restore never reissues an ID or an epoch, and every step can be repeated after a crash.
 """

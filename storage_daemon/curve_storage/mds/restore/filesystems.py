@@ -16,10 +16,13 @@ from curve_storage.wire.inventory import PartitionInventory
 
 
 def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord], list[EtcdRecord]]:
-    """Return the records to store and the records to delete.
+    """Compare the restored file systems and mounts with what the metaservers hold, and return the corrections.
 
     A mount that is known only to the metaservers gets a record without a node. The node is filled in at its next token
     renewal.
+
+    Returns:
+        The records to store in etcd, and the records to delete from it.
     """
     held: dict[int, list[tuple[CopysetKey, PartitionInventory]]] = {}
     for key, partition in sorted(survey.partitions, key=lambda each: each[1].number):

@@ -1,4 +1,4 @@
-"""Collect from the copysets what the restored records lack: chunks, writers and file system partitions."""
+"""Query the copysets for what a restored metadata backup lacks: chunks, writers and file system partitions."""
 
 from __future__ import annotations
 
@@ -31,13 +31,14 @@ Writer = tuple[int, int]
 
 @dataclass(slots=True)
 class VolumeTraces:
-    """What the copysets know about one volume.
+    """What the copysets report about one volume during a metadata restore.
 
     Attributes:
-        newest: The newest writer or fence. No older writer may continue.
-        chunks: The chunks that are in no record, with their copysets.
+        newest: The highest (epoch, generation) that has written to the volume or fenced it. No older writer may
+            continue.
+        chunks: The chunks that belong to no segment in the restored metadata, with their copysets.
         deleted: The permanent removal of the volume had begun.
-        written: The newest writer that has written data.
+        written: The (epoch, generation) of the newest writer that has written data.
     """
 
     newest: Writer = (0, 0)
@@ -48,12 +49,15 @@ class VolumeTraces:
 
 @dataclass(slots=True)
 class ClusterInventory:
-    """The combined inventory of the copysets.
+    """What all copysets together report about their contents during a metadata restore.
 
     Attributes:
         volumes: What is known about each volume, by ID. ID 0 collects the chunks whose volume is unknown.
-        allocated: The volume of each allocated chunk that is in no record.
-        complete: The copysets whose allocation table is complete.
+        partitions: The file system partitions on the metaservers, each with its copyset.
+        level: The highest feature level that any copyset has reached.
+        allocated: The volume ID of each chunk that a copyset lists as allocated, but that belongs to no segment in the
+            restored metadata. The key is (copyset, chunk ID).
+        complete: The copysets whose list of allocated chunks is known to be complete.
         unreached: The error for each copyset that did not respond.
     """
 
@@ -73,7 +77,10 @@ def chunk_predicate(records: list[SegmentRecord | FreedSegmentRecord]) -> Callab
 
 
 async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey], inventory: ClusterInventory) -> None:
-    """Query the given copysets and add their inventory. A copyset that fails is listed in `unreached` instead."""
+    """Query the given copysets for their chunks, writers and partitions, and add the results to `inventory`.
+
+    A copyset that does not respond is listed in `inventory.unreached` instead.
+    """
     known = chunk_predicate(
         [*(s for volume_segments in tables.segments.values() for s in volume_segments.values()), *tables.freed.values()]
     )

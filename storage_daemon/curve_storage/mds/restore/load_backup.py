@@ -99,9 +99,10 @@ def check_restorable(context: MdsContext, backup: str, disks: set[str], *, force
 async def load(
     context: MdsContext, cluster: ClusterRecord, pairs: Mapping[str, bytes] | None, marker: RestoreRecord
 ) -> None:
-    """Write the verified records `pairs` and the restore marker to etcd, and end the leadership term.
+    """Replace the metadata in etcd with the verified key-value `pairs` of a backup, and end the leadership term.
 
-    If `pairs` is None, the records in etcd are kept. The term ends even if loading fails.
+    `marker` is stored too. It makes the next MDS leader run the restore procedure before it serves requests. If `pairs`
+    is None (an in-place restore), only the marker is written. The term ends even if loading fails.
     """
     state = context.state
     context.restore_status = str(interrupted_error())

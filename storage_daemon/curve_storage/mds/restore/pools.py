@@ -13,13 +13,16 @@ from curve_storage.mds.view.reports import ClusterMonitor
 
 
 def unrecorded(tables: Tables, monitor: ClusterMonitor) -> list[CopysetKey]:
-    """Return the copysets that chunkservers hold but that have no record."""
+    """Return the copysets that chunkservers report but that are missing from the restored metadata."""
     held = (key for key, holders in monitor.holders.items() if holders and key[0] not in tables.deleted_pools)
     return sorted(key for key in held if key not in tables.copysets)
 
 
 def recover_records(tables: Tables, monitor: ClusterMonitor) -> list[EtcdRecord]:
-    """Return records for the unrecorded copysets that have a leader, each pool before its copysets."""
+    """Build etcd records for the copysets and pools that the restored metadata lacks, from their leaders' reports.
+
+    Copysets without a Raft leader are skipped. Each pool precedes its copysets in the result.
+    """
     by_pool: dict[int, list[CopysetRecord]] = {}
     for key in unrecorded(tables, monitor):
         if (report := monitor.leaders.get(key)) is not None:

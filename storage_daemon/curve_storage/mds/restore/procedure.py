@@ -1,9 +1,10 @@
-"""Bring restored records up to date, so that they can be served.
+"""Bring the metadata that was restored from a backup up to date, so that it can be served.
 
 1. Wait for chunkserver reports. Unknown chunkservers are registered, and leaders report the current members.
 2. Collect the inventory of every copyset, and advance the counters past every ID that may have been issued since the
    backup.
-3. Accept claims from live writers for one session TTL. Each claimed volume is served immediately.
+3. Accept claims for one session TTL. In a claim, a client describes the volume that it has open, including its
+   segments. Each claimed volume is served immediately.
 4. Give each volume that was in use but was not claimed a new epoch, and fence it in every copyset. Only then is the
    inventory of its chunks final.
 5. Delete the `RestoreRecord`.
@@ -53,15 +54,22 @@ _POLL_INTERVAL = 0.25
 _UNSEEN_IDS = 1000
 """The number of chunkserver and pool IDs to skip, in case some were issued after the highest one that is seen."""
 _MAX_SERIAL_LEAD = 1 << 30
-"""How far a segment's serial number can be ahead of both the restored counter and the clock: about one year."""
+"""The largest plausible lead of a segment's serial number over the restored counter and the clock.
+
+Serial numbers follow the wall time at 32 per second, so this is about one year.
+"""
 _STAMPS_PER_MS = 1 << 12
-"""The factor that converts wall time into a stamp above any that a cluster can reach, even with a jump per term."""
+"""The factor that converts wall time in milliseconds into the metadata version (stamp) to use after a restore.
+
+The result exceeds any version that a cluster can have reached, even with a `STAMP_JUMP` in every leadership term.
+"""
 
 
 class RestoreProcedure:
-    """Runs the restore procedure in one leadership term, and processes the claims of writers.
+    """Brings metadata that was restored from a backup up to date with the chunkservers and the running clients.
 
-    `wait_for_leadership` blocks while it is uncertain whether this MDS is still the leader.
+    It runs the steps in the module docstring, and processes claims, in which clients describe the volumes that they
+    have open. `wait_for_leadership` blocks while it is uncertain whether this MDS is still the leader.
     """
 
     def __init__(
@@ -84,7 +92,7 @@ class RestoreProcedure:
         self._inventory = ClusterInventory()
         self._inventory_ready = asyncio.Event()
         self._completed: set[int] = set()
-        """The volumes whose records are complete, and which can be served."""
+        """The IDs of the volumes whose metadata is fully recovered, so that they can be served during the restore."""
         self._naming = asyncio.Lock()
         self._claim_deadline = 0.0
 
@@ -93,7 +101,7 @@ class RestoreProcedure:
         return self._context.tables.restore is not None
 
     def extend_deadlines(self, seconds: float) -> None:
-        """Extend the period for claims by `seconds`, during which this MDS was not accepting requests."""
+        """Give clients `seconds` more to claim their open volumes, because this MDS rejected requests for that long."""
         self._claim_deadline += seconds
 
     async def run(self) -> None:
@@ -124,7 +132,10 @@ class RestoreProcedure:
             await asyncio.sleep(left + _POLL_INTERVAL)
 
     async def begin(self) -> None:
-        """Run steps 1 and 2, after which claims are accepted."""
+        """Run the first half of the restore: collect the contents of all copysets and advance the ID counters.
+
+        From then on, clients can claim the volumes that they have open.
+        """
         await self._await_chunkservers()
         self._inventory = await self._take_inventory()
         await self._raise_counters()
@@ -133,7 +144,7 @@ class RestoreProcedure:
         self._context.restore_status = "waiting for writers to claim their volumes"
 
     async def end(self) -> None:
-        """Run steps 4 and 5: fence the unclaimed volumes and finish the restore."""
+        """Run the second half of the restore: fence volumes that no client has claimed, and resume service."""
         while unclaimed := self._unclaimed():
             await self._fence_unclaimed(unclaimed)
         await self._finish()
@@ -185,7 +196,7 @@ class RestoreProcedure:
         """
         context, cluster_inventory = self._context, self._inventory
         tables, now = context.tables, context.next_epoch(0)
-        # Clients choose the ids that they write to, so an invented one must not exhaust the counter.
+        # Clients choose the chunk IDs that they write to, so a forged, huge ID must not exhaust the counter.
         limit = max(tables.counters.get(chunk_ids.SERIAL, 0), now << 5) + _MAX_SERIAL_LEAD
         serials: list[int] = []
         for volume, traces in sorted(cluster_inventory.volumes.items()):
@@ -205,7 +216,11 @@ class RestoreProcedure:
         await context.state.skip(chunk_ids.RESTORED_SERIAL, tables.counters[chunk_ids.SERIAL])
 
     async def _raise_level(self) -> None:
-        """Adopt the copysets' feature level. This precedes any allocation, because they may require its ALLOCATE."""
+        """Raise the restored feature level to the one that the copysets have already reached.
+
+        This must happen before any segment is allocated, because at that level the copysets may reject writes to chunks
+        that were not announced to them with an ALLOCATE request.
+        """
         tables = self._context.tables
         with_files = any(pool.kind != BLOCK for pool in tables.pools.values())
         level = min(LEVEL, max(self._inventory.level, Feature.POOL_KINDS.level if with_files else 0))
@@ -215,22 +230,22 @@ class RestoreProcedure:
     # ---- Volumes
 
     def serves(self, volume: int) -> bool:
-        """Return whether a restore is running and has already completed this volume's records."""
+        """Return whether a restore is running but has already recovered this volume's metadata, so it can be served."""
         return self.running and volume in self._completed
 
     def wants_claim(self, volume: int, session: str) -> bool:
-        """Return whether the client must send a claim before its session is renewed.
+        """Return whether the client must describe its open volume (send a claim) before its session is renewed.
 
-        A client that was cut off during the whole restore may still claim afterwards, if it had written nothing by
-        then.
+        A restore uses claims to recover what changed after the backup. A client that was cut off during the whole
+        restore may still claim afterwards, if it had written nothing by then.
         """
         tables = self._context.tables
         if self.running:
             return volume not in self._completed or self._is_newer(volume, session)
         if tables.cluster is None or not tables.cluster.restored_ms or not self._is_newer(volume, session):
             return False
-        # A token does not prove the generation. Generations follow the wall time, so one that is later than the restore
-        # is forged.
+        # The client's access token does not prove its generation. Generations follow the wall time, so one that is
+        # later than the restore is forged.
         return self._sessions.parse(tables.entries[volume], session).generation < tables.cluster.restored_ms // 1000
 
     def _is_newer(self, volume: int, session: str) -> bool:
@@ -241,7 +256,9 @@ class RestoreProcedure:
         return parsed.write and (parsed.epoch, parsed.generation) > (entry.epoch, entry.generation)
 
     async def claim(self, claim: WriterClaim, timeout: float) -> None:
-        """Process a claim that has passed `validate_claim`, and complete the volume's records from it.
+        """Recover a volume's metadata from a claim: the description sent by a client that has the volume open.
+
+        The claim must have passed `validate_claim`.
 
         Raises:
             Fenced: The client is not the volume's latest writer, or the segments are not the volume's.
@@ -275,7 +292,11 @@ class RestoreProcedure:
         context.on_event("volume_claimed", {"volume": session.volume, "epoch": session.epoch})
 
     async def _owns_segments(self, claim: WriterClaim) -> bool:
-        """Return whether the records and the copysets agree with the claim's segments. Raises Unavailable."""
+        """Return whether the metadata and the copysets agree that the segments a client claims belong to its volume.
+
+        Raises:
+            Unavailable: A copyset that must be checked does not respond.
+        """
         tables, volume = self._context.tables, claim.session.volume
         if volumes.contradicts(tables, volume, claim.segments):
             return False
@@ -332,9 +353,10 @@ class RestoreProcedure:
     async def _store_segments(
         self, entry: EntryRecord, traces: VolumeTraces, claimed_segments: Sequence[SegmentRecord] = ()
     ) -> None:
-        """Store the volume's recovered segments. The caller must hold the volume's lock.
+        """Store the segments of a volume that the restore has recovered from the copysets and from its writer.
 
-        Findings are stored before the segments, because a repeated run would not detect them again.
+        The caller must hold the volume's lock. Notices for the administrator (findings) are stored before the segments,
+        because a repeated run would not detect them again.
         """
         context = self._context
         layout = volumes.layout(context.tables, entry.id, traces, claimed_segments)
@@ -360,7 +382,10 @@ class RestoreProcedure:
         )
 
     async def _fence_unclaimed(self, unclaimed: list[int]) -> None:
-        """Fence the unclaimed volumes with a new epoch, take the inventory again, and store their segments."""
+        """Fence the volumes that were in use but that no client has claimed, and recover their segments.
+
+        The copysets are queried again after the fencing, because only then can no more chunks be written.
+        """
         context = self._context
         context.restore_status = f"fencing {len(unclaimed)} volumes that no writer has claimed"
         ended = [entry for volume in unclaimed if (entry := await self._start_new_epoch(volume)) is not None]
@@ -376,7 +401,10 @@ class RestoreProcedure:
                 self._completed.add(entry.id)
 
     async def _start_new_epoch(self, volume: int) -> EntryRecord | None:
-        """Commit a new epoch for an unclaimed volume and return its record, or None if it has just been claimed."""
+        """Commit a new fencing epoch for a volume that no client has claimed during the restore.
+
+        Return the updated volume, or None if its writer has claimed it in the meantime.
+        """
         context, traces = self._context, self._inventory.volumes[volume]
         async with context.locks.hold(volume), self._naming:
             if volume in self._completed:
@@ -394,7 +422,7 @@ class RestoreProcedure:
                 # The volume was recovered from the recycle bin after the backup.
                 if entry.parent == RECYCLE_ID and traces.written > (entry.epoch, entry.generation):
                     entry, _ = await self._assign_path(entry, entry.original_path)
-                # An object server attaches its volume again automatically, so that needs no finding.
+                # An object server attaches its volume again automatically, so the administrator need not be notified.
                 lost = [] if VOLUME_LABEL in entry.labels else [context.tables.path(entry)]
                 await context.state.commit(entry, *(restore_findings.attachment_lost(volume, path) for path in lost))
             entry = volumes.with_new_epoch(entry, traces, context.next_epoch(max(entry.epoch, traces.newest[0])))
@@ -437,10 +465,10 @@ class RestoreProcedure:
         context.on_event("metadata_restored", {"findings": len(tables.findings)})
 
     async def _finish_removal(self, volume: int, traces: VolumeTraces) -> None:
-        """Mark a volume for permanent removal.
+        """Resume the permanent removal of a volume that was being removed before the metadata was restored.
 
-        Copysets learn of a deletion only when it is permanent, and have then already deleted some of the volume's
-        chunks.
+        The volume cannot be kept: copysets learn of a deletion only when it is permanent, and have then already deleted
+        some of its chunks.
         """
         context = self._context
         async with context.locks.hold(volume):

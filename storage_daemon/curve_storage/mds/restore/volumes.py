@@ -1,4 +1,4 @@
-"""Reconcile the restored records of a volume with the inventory of the copysets and its writer's claim.
+"""Reconcile a volume's restored metadata with the chunks in the copysets and with what its writer reports.
 
 A chunk identifies its volume and its position in it. It does not reveal which copysets were assigned to the unwritten
 chunks of its segment, and a live writer still relies on that assignment. The writer must therefore either report it in
@@ -28,7 +28,7 @@ from curve_storage.units import CHUNKS_PER_SEGMENT
 
 @dataclass(frozen=True, slots=True)
 class WriterClaim:
-    """What a client reports about a volume that it has open.
+    """What a client reports about a volume that it has open, so that a restore can recover the volume's metadata.
 
     Attributes:
         entry: The volume, as the MDS last described it to the client.
@@ -58,7 +58,7 @@ class SegmentLayout:
 
 
 def is_in_use(tables: Tables, volume: int, traces: VolumeTraces) -> bool:
-    """Return whether the volume may have a writer that knows more than the records do."""
+    """Return whether a client may have written to the volume since the backup, or may still be writing to it."""
     entry = tables.entries.get(volume)
     if not volume or traces.deleted or (entry is not None and entry.status == DELETING):
         return False
@@ -70,7 +70,7 @@ def is_in_use(tables: Tables, volume: int, traces: VolumeTraces) -> bool:
 
 
 def apply_claim(entry: EntryRecord, claim: WriterClaim) -> EntryRecord:
-    """Return the volume's record updated from a claim, so that the writer can continue with its session."""
+    """Return the volume's record updated with what its client has reported, so that the session stays valid."""
     session, claimed_entry = claim.session, claim.entry
     if session.epoch != entry.epoch or not entry.hosts:
         attach_epoch = claimed_entry.attach_epoch if claimed_entry.attach_epoch < session.epoch else 0
@@ -95,9 +95,11 @@ def with_new_epoch(entry: EntryRecord, traces: VolumeTraces, epoch: int) -> Entr
 def layout(
     tables: Tables, volume: int, traces: VolumeTraces, claimed_segments: Sequence[SegmentRecord] = ()
 ) -> SegmentLayout:
-    """Work out the volume's segments from its records, its unrecorded chunks and the claimed segments.
+    """Compute the segment records to store for a volume after a restore.
 
-    If several segments have the same index, the newest is kept, because the older ones must have been deallocated.
+    They are derived from the restored segments, the chunks that copysets hold beyond those, and the segments that the
+    volume's writer has reported. If several segments have the same index, the newest is kept, because the older ones
+    must have been deallocated.
     """
     present = tables.segments.get(volume, {})
     freed = [each for each in tables.freed.values() if each.volume == volume]
@@ -135,15 +137,15 @@ def _rebuild_segment(volume: int, first: int, chunks: dict[int, CopysetKey]) -> 
 
 
 def unrecorded(tables: Tables, volume: int, claimed: Sequence[SegmentRecord]) -> list[SegmentRecord]:
-    """Return the claimed segments that the volume's records lack."""
+    """Return those of the segments reported by a volume's writer that are missing from the restored metadata."""
     present = {(each.index, each.first_chunk) for each in tables.segments.get(volume, {}).values()}
     return [each for each in claimed if (each.index, each.first_chunk) not in present]
 
 
 def were_allocated(inventory: ClusterInventory, volume: int, segments: Sequence[SegmentRecord]) -> bool:
-    """Return whether the copysets confirm that segments without a record belong to the volume.
+    """Return whether the copysets confirm that segments missing from the metadata were allocated to this volume.
 
-    A copyset whose allocation table is incomplete can only show that another volume has a chunk.
+    A copyset whose list of allocated chunks is incomplete can only show that another volume has a chunk.
     """
     if not segments:
         return True
@@ -158,7 +160,7 @@ def were_allocated(inventory: ClusterInventory, volume: int, segments: Sequence[
 
 
 def contradicts(tables: Tables, volume: int, claimed_segments: Sequence[SegmentRecord]) -> bool:
-    """Return whether claimed segments conflict with the records or overlap the chunks of another volume."""
+    """Return whether the segments that a client reports conflict with the metadata or with another volume's chunks."""
     present = tables.segments.get(volume, {})
     new = []
     for segment in claimed_segments:
@@ -169,7 +171,7 @@ def contradicts(tables: Tables, volume: int, claimed_segments: Sequence[SegmentR
             return True
     if not new:
         return False
-    # The MDS has recorded every segment that it allocated since the restore. Any other such id is invented.
+    # The MDS has recorded every segment that it allocated since the restore, so an unknown ID in that range is forged.
     limit = tables.counters.get(chunk_ids.RESTORED_SERIAL)
     if limit is not None and any(chunk_ids.serial_of(each.first_chunk) >= limit for each in new):
         return True

@@ -1,4 +1,4 @@
-"""Validate the claim that a client sends for its open volume after a restore.
+"""Validate claims: the descriptions of their open volumes that clients send after a metadata restore.
 
 The client's token proves only the volume ID, the epoch and the access rights. The rest is checked for plausibility.
 """
@@ -20,7 +20,9 @@ from curve_storage.wire.token import VOLUME
 def validate_claim(
     context: MdsContext, sessions: Sessions, request: pb.ClaimVolumeRequest, node: str = ""
 ) -> WriterClaim:
-    """Validate a claim request and convert it to a `WriterClaim`. For `node`, see `check_node`.
+    """Validate a client's description of its open volume, and convert it to a `WriterClaim`.
+
+    `node` is the node named in the caller's certificate, or "" for an administrator.
 
     Raises:
         Fenced: The token cannot be verified, or the volume is not attached to the node.
@@ -52,7 +54,8 @@ def validate_claim(
     check_node(entry, node)
     known = context.tables.entries.get(claimed.id)
     if known is not None and known.epoch == session.epoch and known.generation:
-        # The records name the holder of this epoch. An old token must not undo a release.
+        # The metadata shows which node holds this epoch. A node that has released the volume must not regain it with an
+        # old token.
         check_node(known, node)
     if len({segment.index for segment in request.segments}) < len(request.segments):
         raise InvalidArgument("the claim names several segments at the same index", where=claimed.path)

@@ -57,7 +57,10 @@ def find_zone_violations(view: ClusterView) -> list[CopysetView]:
 
 
 def _members_sharing_zone(view: ClusterView, group: CopysetView) -> list[int]:
-    """Return the members that share a zone, with the leader last. Return none if the copyset spans enough zones."""
+    """Return the members of a copyset that share a zone with another member, with the leader last.
+
+    The list is empty if the copyset spans enough zones.
+    """
     zones = [view.nodes[member].zone for member in group.members]
     if len(set(zones)) >= min(group.zones, len(zones)):
         return []

@@ -17,7 +17,10 @@ NAME = "leader"
 
 
 def balance_leaders(view: ClusterView, limit: int, pool: int = 0) -> list[Step]:
-    """Return leader transfers, keeping at most `limit` in progress per pool. If `pool` is 0, balance all pools."""
+    """Plan leader transfers that even out the number of Raft leaders per chunkserver.
+
+    At most `limit` transfers are in progress per pool. If `pool` is 0, all pools are balanced.
+    """
     assert view.by_leader is not None
     counts: dict[int, dict[int, int]] = {}
     for node, keys in view.by_leader.items():

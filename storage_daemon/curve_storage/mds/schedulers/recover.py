@@ -10,7 +10,7 @@ NAME = "recover"
 
 
 def recover(view: ClusterView) -> list[Step]:
-    """Return replacement steps, starting with the copysets that are closest to losing data."""
+    """Plan the replacement of lost or offline replicas, starting with the copysets that are closest to losing data."""
     steps: list[Step] = []
     for group in sorted(find_damaged(view), key=lambda g: len(view.alive(g)) - len(g.members)):
         dead = [m for m in group.members if _is_dead(view, group, m)]

@@ -34,16 +34,16 @@ def adjust_replica_counts(view: ClusterView) -> list[Step]:
 
 
 def _can_remove_learners(view: ClusterView, group: CopysetView) -> bool:
-    """Return whether the copyset's leader supports removing a learner.
+    """Return whether the copyset's leader runs a version that can remove a Raft learner.
 
-    Release 0.1 ignores the order, and the pending operation would block the replacement of a lost member.
+    Release 0.1 ignores such a request, and the pending operation would block the replacement of a lost member.
     """
     leader = view.nodes.get(group.leader)
     return leader is not None and leader.level > OLDEST
 
 
 def _surplus(view: ClusterView, group: CopysetView) -> int:
-    """Choose the member to remove.
+    """Choose the member to remove from a copyset that has too many replicas.
 
     Prefer one that is not online, then one that is draining, then one that shares its zone, then a follower, and then
     the one with the most copysets.

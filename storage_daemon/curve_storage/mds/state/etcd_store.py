@@ -28,9 +28,9 @@ class EtcdStore:
 
     async def load(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
         if not self._marked:
-            # All later commits are conditional on this one, so none of them can be applied to data other than what is
-            # loaded here.
-            # An etcd that is out of space can still be read.
+            # Start with an empty commit. All later commits are conditional on this one, so none of them can be applied
+            # to data other than what is loaded here. Ignore NoSpace, because an etcd that is out of space can still be
+            # read.
             with suppress(NoSpace):
                 await self._guarded.commit()
             self._marked = True

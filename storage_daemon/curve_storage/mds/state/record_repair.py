@@ -29,7 +29,7 @@ def is_intact(key: str, copy: MemberCopy) -> bool:
 
 
 def choose(key: str, copies: Sequence[MemberCopy]) -> MemberCopy | None:
-    """Return an intact copy that has the newest revision, or None.
+    """Choose, from the etcd members' copies of a record, an intact one with the newest revision, or return None.
 
     The revisions of corrupt copies count too, because an older copy would undo an acknowledged change.
     """

@@ -37,7 +37,7 @@ META = 1
 
 
 Place = tuple[int, str]
-"""A pool kind and a physical pool. Replicas move only between daemons that have both in common."""
+"""The (pool kind, physical pool name) of a daemon. Replicas move only between daemons that have both in common."""
 
 
 class EtcdRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -238,7 +238,7 @@ class PoolRecord(EtcdRecord, frozen=True, kw_only=True):
     kind: int = BLOCK
     deleting: bool = False
     deleted: bool = False
-    """The record is only a tombstone; see `pool_deletion`."""
+    """The pool has been deleted, and this record is only a tombstone; see `pool_deletion`."""
 
     @property
     def place(self) -> Place:
@@ -323,11 +323,12 @@ class CounterRecord(EtcdRecord, frozen=True, kw_only=True):
 
 
 class ClusterRecord(EtcdRecord, frozen=True, kw_only=True):
-    """The identity and the version history of the cluster. See `topology.metadata_version`.
+    """The identity of the cluster and the version history of its metadata. See `topology.metadata_version`.
 
     Attributes:
-        terms: The (random ID, first stamp) of the most recent leadership terms.
-        settled: Marks up to this stamp are accepted even if they come from a history that the metadata lacks.
+        terms: The most recent MDS leadership terms, each as its random ID and its first metadata version (stamp).
+        settled: A chunkserver that reports a metadata version up to this one is accepted, even if that version is not
+            part of the history in `terms`.
         restored_ms: When the last restore finished, in milliseconds since 1970.
     """
 
@@ -345,7 +346,10 @@ class ClusterRecord(EtcdRecord, frozen=True, kw_only=True):
 
 
 class LevelRecord(EtcdRecord, frozen=True, kw_only=True):
-    """The cluster's feature level, if it is above the oldest. Release 0.1 refuses to lead if this record exists."""
+    """The cluster's feature level, which is stored only once it has been raised.
+
+    An MDS of release 0.1 refuses to lead if this record exists.
+    """
 
     level: int
 

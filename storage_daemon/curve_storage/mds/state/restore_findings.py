@@ -15,7 +15,10 @@ VOLUME, RECYCLED, FILESYSTEM = "volume_found", "volume_recycled", "filesystem_fo
 
 
 def volume_found(volume: int, path: str, *, claimed: bool) -> FindingRecord:
-    """Report a volume that was created after the backup. `claimed` means that its writer has described it."""
+    """Report a volume that was created after the backup.
+
+    `claimed` means that a client had the volume open and has supplied its path and size.
+    """
     if claimed:
         text = f"volume {volume} was created after the backup. It was recovered from its writer's information as {path}"
     else:

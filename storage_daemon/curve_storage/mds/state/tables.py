@@ -88,7 +88,7 @@ class Tables:
     pool_copysets: dict[int, dict[CopysetKey, None]] = field(default_factory=dict)
     # Copysets with more or fewer members than their pool's replica count.
     wrong_replica_count: set[CopysetKey] = field(default_factory=set)
-    # Copysets that are not established yet.
+    # Copysets for which not every initial member has reported its replica yet.
     unestablished: set[CopysetKey] = field(default_factory=set)
     # Copysets that span fewer zones than their pool requires.
     zone_violations: set[CopysetKey] = field(default_factory=set)
@@ -102,7 +102,10 @@ class Tables:
     versions: Tally[int] = field(default_factory=Tally)
 
     def find(self, record: EtcdRecord) -> EtcdRecord | None:
-        """Return the stored record with the same key, or None. Only record types that can be removed are supported."""
+        """Return the current in-memory version of `record`, looked up by its key, or None.
+
+        Only record types that can be removed are supported.
+        """
         match record:
             case EntryRecord():
                 return self.entries.get(record.id)
@@ -323,13 +326,14 @@ class Tables:
 
 
 def _drop_partial_backup(pairs: list[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
-    """Keep only the cluster-wide records if a backup is partly loaded.
+    """Filter the key-value pairs read from etcd if the loading of a backup was interrupted.
 
-    The other records would be a mixture of two histories and could be inconsistent with each other.
+    Only the cluster-wide records are then kept. The others would be a mixture of the backup and the previous metadata,
+    and could be inconsistent with each other.
     """
     marker = RestoreRecord(id=0).key
     for key, value in (pair for pair in pairs if pair[0] == marker):
-        # A corrupt marker is repaired later, like any other record.
+        # If the restore record is corrupt, it is repaired later, like any other record.
         with suppress(Corruption):
             if isinstance(record := decode(key, value), RestoreRecord) and record.loading:
                 whole = (marker, f"{PREFIX}cluster/", f"{PREFIX}counter/", f"{PREFIX}level/")
@@ -377,7 +381,7 @@ class ClusterState:
         return count
 
     async def matches_store(self, *records: EtcdRecord) -> bool:
-        """Return False if the store holds a different version of any of these records."""
+        """Return False if etcd now holds a different version of any of these records."""
         for record in records:
             async for key, value in self._store.load(record.key):
                 if key == record.key and decode(key, value) != record:
@@ -437,14 +441,17 @@ class ClusterState:
         self.refusal = self.refusal or error
 
     async def surrender(self, error: CurveError) -> Store:
-        """Stop serving with `error`, wait for running commits, and return the store so that it can be overwritten."""
+        """Hand the store over to a restore, which overwrites it. Requests fail with `error` from now on.
+
+        The store is returned once the commits that are in flight have finished.
+        """
         self.refusal, self.surrendered = error, True
         while self._commits_in_flight:
             await asyncio.sleep(0.01)
         return self._store
 
     def check(self) -> None:
-        """Raise the error that was passed to `refuse`, if any."""
+        """Raise an error if the metadata must not be served, because it is outdated or a backup is being loaded."""
         if self.refusal is not None:
             raise self.refusal
 

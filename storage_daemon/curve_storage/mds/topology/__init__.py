@@ -5,8 +5,8 @@ copysets, which are Raft groups of chunkservers in one physical pool. Metaserver
 of their own kind.
 
 `registry` registers chunkservers and creates pools, using `placement`; `pool_deletion` removes pools. `heartbeat`
-records reports and replies with orders. The membership of a copyset is decided by its Raft group, and the record
-follows what the group's leader reports.
+records reports and replies with instructions, such as to create a replica. The membership of a copyset is decided by
+its Raft group, and the record in etcd follows what the group's leader reports.
 
 The other modules are safety checks: `metadata_version` detects outdated metadata, `disk_rollback` detects outdated
 disks, `pending_moves` prevents premature retirement, and `isolated_leaders` replaces unreachable leaders.

@@ -18,13 +18,16 @@ from curve_storage.errors import FailedPrecondition
 from curve_storage.mds.state.records import ChunkServerRecord
 
 _STORE_INTERVAL_MS: Final = 1_800_000
-"""The stored age is updated when the reported age is this many milliseconds ahead of it."""
+"""The disk age in etcd is updated when the chunkserver reports one that is this many milliseconds greater."""
 _ROLLBACK_THRESHOLD_MS: Final = 3_600_000
-"""A disk is rejected if its age is more than this many milliseconds behind the stored age."""
+"""A disk counts as rolled back if the age that it reports is this many milliseconds below the one in etcd."""
 
 
 def with_disk_age(record: ChunkServerRecord, kept_ms: int) -> ChunkServerRecord:
-    """Return the record with the reported age if that has advanced enough to be worth storing."""
+    """Return the chunkserver's record with the reported disk age, if that has grown enough to be worth a write.
+
+    The disk age is a counter on the disk that only grows, so a lower value later reveals a rollback.
+    """
     if kept_ms - record.kept_ms >= _STORE_INTERVAL_MS:
         return msgspec.structs.replace(record, kept_ms=kept_ms)
     return record

@@ -75,7 +75,7 @@ class HeartbeatResult:
 
 
 def _supersedes(report: LeaderReport, record: CopysetRecord) -> bool:
-    """Return whether the membership that a leader reports should replace the recorded one.
+    """Return whether the membership that a copyset's leader reports should replace the one stored in etcd.
 
     A leader reports a membership before it is committed. The end of a joint configuration is reached again under any
     later leader, but the removal of learners is not if that log entry was lost, so the record may have to go back by
@@ -116,7 +116,8 @@ class HeartbeatHandler:
             self._version_guard.check_unknown_disk(address, mark)
         record = self._topology.authenticate(chunkserver, secret)
         check_chunkserver(self._context, beat.level, record.address)
-        # The final report after a disk failure does not include the mark, so it cannot confirm the metadata.
+        # The final report after a disk failure lacks the metadata version that is stored on the disk, so it cannot
+        # confirm that the metadata is up to date.
         is_failure_report = beat.disk is DiskState.ERROR and not mark.term
         self._version_guard.check_mark(chunkserver, mark, witness=not is_failure_report)
         context = self._context
@@ -159,9 +160,10 @@ class HeartbeatHandler:
         return len({each.server for each in self._context.tables.chunkservers.values() if each.admin != RETIRED})
 
     async def _store_memberships(self, chunkserver: int, keys: list[CopysetKey]) -> None:
-        """Store the memberships that leaders report with a newer epoch, and mark new copysets as established.
+        """Store in etcd the copyset memberships that Raft leaders report with a newer configuration epoch.
 
-        A different membership with the same epoch is a change in progress, and is ignored.
+        A different membership with the same epoch is a change in progress, and is ignored. A new copyset is marked as
+        established once all of its members have reported their replicas.
         """
         if not any(self._updated_record(chunkserver, key) for key in keys):
             return
@@ -190,7 +192,7 @@ class HeartbeatHandler:
     # ---- Building orders
 
     def _add_membership_orders(self, chunkserver: int, reply: HeartbeatResult) -> None:
-        """Add orders to create the replicas that the chunkserver lacks and to delete those it no longer needs."""
+        """Instruct the chunkserver, in the reply, to create missing replicas and to delete obsolete ones."""
         context = self._context
         state = context.monitor.servers[chunkserver]
         reported = state.replicas
@@ -216,9 +218,10 @@ class HeartbeatHandler:
                 reply.orders.append(Order(OrderKind.CREATE, key, record.epoch, members=record.members))
 
     def _may_exist(self, key: CopysetKey) -> bool:
-        """Return whether, during a restore, the copyset may already exist although its record says otherwise.
+        """Return whether a copyset that the restored metadata lists as not yet created may in fact exist already.
 
-        The backup may predate the copyset's first start, and the copyset may have different members by now.
+        The backup may predate the copyset's first start, and the copyset may have different members by now. The result
+        is always False if no restore is running.
         """
         context = self._context
         if context.tables.restore is None:
@@ -229,7 +232,7 @@ class HeartbeatHandler:
 
     @staticmethod
     def _needs_empty_replica(operation: Operation, chunkserver: int) -> bool:
-        """Return whether the operation adds this chunkserver, which then needs an empty replica to be caught up."""
+        """Return whether the operation adds this chunkserver to a copyset, so that it must create an empty replica."""
         return operation.step.target == chunkserver and operation.step.kind in (StepKind.ADD_PEER, StepKind.CHANGE_PEER)
 
     def _is_stale_replica(self, chunkserver: int, replica: ReplicaReport, record: CopysetRecord) -> bool:
@@ -257,7 +260,7 @@ class HeartbeatHandler:
         )
 
     def _add_operation_orders(self, chunkserver: int, now: float, reply: HeartbeatResult) -> None:
-        """Add orders for the running operations on copysets that this chunkserver leads."""
+        """Add to the reply the pending membership and leader changes of the copysets that this chunkserver leads."""
         context = self._context
         leads, running = context.monitor.servers[chunkserver].leads, context.operations.running
         for key in sorted(running.keys() & leads) if running else ():

@@ -1,7 +1,8 @@
 """Replace copyset leaders that can reach their followers but not the MDS.
 
-Such a copyset serves I/O but receives no orders, so none of its members could ever be replaced. The MDS therefore
-requests that a reachable member take over, just as a client does when it cannot reach the leader.
+Such a copyset serves I/O, but its leader receives no heartbeat replies with membership changes, so none of its members
+could ever be replaced. The MDS therefore requests that a reachable member take over, just as a client does when it
+cannot reach the leader.
 """
 
 from __future__ import annotations

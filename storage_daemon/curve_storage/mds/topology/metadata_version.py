@@ -34,20 +34,30 @@ from curve_storage.telemetry import logs
 from curve_storage.wire.messages import MessageType
 
 STAMP = "stamp"
+"""The name of the etcd counter that holds the version number of the metadata, which is called the stamp."""
 STAMP_INTERVAL = 2.0
-"""Seconds between stamps while the metadata changes. The loss of changes after the last stamp is not detected."""
+"""Seconds between increments of the metadata version while the metadata changes.
+
+If etcd loses only changes that were made after the last increment, that is not detected.
+"""
 KEPT_TERMS = 512
 """The number of recent leadership terms that the cluster record lists."""
 MAX_WITNESSES = 32
-"""This many chunkservers suffice to confirm the metadata, because every online one knows the newest stamp."""
+"""The most chunkservers that a new MDS leader waits for to confirm that its metadata is up to date.
+
+A sample suffices, because every online chunkserver knows the newest metadata version.
+"""
 FULL_CONFIRMATION_TIMEOUT = 1.0
-"""Seconds for which a new leader waits for all required chunkservers.
+"""Seconds for which a new MDS leader insists that all chunkservers (up to `MAX_WITNESSES`) confirm its metadata.
 
 After that, half of them suffice, and after the grace period one does. Once all of them count as offline, none is
 needed, so that new disks can join.
 """
 STAMP_JUMP = 1 << 20
-"""How far the stamp jumps to pass an abandoned history. This covers more than three weeks of continuous changes."""
+"""How far the metadata version jumps in order to exceed every version that lost metadata may have reached.
+
+This covers more than three weeks of continuous changes.
+"""
 _POLL_INTERVAL = 0.1
 _REQUEST_TIMEOUT = 1.0
 
@@ -55,12 +65,14 @@ log = logs.get("mds.metadata_version")
 
 
 class MetadataMark(NamedTuple):
-    """A version of the metadata, as stored on a chunkserver's disk. All fields are empty if there is none.
+    """The newest version of the MDS metadata that a chunkserver has seen, as stored on its disk.
+
+    All fields are empty if the chunkserver has not received a version yet.
 
     Attributes:
         cluster: The cluster ID.
-        term: The random ID of a leadership term.
-        stamp: The newest stamp that the chunkserver received in that term.
+        term: The random ID of the MDS leadership term in which the version was issued.
+        stamp: The version number, which increases as the metadata changes.
     """
 
     cluster: str = ""
@@ -72,13 +84,13 @@ NO_MARK = MetadataMark()
 
 
 def is_from_lost_history(terms: Sequence[tuple[int, int]], newest: int, mark: MetadataMark, settled: int = 0) -> bool:
-    """Return whether `mark` comes from a history that the metadata lacks and that has not been abandoned.
+    """Return whether a chunkserver has seen a metadata version that etcd lacks, which means that etcd lost changes.
 
     Args:
-        terms: The (ID, first stamp) of at most `KEPT_TERMS` terms, oldest first.
-        newest: The last stamp of the last term.
-        mark: The mark that a chunkserver presented.
-        settled: See `ClusterRecord.settled`.
+        terms: The (ID, first version number) of at most `KEPT_TERMS` leadership terms, oldest first.
+        newest: The current version number in etcd.
+        mark: The metadata version that the chunkserver reported.
+        settled: Version numbers up to this one are always accepted; see `ClusterRecord.settled`.
     """
     if mark.stamp <= settled:
         return False
@@ -91,9 +103,11 @@ def is_from_lost_history(terms: Sequence[tuple[int, int]], newest: int, mark: Me
 
 
 class MetadataVersionGuard:
-    """Stamps the metadata, checks the marks of chunkservers, and blocks requests until the metadata is confirmed.
+    """Keeps the MDS from serving metadata that is older than what the chunkservers have already seen.
 
-    `on_confirmed` is called once per term, when the MDS starts serving volumes.
+    It increments the version of the metadata, compares it with the versions that chunkservers report, and blocks
+    requests until enough of them have confirmed it. `on_confirmed` is called once per leadership term, when the MDS
+    starts serving volumes.
     """
 
     def __init__(self, context: MdsContext, transport: Transport, on_confirmed: Callable[[], None]) -> None:
@@ -104,7 +118,7 @@ class MetadataVersionGuard:
         self._settled = False
         self._stamped = 0
         self.latest = 0
-        """The highest stamp that any chunkserver has presented."""
+        """The highest metadata version number (stamp) that any chunkserver has reported."""
         self._witnesses: set[int] = set()
         self._saw_unknown_disks = False
         """Whether a disk of this cluster that is not in the metadata has contacted the MDS."""
@@ -113,10 +127,10 @@ class MetadataVersionGuard:
         self._checked_at = float("-inf")
         self._confirmation = asyncio.Event()
 
-    # ---- Stamps
+    # ---- Incrementing the metadata version
 
     async def begin(self) -> None:
-        """Store the first stamp of this term.
+        """Record the start of this leadership term in etcd, and increment the metadata version.
 
         If etcd is out of space, `stamp` retries later. That is safe, because no metadata can change until then.
         """
@@ -139,7 +153,7 @@ class MetadataVersionGuard:
         self._stamped = self._context.state.commits
 
     async def stamp(self) -> None:
-        """Store a new stamp if the metadata has changed since the last one."""
+        """Increment the metadata version in etcd if the metadata has changed since the last increment."""
         state = self._context.state
         if not self._begun:
             return await self._begin()
@@ -160,7 +174,10 @@ class MetadataVersionGuard:
         return most and (config.serve_older_metadata or age >= config.heartbeat.offline_after)
 
     async def _settle(self) -> None:
-        """Abandon all other histories by moving the stamp past them."""
+        """Declare this metadata authoritative, by raising its version above any that lost metadata may have reached.
+
+        From then on, a chunkserver that returns with a version from lost metadata no longer stops the MDS from serving.
+        """
         cluster = self._context.tables.cluster
         assert cluster is not None
         settled = max(self._context.tables.counters[STAMP], self.latest) + STAMP_JUMP
@@ -171,10 +188,12 @@ class MetadataVersionGuard:
         self._stamped = self._context.state.commits
 
     def mark(self) -> MetadataMark:
-        """Return the mark to send to chunkservers. It is already durable in etcd.
+        """Return the current metadata version, for chunkservers to store on their disks.
 
-        The mark is empty until the metadata is confirmed. A mark of metadata that is rejected a moment later would make
-        the newest metadata look outdated.
+        It is already durable in etcd.
+
+        The result is empty until enough chunkservers have confirmed that the metadata is up to date. If they stored a
+        version of metadata that is rejected a moment later, it would make the newest metadata look outdated.
         """
         cluster = self._context.tables.cluster
         assert cluster is not None
@@ -182,15 +201,19 @@ class MetadataVersionGuard:
             return NO_MARK
         return MetadataMark(cluster.cluster_id, cluster.terms[-1][0], self._context.tables.counters[STAMP])
 
-    # ---- Marks presented by chunkservers
+    # ---- Checking the versions that chunkservers report
 
     def check_mark(self, chunkserver: int, mark: MetadataMark, *, witness: bool = True) -> None:
-        """Check the mark of a registered chunkserver. An empty mark, or one of another cluster, reveals no conflict.
+        """Check that a registered chunkserver has not seen newer metadata than etcd holds.
 
-        If `witness` is true, the chunkserver has presented all that it knows and counts towards the confirmation.
+        Args:
+            chunkserver: The chunkserver's ID.
+            mark: The metadata version on its disk. An empty one, or one of another cluster, reveals no conflict.
+            witness: Whether the report is complete, so that it counts towards confirming that the metadata is up to
+                date.
 
         Raises:
-            Unavailable: This mark or an earlier one shows that the metadata is outdated.
+            Unavailable: This report or an earlier one shows that the metadata is outdated.
         """
         cluster = self._context.tables.cluster
         assert cluster is not None
@@ -207,7 +230,14 @@ class MetadataVersionGuard:
             self._check_confirmation()
 
     def check_unknown_disk(self, address: str, mark: MetadataMark) -> None:
-        """Check the mark of a disk that belongs to a cluster but is not in the metadata."""
+        """Handle an initialized disk that the metadata does not list, given the metadata version `mark` stored on it.
+
+        A disk of another cluster is only noted. A disk of this cluster shows that the metadata is outdated, unless a
+        restore or `_settle` has already accounted for that loss.
+
+        Raises:
+            Unavailable: The metadata is outdated.
+        """
         mine = self._context.tables.cluster
         if mine is None or not mark.cluster:
             return
@@ -224,7 +254,7 @@ class MetadataVersionGuard:
             self._context.state.check()
 
     def is_superseded_by_restore(self, mark: MetadataMark) -> bool:
-        """Return whether the mark comes from a history that a restore has replaced."""
+        """Return whether the metadata version on a chunkserver's disk predates a running or finished restore."""
         tables = self._context.tables
         if tables.cluster is None or mark.cluster != tables.cluster.cluster_id:
             return False
@@ -248,7 +278,7 @@ class MetadataVersionGuard:
         return Unavailable(f"the metadata is being restored: {self._context.restore_status}", todo="Retry the request")
 
     def note_new_disk(self, chunkserver: int) -> None:
-        """Note a newly initialized disk, which cannot help to confirm the metadata."""
+        """Note that a chunkserver has a new disk, so that it does not count when the metadata version is confirmed."""
         self._new.add(chunkserver)
 
     def _refuse(self, why: str) -> None:
@@ -272,7 +302,7 @@ class MetadataVersionGuard:
         context.state.refuse(error)
 
     async def recheck_rejected(self) -> None:
-        """End the term if etcd now holds different metadata from what was rejected, so that the next term loads it.
+        """End the leadership term if the outdated metadata in etcd has been replaced, so that the new data is loaded.
 
         Replacing etcd's data quickly does not end the term by itself, because this leader's lease may exist in the new
         data too. The term is not simply restarted on every check, because enough new terms would make the outdated
@@ -288,7 +318,7 @@ class MetadataVersionGuard:
     # ---- Confirmation
 
     def _needed(self, known: int, waited: float) -> int:
-        """Return how many of `known` chunkservers must have presented marks, `waited` seconds into the term."""
+        """Return how many `known` chunkservers must confirm the metadata, `waited` seconds after the election."""
         all_of_them, beat = min(known, MAX_WITNESSES), self._context.config.heartbeat
         if waited < FULL_CONFIRMATION_TIMEOUT:
             return all_of_them
@@ -310,7 +340,7 @@ class MetadataVersionGuard:
             self._on_confirmed()
 
     async def wait_confirmed(self, timeout: float) -> None:
-        """Wait until enough chunkservers have presented matching marks.
+        """Wait until enough chunkservers have confirmed that they have seen no newer metadata than etcd holds.
 
         Raises:
             Unavailable: That has not happened within `timeout` seconds, or the metadata was rejected as outdated.

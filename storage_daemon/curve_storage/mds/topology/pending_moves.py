@@ -8,13 +8,13 @@ from curve_storage.mds.view.operations import ChangeState
 
 
 def reports_missing(context: MdsContext, chunkserver: int) -> bool:
-    """Return whether a new leader still awaits the reports of other chunkservers, which would reveal a move."""
+    """Return whether a new MDS leader still lacks reports that could reveal a replica move to this chunkserver."""
     others = [r.id for r in context.tables.chunkservers.values() if r.admin != RETIRED and r.id != chunkserver]
     return context.monitor.in_grace(others, context.clock.monotonic())
 
 
 def may_have_unreported_move(context: MdsContext, chunkserver: int) -> bool:
-    """Return whether a move to this chunkserver may be known only to a chunkserver that has not reported.
+    """Return whether a replica may be moving to this chunkserver without the MDS having been notified.
 
     That is possible if a copyset in the same physical pool has no known leader and a member without a full report. The
     member may never return, so this blocks only automatic retirement, not an administrator's request.

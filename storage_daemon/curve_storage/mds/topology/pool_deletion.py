@@ -1,7 +1,8 @@
 """Delete an empty pool.
 
-The pool is first marked, so that nothing new is placed in it, and then its copysets are deleted. Its record remains as
-a tombstone, so that a chunkserver that was offline is ordered to delete its replicas when it returns.
+The pool is first marked as being deleted, so that nothing new is placed in it, and then its copysets are deleted. Its
+record remains as a tombstone, so that a chunkserver that was offline is instructed to delete its replicas when it
+returns.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ async def delete_pool(context: MdsContext, name: str) -> None:
                 return
             raise NotFound("there is no such pool", where=f"pool {name}", todo="List the pools: curve pool list")
         _check_empty(context, pool)
-        # There is no await between the check and this mark, so no allocation can start in between.
+        # There is no await between the check and closing the pool, so no allocation can start in between.
         context.closing_pools.add(pool.id)
         try:
             pool = replace(pool, complete=False, deleting=True)

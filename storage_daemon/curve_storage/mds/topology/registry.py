@@ -62,7 +62,7 @@ class Registration:
     """The metadata version stored on the disk. Its cluster ID is empty for a new disk."""
     kind: int = BLOCK
     kept_ms: int = 0
-    """The age counter on the disk, or 0 if it has none. See `disk_rollback`."""
+    """The counter on the disk that grows with time and reveals a rollback, or 0 if it has none; see `disk_rollback`."""
     id: int = 0
     """The chunkserver ID stored on the disk, or 0 for a new disk."""
 
@@ -287,7 +287,10 @@ class TopologyRegistry:
     async def update_from_heartbeat(
         self, record: ChunkServerRecord, *, address: str, capacity: int, version: str, level: int = 0, kept_ms: int = 0
     ) -> ChunkServerRecord:
-        """Store the changes in a heartbeat that a future MDS leader needs before it receives a heartbeat itself."""
+        """Store a chunkserver's address, capacity, version, feature level and disk age if its heartbeat changes them.
+
+        A future MDS leader needs these before it receives a heartbeat itself. Capacity changes of up to 2% are ignored.
+        """
         grown = abs(capacity - record.capacity) * 50 > record.capacity if capacity else False
         same = version in ("", record.version) and level == record.level
         kept_ms = with_disk_age(record, kept_ms).kept_ms

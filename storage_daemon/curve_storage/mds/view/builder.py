@@ -115,7 +115,11 @@ def find_suspect_copysets(tables: Tables, monitor: ClusterMonitor, now: float) -
 def build_view(
     tables: Tables, monitor: ClusterMonitor, steps: Mapping[CopysetKey, Step], *, now: float, per_node: int
 ) -> ClusterView:
-    """Build the cluster view. `steps` are in progress, and `per_node` limits concurrent copies to a chunkserver."""
+    """Build the snapshot of chunkservers and copysets on which the schedulers base their decisions.
+
+    `steps` are the replica moves and leader transfers in progress. `per_node` is the maximum number of replicas that
+    are copied to one chunkserver at a time.
+    """
     return ClusterView(
         {
             i: build_chunkserver_view(tables, monitor, i, now)

@@ -16,7 +16,10 @@ from curve_storage.mds.state.records import BLOCK, Place
 from curve_storage.mds.state.tables import CopysetKey
 
 _PENALTIES_PER_TIER = 4
-"""After this many penalties, a target ranks below one in a zone or on a server that the copyset already uses."""
+"""The number of penalties after which a chunkserver is a worse target than one that shares a zone or server.
+
+A chunkserver gets a penalty for each failed attempt to join the copyset, and one if it is low on space.
+"""
 
 
 class StepKind(Enum):
@@ -201,7 +204,7 @@ class ClusterView:
         return node.takes_replicas and self.copying.get(node.id, 0) < self.per_node
 
     def add_step(self, step: Step) -> Step:
-        """Register a step as in progress, so that later decisions account for it, and return it."""
+        """Register a planned copyset change as in progress, so that later decisions account for it, and return it."""
         self.steps[step.copyset] = step
         self._count(step)
         return step
@@ -242,7 +245,10 @@ class ClusterView:
         return len(self.alive(group)) > len(group.members) // 2
 
     def without_copy_limits(self) -> ClusterView:
-        """Return a view without steps or copy limits, to find out whether a replica has any possible target."""
+        """Return a copy of this view that ignores running moves and concurrency limits.
+
+        It is used to find out whether a replica has any possible target at all.
+        """
         return ClusterView(
             self.nodes,
             self.groups,

@@ -20,7 +20,10 @@ COOLDOWN_SECONDS = 15.0
 
 
 MAX_REFUSALS = 5
-"""A reported failure may refer to an earlier change. After this many reports it is attributed to the current one."""
+"""How often a copyset's leader may report a failed membership change before the pending operation fails.
+
+The first such reports may still refer to an earlier change.
+"""
 
 
 class ChangeState(Enum):
@@ -51,7 +54,7 @@ class LeaderReport:
 
 @dataclass(slots=True)
 class Operation:
-    """A scheduler step that is being carried out.
+    """A replica move or leader transfer that a scheduler has started and that has not finished yet.
 
     Attributes:
         epoch: The epoch of the copyset configuration for which the step was planned.
@@ -70,9 +73,9 @@ class Operation:
 
 
 class OperationDecision(Enum):
-    # Send the order to the leader, possibly again.
-    """What to do with an operation after a report from the copyset's leader."""
+    """What to do with a replica move or leader transfer after a report from the copyset's leader."""
 
+    # Send the instruction to the leader, possibly again.
     ORDER = "order"
     WAIT = "wait"
     DONE = "done"
@@ -80,7 +83,10 @@ class OperationDecision(Enum):
 
 
 def evaluate(operation: Operation, report: LeaderReport) -> tuple[OperationDecision, str]:
-    """Decide from the leader's report how an operation proceeds, and return the reason if it has failed."""
+    """Decide from a copyset leader's report whether an operation is done, has failed, is running or must be sent.
+
+    The second value of the result is the reason for a failure.
+    """
     step = operation.step
     voters = set(report.voters)
     match step.kind:
@@ -124,7 +130,7 @@ class FinishedOperation:
 
 @dataclass(slots=True)
 class Operations:
-    """The operations in progress, at most one per copyset.
+    """The replica moves and leader transfers that are in progress, at most one per copyset.
 
     Attributes:
         transfer_timeout: Seconds allowed for a leader transfer.
@@ -140,7 +146,7 @@ class Operations:
     failed_attempts: dict[CopysetKey, Counter[int]] = field(default_factory=dict)
 
     def add(self, step: Step, epoch: int, *, now: float, wall: float) -> bool:
-        """Start an operation. Return False if the copyset already has one or is in its cooldown."""
+        """Start tracking a copyset change. Return False if the copyset has a running or recently failed one."""
         if step.copyset in self.running or self.cooldown_until.get(step.copyset, 0.0) > now:
             return False
         limit = self.transfer_timeout if step.kind is StepKind.TRANSFER_LEADER else self.change_timeout
@@ -151,7 +157,11 @@ class Operations:
     def on_report(
         self, key: CopysetKey, report: LeaderReport, now: float
     ) -> tuple[Operation | None, FinishedOperation | None]:
-        """Process a leader's report, and return (the operation to order now, the operation that has ended)."""
+        """Update a copyset's running operation from its leader's report.
+
+        Returns:
+            The operation if it must now be sent to the leader, and its result if it has ended. Either may be None.
+        """
         operation = self.running.get(key)
         if operation is None:
             return None, None

@@ -77,9 +77,9 @@ class ServerReport:
 
 @dataclass(slots=True)
 class ServerState:
-    # The time of the last heartbeat.
     """What the MDS knows about one chunkserver from its heartbeats."""
 
+    # The time of the last heartbeat.
     last_seen: float
     last_seen_wall: float
     # The start of the current uninterrupted period online.
@@ -94,9 +94,10 @@ class ServerState:
     halted: set[CopysetKey] = field(default_factory=set)
     # Increases whenever a replica appears or disappears.
     version: int = 0
-    # The versions at which the chunkserver last had exactly its assigned replicas.
+    # The change counters of the assigned and the reported replicas when both last matched. While they are the same, the
+    # comparison can be skipped.
     reconciled_versions: tuple[int, ...] = ()
-    # The versions for which it has last received the addresses of its peers.
+    # The change counters at the time when the chunkserver last received the addresses of its peers.
     address_versions: tuple[object, ...] = ()
 
 
@@ -175,7 +176,7 @@ class ClusterMonitor:
         return state is not None and state.has_full_report and now - state.online_since >= self._limits.cooling
 
     def in_grace(self, chunkservers: list[int], now: float) -> bool:
-        """Return whether the grace period after a leader change is still running and full reports are missing."""
+        """Return whether this MDS has just become leader and still lacks a full report from some `chunkservers`."""
         if now - self.started >= self._limits.grace:
             return False
         return any(c not in self.servers or not self.servers[c].has_full_report for c in chunkservers)
@@ -230,7 +231,10 @@ class ClusterMonitor:
             self._no_leader(key, state)
 
     def full_report(self, chunkserver: int, named: set[CopysetKey], expected: set[CopysetKey], now: float) -> None:
-        """Drop the replicas that a full report does not list, and note which `expected` ones are missing."""
+        """Process a heartbeat that lists all of a chunkserver's replicas (`named`).
+
+        Replicas that it no longer lists are dropped, and those in `expected` that it lacks are noted as missing.
+        """
         state = self.servers[chunkserver]
         state.has_full_report = True
         state.missing = {key: state.missing.get(key, now) for key in expected - named}

@@ -32,10 +32,10 @@ _ATTACHED_BY_LABEL = "attached-by"
 
 
 def attached_by(entry: EntryRecord) -> str:
-    """Return who created the volume's current attachment, or "" if that is unknown.
+    """Return the component that requested the volume's current attachment, or "" if that is unknown.
 
-    The label includes the node name, because an older MDS leaves the label unchanged when it attaches the volume
-    elsewhere.
+    It is read from the label `attached-by`. The label includes the node name, because an older MDS leaves the label
+    unchanged when it attaches the volume elsewhere.
     """
     by, _, node = entry.labels.get(_ATTACHED_BY_LABEL, "").partition("@")
     return by if node == entry.attached_node else ""
@@ -174,9 +174,10 @@ class Attachments:
         return entry
 
     async def fence(self, entry: EntryRecord, timeout: float) -> EntryRecord:
-        """Send the volume's epoch to every copyset that holds one of its segments, and record that this is done.
+        """Fence previous writers by sending the volume's epoch to every copyset that holds one of its segments.
 
-        The caller must hold the volume's lock.
+        Success is recorded in `fenced_epoch`, and the updated volume is returned. The caller must hold the volume's
+        lock.
         """
         if entry.fenced_epoch >= entry.epoch:
             return entry
@@ -266,10 +267,10 @@ class Attachments:
         return cluster is not None and bool(cluster.restored_ms) and entry.created_ms < cluster.restored_ms
 
     def _effective_epoch(self, entry: EntryRecord, epoch: int, host: str) -> int:
-        """Translate the epoch that a client presents into the epoch to validate.
+        """Return the fencing epoch to validate for a client that opens a volume with `epoch`.
 
-        If the epoch of the client's attachment ended only because of a machine change or a restore, the client gets the
-        current epoch.
+        This is normally `epoch` itself. It is the volume's current epoch if the client sent none, or if the epoch of
+        its attachment ended only because of a machine change or a restore.
 
         Raises:
             Fenced: Another machine with the same node name has taken the volume over from this one.

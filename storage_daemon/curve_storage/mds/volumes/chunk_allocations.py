@@ -22,17 +22,17 @@ from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.wire.messages import MessageType, group_id
 
 INTERVAL_SECONDS = 2.0
-"""Seconds between attempts to complete the allocation tables."""
+"""Seconds between attempts to send older chunk allocations to the copysets that do not know all of theirs."""
 _MAX_CHUNKS_PER_REQUEST = 2000
 _POOL_COMPLETE = "allocations_complete_{}"
 """Name of a counter that exists when all copysets of the pool have complete tables."""
 
 _ByCopyset = defaultdict[CopysetKey, list[tuple[int, int]]]
-"""(chunk, volume) pairs."""
+"""The (chunk ID, volume ID) pairs to send to each copyset."""
 
 
 class ChunkAllocations:
-    """Keeps the allocation tables of the copysets consistent with the segment records."""
+    """Informs each copyset which of its chunks are allocated to which volume, so that it can reject other writes."""
 
     def __init__(self, context: MdsContext, caller: CopysetCaller) -> None:
         self._context = context
@@ -46,7 +46,13 @@ class ChunkAllocations:
 
     @asynccontextmanager
     async def recording(self, segments: Iterable[SegmentRecord], timeout: float) -> AsyncIterator[None]:
-        """Send new segments to their copysets. The caller records them inside the block. Raises Unavailable."""
+        """Announce the chunks of new segments to their copysets, before the caller stores the segments in etcd.
+
+        The caller must store them inside the `async with` block. Below the required feature level nothing is sent.
+
+        Raises:
+            Unavailable: A copyset cannot be reached within `timeout` seconds.
+        """
         if self.enabled:
             pairs: _ByCopyset = defaultdict(list)
             _collect(segments, pairs)
@@ -62,7 +68,13 @@ class ChunkAllocations:
             self._unsent -= 1
 
     async def complete_tables(self) -> None:
-        """Send all recorded segments to the copysets whose tables are not known to be complete. Raises CurveError."""
+        """Send all existing chunk allocations to the copysets that may not know all of theirs.
+
+        This covers the segments that were allocated before the feature level allowed them to be announced.
+
+        Raises:
+            CurveError: A request to a copyset has failed.
+        """
         context, tables = self._context, self._context.tables
         if not self.enabled or self._unsent or tables.restore is not None:
             return

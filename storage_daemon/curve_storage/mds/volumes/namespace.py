@@ -328,7 +328,7 @@ class Namespace:
             return changed
 
     async def purge(self, older_than_ms: int) -> int:
-        """Mark volumes that have been in the recycle bin longer than this for removal, and return their number."""
+        """Mark for removal the volumes deleted at least `older_than_ms` ago, and return their number."""
         limit = self._context.now_ms() - older_than_ms
         purged = 0
         for entry in self._context.tables.recycled():

@@ -21,7 +21,7 @@ from curve_storage.objectstore.protocol import address_of
 
 @dataclass(slots=True)
 class NodeHoldings:
-    """The volumes and mounts that one node holds, and the seconds since it last refreshed any of them."""
+    """The volumes attached to one node and its mounts, and the seconds since the node last contacted the MDS."""
 
     silent: float = 0.0
     volumes: list[EntryRecord] = field(default_factory=list)
@@ -42,7 +42,7 @@ class NodeLiveness:
         self.holders()
 
     def extend_deadlines(self, seconds: float) -> None:
-        """Do not count the last `seconds` as silence, because this MDS was not accepting requests."""
+        """Do not count the last `seconds` as time without contact from nodes: this MDS was rejecting requests."""
         now = self._context.clock.monotonic()
         self._last_seen = {node: min(now, last_seen + seconds) for node, last_seen in self._last_seen.items()}
 
@@ -59,7 +59,10 @@ class NodeLiveness:
             self.record_contact(entry.attached_node)
 
     def holders(self) -> dict[str, NodeHoldings]:
-        """Return what each node holds. For a node that has never been seen, the silence starts with this call."""
+        """Return the attached volumes and the mounts of each node, by node name.
+
+        For a node that has not contacted this MDS yet, the time without contact is counted from the first such call.
+        """
         now, result = self._context.clock.monotonic(), dict[str, NodeHoldings]()
         for entry in self._context.tables.entries.values():
             # An attachment that holds an object server's address does not belong to a node.

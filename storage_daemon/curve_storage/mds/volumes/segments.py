@@ -22,7 +22,10 @@ MAX_SAMPLED_COPYSETS = 256
 
 
 class Segments:
-    """Maps volume offsets to segments. For the `node` parameter of its methods, see `check_node`."""
+    """Looks up, allocates and deallocates segments, the 1 GiB units in which volumes are provisioned.
+
+    The `node` parameter of the methods is the node named in the caller's certificate; see `check_node`.
+    """
 
     def __init__(
         self,
@@ -113,7 +116,7 @@ class Segments:
             )
 
     async def _fence_new(self, entry: EntryRecord, copysets: list[CopysetKey], timeout: float) -> None:
-        """Send the volume's epoch to copysets that hold none of its segments yet.
+        """Send the volume's fencing epoch to the copysets of a new segment that hold none of its segments yet.
 
         Otherwise a previous writer that learned of the new segment could write to them.
         """
