@@ -22,7 +22,10 @@ FILESYSTEM_FINALIZER = f"{GROUP}/filesystem-protection"
 
 APPLICATION = "curve"
 STORE_APPLICATION = "curve-objectserver"
-"""The application label of object servers. It differs from the cluster's, so its teardown does not select them."""
+"""The `app.kubernetes.io/name` label of object servers.
+
+It differs from that of the cluster's daemons, so that deleting a cluster's objects does not select them.
+"""
 OBJECT_SERVER = "objectserver"
 ETCD_CLIENT = "etcd-client"
 """The component name of the certificate with which the MDS and the operator connect to etcd."""

@@ -24,7 +24,7 @@ def _secret_name(given: Any) -> str:
 
 
 SECRET_REFERENCE = Annotated[str, BeforeValidator(_secret_name)]
-"""A Secret's name, written either as `{name: NAME}` like in a pod, or as a plain string."""
+"""A Secret's name, written either as `{name: NAME}`, as in a pod's imagePullSecrets, or as a plain string."""
 
 
 class ApiModel(BaseModel):

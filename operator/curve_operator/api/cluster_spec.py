@@ -43,7 +43,10 @@ POOL_RULES = [
         "name, replicas, zones and copysets of storage.pool cannot change after the pool is created. Revert the change",
     ),
 ]
-"""Rules on the whole resource, because they read its status. The fields can be corrected until the pool exists."""
+"""CEL rules that make the block pool's settings immutable once the pool has been created.
+
+They apply to the whole resource instead of its spec, because they read `status.poolCreated`.
+"""
 ETCD_ENDPOINTS_RULE = rule(
     f"!({POOL_CREATED}) || !has(self.{ENDPOINTS}) || !has(oldSelf.{ENDPOINTS}) || size(oldSelf.{ENDPOINTS}) == 0"
     f" || oldSelf.{ENDPOINTS}.exists(one, one in self.{ENDPOINTS})",

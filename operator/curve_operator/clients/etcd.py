@@ -27,14 +27,17 @@ STATUS_TIMEOUT = 2.0
 CHANGE_TIMEOUT = 10.0
 DEFRAGMENT_TIMEOUT = 120.0
 PREMATURE_CHANGE_ERRORS = ("unhealthy cluster", "in sync with leader", "not enough started members", "not leader")
-"""Parts of the errors with which etcd rejects a change as premature.
+"""Substrings of the errors with which etcd rejects a membership change that may succeed a little later.
 
 For example, members must have been connected for five seconds, and a learner must have caught up.
 """
 
 
 class _Reply(NamedTuple):
-    """One member's replies. `members` is empty for a learner, which does not serve MemberList, or without a leader."""
+    """One etcd member's replies to the Status, MemberList and Alarm requests.
+
+    `members` is empty if the member is a learner, which does not serve MemberList, or if it knows no leader.
+    """
 
     address: str
     status: Any
@@ -63,7 +66,7 @@ async def fetch_status(settings: ClusterSettings, observed: ObservedCluster, mem
 
 
 def _view(settings: ClusterSettings, replies: Mapping[str, _Reply]) -> EtcdView:
-    """Combine the members' replies.
+    """Combine the replies of the etcd members into one status of the etcd cluster.
 
     A pod may be running on the directory of another cluster or another member. Its reply is ignored.
     """

@@ -33,7 +33,10 @@ _DISK_STATES = {
 
 
 class MdsConnection:
-    """A connection to one cluster. Its TLS files are kept in a private directory and follow the Secret."""
+    """A cached connection to one cluster's MDS.
+
+    The client certificate is copied from its Secret to a private temporary directory, and again whenever it changes.
+    """
 
     def __init__(self) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="curve-operator-")
@@ -71,7 +74,10 @@ class MdsConnection:
 
 
 def describe_error(error: CurveError) -> str:
-    """Return an error's text for the status. A transient error's advice is omitted, because the operator retries."""
+    """Return an error's text for the resource's status.
+
+    The remedy is omitted for a transient error, because the operator retries automatically.
+    """
     return str(error).removesuffix(f". {error.todo}") if error.retryable else str(error)
 
 
@@ -88,7 +94,7 @@ async def fetch_mds_view(client: MdsClient, *, want_names: bool, volumes: bool =
         servers = await client.topology.ListChunkServers(pb.ListChunkServersRequest(), timeout=TIMEOUT)
         status = await client.admin.GetStatus(pb.Empty(), timeout=TIMEOUT)
         for reason in status.reasons:
-            # The MDS's list of disks comes from a backup, and nothing may be planned from it.
+            # The MDS's list of disks is outdated or is still being restored, so nothing may be planned from it.
             if reason.code in ("metadata_restoring", "metadata_outdated"):
                 return MdsView(error=reason.message)
         paths: tuple[str, ...] = ()
@@ -155,7 +161,7 @@ def view(status: pb.StatusReply, servers: pb.ListChunkServersReply, paths: tuple
                 capacity=item.capacity,
             )
             for item in servers.chunkservers
-            # The MDS lists retired daemons permanently.
+            # The MDS keeps listing retired daemons forever, so leave them out.
             if item.admin != pb.ADMIN_STATE_RETIRED
         ),
         retired=frozenset(item.id for item in servers.chunkservers if item.admin == pb.ADMIN_STATE_RETIRED),

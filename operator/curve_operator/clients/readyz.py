@@ -11,11 +11,11 @@ import aiohttp
 from curve_operator.model.observed import ready_since
 
 TIMEOUT = 2.0
-"""The timeout in seconds. The queries run in parallel, and a reconcile must not wait for an unresponsive pod."""
+"""Seconds to wait for a pod's /readyz reply. It is short, so that an unresponsive pod does not delay a reconcile."""
 MAX_PODS = 8
 """The maximum number of pods queried in one reconcile. The status shows fewer than that."""
 MAX_REASON_LENGTH = 400
-"""The maximum length of a reason, in characters."""
+"""The maximum number of characters that are kept of a pod's explanation of why it is not ready."""
 
 
 def unready_pods(pods: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:

@@ -77,7 +77,7 @@ class PlanContext:
 
 
 class Progress(NamedTuple):
-    """The state of a component after planning.
+    """Whether a component (etcd, MDS, chunkservers or metaservers) is working and whether its rollout is finished.
 
     Attributes:
         serves: Enough daemons are running for the component to work.
@@ -101,7 +101,7 @@ class CertificateRequest(NamedTuple):
 
 
 class Component(Protocol):
-    """The interface of a component's module.
+    """The interface that the module of each kind of daemon (etcd, MDS, chunkserver, metaserver) implements.
 
     Attributes:
         NAME: The value of its component label.
@@ -118,7 +118,10 @@ class Component(Protocol):
         """Return the objects that can be updated at any time: Services, ConfigMaps and PodDisruptionBudgets."""
 
     def advance(self, context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
-        """Plan the component's workloads and conditions. `earlier` has the progress of the components before it."""
+        """Add the next steps for the component's StatefulSets, and its status conditions, to the plan.
+
+        `earlier` has the progress of the components that are started and upgraded before this one.
+        """
 
     def count(self, context: PlanContext) -> DaemonCount:
         """Return the number of ready and desired daemons."""
@@ -173,7 +176,7 @@ def report_readiness(
 def _count_wrongly_unready(observed: ObservedCluster, component: str) -> int:
     """Count the running pods that Kubernetes has wrongly left unready after their node recovered.
 
-    See `NODE_RECOVERY_GRACE`.
+    This is kubernetes/kubernetes#120256; see `NODE_RECOVERY_GRACE`.
     """
     answering = {node.name for node in observed.nodes if node.ready}
     return sum(

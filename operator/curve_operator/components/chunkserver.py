@@ -22,7 +22,7 @@ DEFAULT_COPYSETS = 24
 WIPE_OPTION = "--directory"
 REQUESTS = {"requests": {"cpu": "200m", "memory": "512Mi"}}
 LEGACY_DIRECTORY = "/var/lib/curve/disk0"
-"""The directory that the chart set for every cluster before the path became optional."""
+"""The default chunkserver directory of earlier chart versions. A cluster with data there keeps using it."""
 
 
 def _replicas(settings: ClusterSettings) -> ReplicaServers:

@@ -52,7 +52,7 @@ class _Domain(NamedTuple):
 
 @dataclass(frozen=True)
 class _Availability:
-    """The availability of one component.
+    """Which daemons of one component (chunkservers, metaservers or etcd) are down, by failure domain.
 
     Attributes:
         domains: The failure domain of each daemon.
@@ -68,9 +68,10 @@ class _Availability:
 
 
 def pinned_components(settings: ClusterSettings) -> list[str]:
-    """Return the components with data on nodes.
+    """Return the names of the components whose pods are pinned to nodes because their data is on local disks.
 
-    The budget is named after the first, which is the name that it had when each component had its own budget.
+    Their shared PodDisruptionBudget is named after the first, which is the name that it had when each component had its
+    own budget.
     """
     own_etcd = not settings.etcd.external and settings.etcd.claim is None
     enabled = {"chunkserver": settings.storage.enabled, "metaserver": settings.metaserver is not None, "etcd": own_etcd}
@@ -156,7 +157,7 @@ def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonId
 
 
 def _may_match(daemon: ExistingDaemon, view: ChunkserverView) -> bool:
-    """Return whether the MDS's entry could be this daemon's, judging by zone and server."""
+    """Return whether a chunkserver or metaserver that the MDS lists has this daemon's zone and server."""
     return (view.zone, view.server) in ((daemon.zone, daemon.server or daemon.node), (daemon.target_zone, daemon.node))
 
 

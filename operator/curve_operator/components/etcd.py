@@ -185,10 +185,10 @@ def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -
 
 
 def _budget_changes(plan: Plan) -> bool:
-    """Return whether the plan updates a PodDisruptionBudget.
+    """Return whether the plan creates or updates a PodDisruptionBudget.
 
-    If so, the change to two voters waits for the next reconcile. Until the budget is stored, one of the two could be
-    evicted.
+    If so, an etcd membership change that results in two voters waits for the next reconcile. The quorum then needs
+    both, and until the stricter budget is stored, one of them could be evicted.
     """
     return any(isinstance(each, Apply) and each.manifest["kind"] == "PodDisruptionBudget" for each in plan.actions)
 
@@ -258,12 +258,12 @@ def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[s
 
 
 def workload(settings: ClusterSettings, name: str, node: str, token: str = "", trust: str = "") -> Manifest:
-    """Return the StatefulSet of one member.
+    """Return the StatefulSet of one etcd member.
 
     Args:
         node: The node that holds its directory, or "" if it uses a PVC and the scheduler chooses.
-        token: See `command`.
-        trust: The result of `trust_hash`.
+        token: The `--initial-cluster-token` of the existing members, or "" for a new cluster.
+        trust: The hash of the trusted CAs, which restarts the member when it changes; see `trust_hash`.
     """
     options = settings.etcd
     labels = names.labels(settings.name, "etcd")

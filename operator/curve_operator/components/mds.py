@@ -27,8 +27,8 @@ HTTP_PORT = 6701
 ETCD_UNREACHABLE_PREFIX = "etcd does not answer at "
 """The start of an MDS's /readyz reply when it cannot reach etcd. The wording is the same in all releases.
 
-Its etcd endpoints follow. An MDS of an older release reads the endpoints only at startup, and must be
-restarted if all have changed.
+The etcd endpoints that the MDS uses follow this text. An MDS of an older release reads the endpoints only at startup,
+and must be restarted if all have changed.
 """
 REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 

@@ -21,7 +21,7 @@ WIPE_OPTION = "--directory"
 REQUESTS = {"requests": {"cpu": "100m", "memory": "512Mi"}}
 REQUIRED_FEATURE_LEVEL = Feature.FILE_SYSTEMS.level
 FALLBACK_DATA_DIR = f"{DEFAULT_DATA_DIR}-meta"
-"""The default parent directory if dataDir is a chunkserver's disk.
+"""The default parent directory of metaserver data if `spec.dataDir` overlaps a chunkserver's directory.
 
 A default must always work, because a chart upgrade alone can add metaservers to a cluster.
 """
@@ -103,7 +103,11 @@ def _replicas(settings: ClusterSettings, desired: MetaserverSettings) -> Replica
 
 
 def certificates(settings: ClusterSettings) -> list[CertificateRequest]:
-    """Return the certificates of metaservers and object servers. Only the cluster's reconcile may use its CA."""
+    """Return the certificates that metaservers and object servers need.
+
+    Object servers belong to file systems, but their certificate is issued here, because only the cluster's reconcile
+    may use the cluster's CA.
+    """
     if settings.metaserver is None:
         return []
     return [_replicas(settings, settings.metaserver).certificate(), CertificateRequest(OBJECT_SERVER, server_sans([]))]
@@ -117,7 +121,7 @@ def objects(context: PlanContext) -> list[Manifest]:
 
 
 def _may_start(context: PlanContext) -> bool:
-    """Return whether metaservers exist or the feature level allows them.
+    """Return whether metaservers may be deployed: some exist already, or the cluster's feature level allows them.
 
     Below that level they could only wait, and the previous release would not recognize them after a downgrade.
     """

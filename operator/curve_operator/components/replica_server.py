@@ -21,9 +21,15 @@ from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout, template_hash
 
 CATCH_UP_DELAY = timedelta(seconds=15)
-"""The delay between one daemon becoming ready and the next restart, in which the MDS notices any effects."""
+"""How long a rolling restart waits after a daemon has become ready before it restarts the next one.
+
+In that time the MDS notices any copysets that the restart has left unhealthy.
+"""
 REGISTRATION_TIMEOUT = timedelta(minutes=10)
-"""The cluster's age after which a pool is created without the missing disks, if the others suffice."""
+"""How long after a cluster's creation the operator waits for all disks to register with the MDS.
+
+After that it creates the pool without the missing disks, if the others suffice.
+"""
 
 
 @dataclass(frozen=True)
@@ -69,7 +75,8 @@ class ReplicaServers:
     def configuration(self, slot: Slot) -> str:
         config: dict[str, Any] = {
             "name": slot.name,
-            # The store is a subdirectory, next to the marker that `disk prepare` writes.
+            # The daemon's data is in a subdirectory, next to the ownership file that `curve-operator disk prepare`
+            # writes.
             "data": f"{DATA_PATH}/store",
             "listen": f"0.0.0.0:{self.port}",
             "advertise": f"127.0.0.1:{self.port}",
@@ -157,7 +164,7 @@ class ReplicaServers:
         leaving = [self._removed_workload(context, plan, item) for item in removed]
         ready = context.count_ready([slot.name for slot in slots])
         # If only one failure domain is unready, it gets the new settings immediately, since they may be the fix. If
-        # several are, the daemons that still send heartbeats are restarted in turn.
+        # several are, those of their daemons that still send heartbeats are restarted one domain at a time.
         domains = {slot.name: (slot.node, slot.zone) for slot in slots}
         domains |= {item.name: (item.node, item.zone) for item in removed}
         several = len({domains[name] for name in domains if not context.count_ready([name])}) > 1

@@ -101,7 +101,8 @@ async def process_request(kube: KubeClient, request: Manifest, signer: SignerClu
     name = request["metadata"]["name"]
 
     async def add_condition(condition_type: str, message: str) -> None:
-        # The CSR is already approved. An approval cannot be withdrawn, so a denial is recorded as Failed.
+        # If the CSR already has a condition, it was approved earlier. An approval cannot be withdrawn, so a denial is
+        # recorded as Failed.
         if (request.get("status") or {}).get("conditions"):
             if condition_type == "Approved":
                 return
@@ -128,7 +129,10 @@ async def process_request(kube: KubeClient, request: Manifest, signer: SignerClu
 
 
 async def _authority(kube: KubeClient, signer: SignerCluster) -> tls.Authority:
-    """Return the cluster's CA. The labels are checked, so that another CA whose Secret has this name is not used."""
+    """Return the CA of the cluster that a CSR is addressed to, or raise Unavailable if there is none.
+
+    The Secret's labels are checked, so that an unrelated CA whose Secret has the same name is not used.
+    """
     secret = await kube.get("v1", "Secret", f"{signer.cluster}-ca", signer.namespace) or {}
     ours = names.labels(signer.cluster).items() <= (secret.get("metadata", {}).get("labels") or {}).items()
     authority = parse_authority(secret) if ours else None

@@ -26,13 +26,16 @@ from curve_operator.disk_setup import store_owner
 from curve_operator.disk_setup.device_lock import try_lock
 
 MARKER = ".curve-cluster"
-"""The file that records which cluster owns a disk or directory."""
+"""The name of the marker file, which records which CurveCluster owns a disk or directory."""
 MARKER_COPY = MARKER + ".copy"
-"""A second copy of the marker, so that one corrupt bit does not make a disk look like another cluster's."""
+"""A second copy of the ownership marker file, so that one corrupt bit does not make a disk look foreign."""
 LABEL = "curve-data"
 TERMINATION_LOG = Path("/dev/termination-log")
 OWNER_FILE = Path("/etc/curve/owner.json")
-"""The cluster's identity, written by the operator. It is a file because older images reject unknown options."""
+"""The file in which the operator passes the cluster's identity to this program.
+
+A file is used because older images reject unknown command-line options.
+"""
 ETCD_DATABASE = Path("member", "member", "snap", "db")
 """The database file, relative to an etcd member's directory. A running etcd holds a lock on it."""
 ETCD_SERVICE = "ETCD_SERVICE"
@@ -132,7 +135,10 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def prepare(options: argparse.Namespace) -> None:
-    """Verify and mark the directory or device as this cluster's, formatting a blank device first."""
+    """Check that a directory or device is free or already this cluster's, and write the ownership marker file to it.
+
+    A blank device is formatted first.
+    """
     if options.device is None:
         mark(options.mount, load_owner(options.cluster), "the directory")
         return
@@ -155,7 +161,8 @@ def serve(options: argparse.Namespace) -> None:
     """
     owner = load_owner("")
     check_device(options.device)
-    # An older operator does not provide the owner, so a blank device could not be marked here.
+    # An older operator does not provide the cluster's identity, so no ownership marker could be written to a blank
+    # device.
     if not owner.uid and not probe(options.device):
         raise DiskSetupError(
             f"{options.device} on {node_name()} is blank: delete the pod, so that its replacement formats the device"
@@ -251,9 +258,10 @@ def wipe(options: argparse.Namespace) -> None:
 
 
 def _foreign_owner_reason(directory: Path, owner: Owner, what: str) -> str:
-    """Return why the directory is not this cluster's, or "" if it is. The caller must hold the store's lock.
+    """Return why a directory must not be wiped because it belongs to another cluster, or "" if it is this cluster's.
 
-    The marker alone is not proof: before markers contained the cluster's name, another cluster could overwrite them.
+    The caller must hold the chunkserver's lock file. The ownership marker alone is not proof: before markers contained
+    the cluster's name, another cluster could overwrite them. The cluster ID in the chunkserver's data is checked too.
 
     Raises:
         DiskSetupError: The owner cannot be determined.
@@ -383,10 +391,11 @@ def _zero_head(device: Path) -> None:
 
 
 def mark(directory: Path, owner: Owner, what: str) -> None:
-    """Write this cluster's marker into a directory that is empty, already marked as ours, or holds our data.
+    """Write the marker file that records this cluster as the owner of a directory.
 
-    A directory marked with our namespace and name but another UID is adopted: that resource must have been deleted, or
-    ours could not exist.
+    The directory must be empty, be marked as this cluster's already, or hold its data. A directory marked with this
+    cluster's namespace and name but another UID is adopted: that resource must have been deleted, or this one could not
+    exist.
 
     Raises:
         DiskSetupError: The directory holds other data or belongs to another cluster.
@@ -426,11 +435,11 @@ def mark(directory: Path, owner: Owner, what: str) -> None:
 
 
 def _is_abandoned(directory: Path, registered: str | None, markers: Sequence[Mapping[str, str]]) -> bool:
-    """Return whether a directory with another UID's marker can be adopted because it cannot contain data.
+    """Return whether a directory that another CurveCluster has marked as its own is unused and can be taken over.
 
-    This requires that no chunkserver ever registered from it, that none is running, and that the store holds only files
-    created before registration. The markers must also be of a release that wrote no name, so that the owner cannot be
-    distinguished from an earlier resource with our name.
+    This requires that no chunkserver ever registered from it, that none is running, and that it holds only files
+    created before registration. The marker files must also be of a release that wrote no cluster name, so that the
+    owner cannot be distinguished from an earlier resource with our name.
     """
     if registered != "" or any(item.get("name") for item in markers):
         return False
@@ -445,7 +454,10 @@ def _is_abandoned(directory: Path, registered: str | None, markers: Sequence[Map
 
 
 def read_marker(directory: Path) -> str | None:
-    """Return the UID of the cluster that owns the directory, or None. The copy is used if the marker is corrupt."""
+    """Return the UID of the CurveCluster that owns the directory according to its marker file, or None.
+
+    The file's second copy is used if the first is corrupt.
+    """
     return next((str(item["cluster"]) for item in _markers(directory)), None)
 
 
@@ -454,7 +466,7 @@ def _owners(directory: Path) -> set[str]:
 
 
 def _markers(directory: Path) -> list[dict[str, str]]:
-    """Return the contents of the marker and its copy, skipping unreadable ones.
+    """Return the parsed contents of both copies of the directory's ownership marker file, skipping unreadable ones.
 
     They differ if one is corrupt. Callers accept a match with either.
     """
@@ -470,7 +482,7 @@ def _markers(directory: Path) -> list[dict[str, str]]:
 
 
 def _read_or_empty(path: Path) -> bytes:
-    """Return the file's content, or nothing if it cannot be read, in which case the other marker decides."""
+    """Return the file's content, or empty bytes if it is missing or cannot be read."""
     try:
         return path.read_bytes()
     except OSError:

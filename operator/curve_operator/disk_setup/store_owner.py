@@ -1,4 +1,4 @@
-"""Read which cluster a chunkserver's store belongs to, and check whether a daemon is using it.
+"""Read which cluster a chunkserver's data directory (its store) belongs to, and check whether a daemon is using it.
 
 The module never modifies the store. It runs in init containers and wipe Jobs, and imports only the standard library and
 the checksummed file format.
@@ -15,7 +15,7 @@ from pathlib import Path
 from curve_storage.system import mirrored_file
 
 STORE = "store"
-"""The chunkserver's data directory, next to the marker file."""
+"""The name of the chunkserver's data directory on a disk. It is next to the ownership marker file."""
 IDENTITY = "identity"
 LOCK = "lock"
 PRE_REGISTRATION_FILES = frozenset({IDENTITY, IDENTITY + ".copy", LOCK, "pool"})
@@ -23,14 +23,14 @@ PRE_REGISTRATION_FILES = frozenset({IDENTITY, IDENTITY + ".copy", LOCK, "pool"})
 
 
 class InUse(Exception):
-    """Another process holds the store's lock."""
+    """A running chunkserver or etcd member holds the lock on the data directory."""
 
 
 def cluster_of(store: Path) -> str | None:
-    """Return the ID of the cluster with which the store is registered.
+    """Return the ID of the cluster with which a chunkserver's data directory is registered.
 
     Returns:
-        The ID, "" if there is no store or it is not registered yet, or None if the identity files are corrupt.
+        The ID, "" if the directory does not exist or is not registered yet, or None if its identity files are corrupt.
     """
     damaged = False
     for path in (store / IDENTITY, mirrored_file.mirror_path(store / IDENTITY)):
@@ -45,7 +45,9 @@ def cluster_of(store: Path) -> str | None:
 
 @contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Hold the lock that a running daemon holds. If the lock file does not exist, no daemon ever ran.
+    """Lock a daemon's lock file for the duration of the block, so that the daemon cannot start meanwhile.
+
+    If the file does not exist, no daemon ever ran, and nothing is locked.
 
     Raises:
         InUse: A daemon is running.

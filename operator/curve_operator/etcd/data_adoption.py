@@ -19,9 +19,10 @@ def _has_pool(observed: ObservedCluster) -> bool:
 
 
 def plan_stop_for_adoption(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> bool:
-    """Stop all members if the annotation lists different ones, and return True until they are gone.
+    """Stop the current etcd members if the `etcd-members` annotation lists different ones to start from old data.
 
-    Their data is kept. They must stop first, because the member list follows any member that still responds.
+    Return True until they are gone. Their data is kept. They must stop first, because the operator's member list
+    follows any member that still responds.
     """
     membership = rosters.load_stored(settings, observed)
     if membership is None or _has_pool(observed) or rosters.annotation_hash(settings) in ("", membership.told):
@@ -37,7 +38,7 @@ def plan_stop_for_adoption(settings: ClusterSettings, observed: ObservedCluster,
 
 
 def adoption_advice(settings: ClusterSettings, observed: ObservedCluster, *, majority_lost: bool) -> str:
-    """Return instructions for the administrator if etcd has not found an earlier resource's data, otherwise ""."""
+    """Return instructions for the administrator if a recreated cluster's etcd has not found its old data, or ""."""
     if _has_pool(observed) or not (observed.mds.lost or (majority_lost and settings.etcd.adopted_members)):
         return ""
     if settings.etcd.claim is None:

@@ -49,7 +49,7 @@ class Member:
 
 @dataclass(frozen=True)
 class FormerMember:
-    """A removed member whose data still exists. If `kept` is set, the data stays until the cluster is wiped."""
+    """A removed etcd member whose data still exists. If `kept` is set, the data stays until the cluster is wiped."""
 
     name: str
     node: str
@@ -134,9 +134,10 @@ def new_name(settings: ClusterSettings, seed: str) -> str:
 
 
 def confirmation_token(settings: ClusterSettings, membership: MemberList) -> str:
-    """Return the token that confirms recreating etcd, or "" if etcd has not lost its quorum.
+    """Return the value that an administrator must put into the `recreate-etcd` annotation to restart etcd empty.
 
-    The token is specific to this loss of quorum, so a leftover annotation cannot confirm a later one.
+    It is "" if etcd has not lost its quorum. The value is specific to this loss of quorum, so a leftover annotation
+    cannot confirm a later one.
     """
     return names.short_hash(f"{settings.uid}{membership.lost_since.timestamp()}", 8) if membership.lost_since else ""
 

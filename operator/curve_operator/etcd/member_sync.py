@@ -66,7 +66,7 @@ class EtcdContext:
 
 
 def sync_members(context: EtcdContext) -> MemberList:
-    """Return the up-to-date member list.
+    """Return the operator's list of etcd members, updated from etcd's replies and the state of the pods.
 
     It has no members if etcd is external, or while no node can hold the initial members.
     """
@@ -102,7 +102,7 @@ def sync_members(context: EtcdContext) -> MemberList:
 
 
 def _is_inherited(context: EtcdContext, membership: MemberList) -> bool:
-    """Return whether the members must stay as they are, so that an older operator can take over again.
+    """Return whether the etcd members must stay as they are, so that a downgraded operator can manage them again.
 
     Members created by an older operator do not read the member list. Once any member has been replaced, there is
     nothing left to preserve.
@@ -115,10 +115,10 @@ def _is_inherited(context: EtcdContext, membership: MemberList) -> bool:
 
 
 def _initial_members(context: EtcdContext, before: MemberList) -> MemberList:
-    """Return the initial members.
+    """Return the etcd members of a new cluster, or those that the `etcd-members` annotation lists.
 
-    Members listed in the `etcd-members` annotation must not bootstrap a cluster: on the wrong node they would create an
-    empty one.
+    Members from the annotation are expected to have data and must not bootstrap a cluster: on the wrong node they would
+    create an empty one.
     """
     settings = context.settings
     members = [Member(f"{settings.etcd_service}-{suffix}", node) for suffix, node in settings.etcd.adopted_members]
@@ -133,7 +133,7 @@ def _initial_members(context: EtcdContext, before: MemberList) -> MemberList:
 
 
 def _resume_bootstrap(context: EtcdContext, membership: MemberList) -> MemberList:
-    """Return the initial members if the bootstrap was interrupted before all were created or had started."""
+    """Return all initial etcd members if their bootstrap was interrupted, or else `membership` unchanged."""
     first = _initial_members(context, membership)
     return first if set(membership.names) <= set(first.names) else membership
 
@@ -167,7 +167,7 @@ def _merge_reported_members(context: EtcdContext, membership: MemberList) -> Mem
 
 
 def _update_downtime(context: EtcdContext, membership: MemberList, member: Member) -> Member:
-    """Update `down_since` for one member.
+    """Return an etcd member with an updated `down_since`, the time from which its replacement timeout runs.
 
     Downtime does not count while etcd has no quorum, so that after a power failure every member gets the full timeout
     to return.

@@ -19,7 +19,7 @@ from curve_operator.model.observed import is_restarting
 from curve_storage.units import MiB, format_size
 
 MAINTENANCE_TIMEOUT = timedelta(hours=2)
-"""The minimum wait for a member on a cordoned node, and for a running learner that is still catching up."""
+"""The minimum time before an etcd member is replaced if its node is cordoned, or if it is a learner catching up."""
 JOIN_TIMEOUT = timedelta(minutes=5)
 """The minimum time that a new member on a ready node gets to pull its image and receive the data."""
 CONFIG_PROPAGATION_DELAY = timedelta(minutes=2)
@@ -38,7 +38,10 @@ class NextChange(NamedTuple):
 
 
 def next_change(context: EtcdContext, membership: MemberList) -> NextChange:
-    """Return the next change for the member list that `member_sync.sync_members` computed."""
+    """Choose the next membership or maintenance operation on etcd, or describe what must be waited for.
+
+    `membership` is the result of `member_sync.sync_members`.
+    """
     view, count, voters = context.observed.etcd, context.settings.etcd.count, membership.voters
     if not view.known:
         changes = len(voters) != count and membership.lost_since is None
@@ -105,7 +108,7 @@ def _loss_reason(context: EtcdContext, member: Member) -> str:
 
 
 def _removal_blocker(context: EtcdContext, membership: MemberList, member: Member) -> str:
-    """Return the precondition that is missing for removing the member, or "" if it can be removed."""
+    """Return what must be true before an etcd member can be removed safely, or "" if it can be removed now."""
     if not member.votes:
         return ""
     if (
@@ -150,7 +153,8 @@ def _scale_or_move(context: EtcdContext, membership: MemberList) -> NextChange |
                 f"{surplus.name} will be removed at {_format_time(removal_time)}"
             )
         return _remove(context, membership, surplus, f"exceeds the desired count of {count}")
-    # An etcd that started empty on the wrong nodes must be pointed to its data, not moved onto the nodes that hold it.
+    # If etcd started empty on the wrong nodes, the administrator must point it to its old data. Until then, do not move
+    # the empty members onto the nodes that hold that data.
     moves = context.uses_host_paths and observed.status.get("poolCreated") and not observed.cluster_id_mismatch
     if (
         moves

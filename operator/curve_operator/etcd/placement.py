@@ -29,10 +29,10 @@ class MemberPlacement:
     usable: tuple[str, ...]
 
     def cost(self, taken: Sequence[str]) -> tuple[int, int, int]:
-        """Rate a placement of members on the nodes `taken`. Lower is better.
+        """Rate a placement of etcd members on the nodes `taken`. Lower is better.
 
-        The components, in order of importance, count members outside the desired nodes, members that share a node, and
-        members that share a zone.
+        The elements of the result, in order of importance, count members outside the desired nodes, members that share
+        a node, and members that share a zone.
         """
         inside = [node for node in taken if node in self.desired]
         zones = [self.nodes[node].labels.get(ZONE_LABEL) or node for node in inside]

@@ -314,7 +314,7 @@ def _error(status: int, text: str, path: str) -> CurveError:
 
 
 async def wait_for_wake(seconds: float, wake: asyncio.Event) -> bool:
-    """Wait up to `seconds` for `wake`, clear it, and return whether it was set."""
+    """Wait up to `seconds` for the event `wake`, clear it, and return whether it was set."""
     try:
         await asyncio.wait_for(wake.wait(), seconds)
     except TimeoutError:

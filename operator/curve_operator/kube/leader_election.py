@@ -54,9 +54,10 @@ class LeaseObservation:
 def decide(
     lease: Manifest | None, identity: str, observed: LeaseObservation, now: float
 ) -> tuple[str, LeaseObservation]:
-    """Return the next step ("create", "renew", "take" or "wait") and the updated observation.
+    """Decide whether this process should create, renew or take over the leader Lease, or wait.
 
-    `now` is in seconds on the monotonic clock.
+    Return that step ("create", "renew", "take" or "wait") and the updated observation of the Lease. `now` is in seconds
+    on the monotonic clock.
     """
     if lease is None:
         return "create", observed

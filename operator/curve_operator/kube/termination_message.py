@@ -9,7 +9,7 @@ import json
 import re
 
 MAX_LENGTH = 1000
-"""The maximum length of the result in characters. A condition's message may contain several results."""
+"""The maximum length of an extracted exit cause, in characters. A condition's message may contain several."""
 
 _ERROR_PREFIX = re.compile(r"curve-[a-z]+: ")
 _TRACEBACK_FRAME = re.compile(r'\s+File ".*", line \d+')
@@ -17,7 +17,10 @@ _FATAL = ("error", "critical", "fatal", "panic")
 
 
 def extract_exit_cause(message: str) -> str:
-    """Return the cause as one line, or "" if the message contains only ordinary log lines."""
+    """Return why a container exited, as one line taken from its termination message.
+
+    Return "" if the message contains only ordinary log lines.
+    """
     lines = [line for line in message.splitlines() if line.strip()]
     error_lines = [number for number, line in enumerate(lines) if _ERROR_PREFIX.match(line)]
     # The daemon may keep logging after its error message while it shuts down.

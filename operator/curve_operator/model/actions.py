@@ -143,12 +143,12 @@ class RaiseFeatureLevel:
 
 @dataclass(frozen=True)
 class SetAdminState:
-    """Set the administrative state of a chunkserver or metaserver in the MDS.
+    """Drain, retire or reactivate a chunkserver or metaserver in the MDS.
 
     Attributes:
-        state: The new state. Empty leaves it unchanged.
-        drained: The IDs to record on the StatefulSet `workload` as drained by the operator. None leaves the annotation
-            unchanged.
+        state: The new administrative state. Empty leaves it unchanged.
+        drained: The daemon IDs to record in an annotation of the StatefulSet `workload`, so that the operator can later
+            recognize its own drains. None leaves the annotation unchanged.
     """
 
     id: int
@@ -218,7 +218,7 @@ class Plan:
     """The result of planning one reconcile: the actions to apply and the conditions to report.
 
     Attributes:
-        waiting: What the operator is waiting for. Each entry completes the phrase "waiting for ...".
+        waiting: What the operator is waiting for. A cluster's status shows the first entry after "waiting for".
         updating: Whether a rolling update is in progress.
     """
 
@@ -229,7 +229,7 @@ class Plan:
     removal_messages: dict[str, str] = field(default_factory=dict)
     """A status message for each daemon that was removed from the spec, by daemon name."""
     released: set[str] = field(default_factory=set)
-    """The removed daemons whose StatefulSets this reconcile deletes."""
+    """The names of the daemons that were removed from the spec and whose StatefulSets this reconcile deletes."""
     spread: list[SpreadProgress] = field(default_factory=list)
     """Components whose pods still have to move to separate nodes."""
     postponed: list[str] = field(default_factory=list)

@@ -42,9 +42,10 @@ def match_daemon_ids(observed: ObservedCluster) -> dict[str, DaemonIds]:
     runs = {daemon_id: name for name, daemon_id in running.items()}
 
     def missing(daemon_id: int) -> int:
-        """Return the ID of the disk that is missing in place of this one, or 0 if none is.
+        """Return the ID that should count as absent for a daemon that last had `daemon_id`, or 0 if none is absent.
 
-        If the disk now runs under another daemon's name, the disk that it displaced is the missing one.
+        This is normally `daemon_id` itself. If that disk now runs under another daemon's name, for example because
+        device names have changed, the absent disk is the one that it displaced.
         """
         passed = set()
         while daemon_id in runs and daemon_id not in passed:

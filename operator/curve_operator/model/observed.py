@@ -140,7 +140,7 @@ class FilesystemView:
 
 @dataclass(frozen=True)
 class StoreView:
-    """The PersistentVolume of an object server.
+    """The PersistentVolume on which an object server stores a file system's data.
 
     Attributes:
         leaving: Whether its PVC has been deleted.
@@ -198,7 +198,10 @@ class ObservedCluster(ObservedResource):
     stores: tuple[StoreView, ...] = ()
     etcd: EtcdView = NO_ETCD
     other_pods: Sequence[Manifest] = ()
-    """All pods in the namespace. Read only while the legacy shared certificate is waiting to be removed."""
+    """All pods in the namespace, which show who still uses the certificate that all clients shared in release 0.1.0.
+
+    They are read only while that certificate is waiting to be removed.
+    """
 
     @property
     def created(self) -> datetime:
@@ -322,7 +325,7 @@ class ObservedCluster(ObservedResource):
         return found
 
     def view_of(self, daemon: str) -> ChunkserverView | None:
-        """Return the MDS's entry for a chunkserver or metaserver, matched by the IP address of its pod.
+        """Return what the MDS reports about a chunkserver or metaserver, matched by the IP address of its pod.
 
         A pod that has not registered yet may have the address of a dead daemon. Use `daemon_ids` for a reliable match.
         """
@@ -331,7 +334,7 @@ class ObservedCluster(ObservedResource):
 
     @cached_property
     def _views_by_host(self) -> dict[str, ChunkserverView]:
-        """The MDS's entries by IP address.
+        """The chunkservers and metaservers that the MDS reports, by IP address.
 
         The MDS reassigns an address only if the port matches too, so entries can share an IP address. The one that
         sends heartbeats wins.

@@ -30,6 +30,8 @@ class Node:
 class Slot:
     """One disk and the chunkserver or metaserver that should run on it.
 
+    If a cluster has fewer nodes than its pool needs zones, the disks of one node are assigned to simulated zones.
+
     Attributes:
         zone: The zone of its failure domain.
         server: The server name of its failure domain. It differs from `node` if the zone is simulated.
@@ -45,7 +47,7 @@ class Slot:
 
     @property
     def has_simulated_zone(self) -> bool:
-        """Whether the zone is simulated, because the node has to provide several zones."""
+        """Whether the disk is in a made-up zone, which is needed when the cluster has fewer nodes than zones."""
         return self.server != self.node
 
     @property
@@ -193,7 +195,7 @@ def _failure_domains(existing: Sequence[ExistingDaemon]) -> dict[str, dict[str, 
 
 
 def _new_failure_domain(node: str, zone: str, position: int, present: Mapping[str, FailureDomain]) -> FailureDomain:
-    """Return the zone and server for a new disk.
+    """Return the zone and server name under which the chunkserver of a new disk registers with the MDS.
 
     Args:
         zone: The node's real zone, or "" if there are too few nodes.

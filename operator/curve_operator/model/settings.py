@@ -185,7 +185,11 @@ class ClusterSettings:
 
     @property
     def shared_secret(self) -> str:
-        """The name of the Secret that nodes mount: the trust bundle, and the legacy shared certificate if any."""
+        """The name of the Secret that the CSI driver mounts on every node.
+
+        It holds the CA certificates and, after an upgrade, may still hold the certificate that all clients shared in
+        release 0.1.0.
+        """
         return f"{self.name}-client-tls"
 
     @property

@@ -89,7 +89,7 @@ def rotate(authority: Authority, cluster: str, now: datetime) -> tuple[Authority
 
 
 def expires_soon(cert: bytes, now: datetime) -> bool:
-    """Return whether the certificate expires within LEAF_RENEW_BEFORE. A malformed one yields False."""
+    """Return whether the certificate expires within LEAF_RENEW_BEFORE. Return False if it cannot be parsed."""
     try:
         return x509.load_pem_x509_certificate(cert).not_valid_after_utc - now < LEAF_RENEW_BEFORE
     except ValueError:
@@ -97,7 +97,7 @@ def expires_soon(cert: bytes, now: datetime) -> bool:
 
 
 def is_signed_by(cert: bytes, authority: Authority) -> bool:
-    """Return whether the CA's current key signed the certificate. A malformed one yields False."""
+    """Return whether the CA's current key signed the certificate. Return False if it cannot be parsed."""
     return is_parsable(cert) and _signed(x509.load_pem_x509_certificate(cert), authority.current.certificate)
 
 

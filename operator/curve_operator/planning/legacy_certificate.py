@@ -26,7 +26,7 @@ Pod = Mapping[str, Any]
 
 
 def is_present(settings: ClusterSettings, observed: ObservedCluster) -> bool:
-    """Return whether the cluster currently has the shared certificate."""
+    """Return whether the cluster still has the full-access certificate that all clients shared in release 0.1.0."""
     secret = observed.get("Secret", settings.shared_secret)
     if secret is not None:
         return bool((secret.get("data") or {}).get("tls.key"))
@@ -37,7 +37,11 @@ def is_present(settings: ClusterSettings, observed: ObservedCluster) -> bool:
 
 
 def is_needed(settings: ClusterSettings, observed: ObservedCluster) -> bool:
-    """Return whether the cluster should have the shared certificate."""
+    """Return whether the cluster must keep the full-access certificate that all clients shared in release 0.1.0.
+
+    `spec.tls.sharedCertificate` decides if it is set. Otherwise an existing certificate is kept while a downgrade is
+    possible or a pod may still use it.
+    """
     if settings.shared_certificate is not None:
         return settings.shared_certificate
     if not is_present(settings, observed):
@@ -59,7 +63,7 @@ def notes(settings: ClusterSettings, observed: ObservedCluster) -> list[str]:
 
 
 def needed_by(settings: ClusterSettings, pods: Sequence[Pod]) -> str:
-    """Describe the clients that may still use the certificate, or return "" if there are none.
+    """Describe the pods that may still use the shared client certificate of release 0.1.0, or return "" if none does.
 
     `pods` are all pods in the namespace.
     """

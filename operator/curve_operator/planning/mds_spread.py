@@ -17,11 +17,11 @@ from curve_operator.model.placement import Node, tolerates_taints
 from curve_operator.model.settings import ClusterSettings, PodOptions
 
 MOVE_INTERVAL = timedelta(seconds=15)
-"""How long all pods must have been ready before the next one is deleted."""
+"""How long all pods must have been ready before another one is deleted in order to move it to a free node."""
 RETRY_INTERVAL = timedelta(hours=1)
-"""The interval for retrying a pod that was scheduled while the free node already existed.
+"""How long to wait before again deleting a pod that the scheduler placed on a shared node although one was free.
 
-The scheduler may have had a reason to avoid that node.
+The scheduler may have had a reason to avoid the free node.
 """
 
 
@@ -54,9 +54,9 @@ def plan_mds_spread(
 
 
 def may_move(metadata: Mapping[str, Any], pods: PodOptions, available_since: datetime | None, now: datetime) -> bool:
-    """Return whether this pod's replacement is likely to be scheduled on another node.
+    """Return whether deleting a pod that shares its node is likely to get its replacement onto a free node.
 
-    `available_since` is the `latest_arrival` of the free nodes.
+    `available_since` is when the most recent free node became available; see `latest_arrival`.
     """
     created = parse_time(metadata["creationTimestamp"]) if metadata.get("creationTimestamp") else now
     # With a node affinity, only the scheduler knows whether the free node qualifies, so do not retry.
@@ -66,7 +66,7 @@ def may_move(metadata: Mapping[str, Any], pods: PodOptions, available_since: dat
 
 
 def latest_arrival(nodes: Sequence[Node], daemons: Iterable[Manifest], now: datetime) -> datetime | None:
-    """Return the latest time at which one of the nodes became ready or received a daemon.
+    """Estimate when the last of these nodes became available for pods: it became ready or received a daemon.
 
     Kubernetes does not record when a cordon or taint was removed, so a new daemon serves as evidence of that.
     """

@@ -103,12 +103,12 @@ def _existing_slots(observed: ObservedCluster) -> list[Slot]:
 
 
 def _zone(slot: Slot, own: Mapping[str, str]) -> str:
-    """Return the zone that the slot will have once replicas are spread over real zones."""
+    """Return the zone that a metaserver will be in once any simulated zone is replaced by the node's real one."""
     return (slot.target_zone or own.get(slot.node, slot.zone)) if slot.has_simulated_zone else slot.zone
 
 
 def _cap(count: int, slots: Sequence[Slot], own: Mapping[str, str]) -> list[Slot]:
-    """Return up to `count` slots, preferring earlier ones but covering as many zones as possible."""
+    """Choose up to `count` metaservers to keep, preferring earlier ones but covering as many zones as possible."""
     seen: Counter[str] = Counter()
     turns = {}
     for slot in slots:
@@ -118,7 +118,7 @@ def _cap(count: int, slots: Sequence[Slot], own: Mapping[str, str]) -> list[Slot
 
 
 def _listed_locations(desired: MetaserverSettings, known: Mapping[str, Node]) -> list[_Location]:
-    """Return the locations on the nodes that the spec lists.
+    """Return the (node, zone, server) choices for metaservers on the nodes that `spec.metaserver.nodes` lists.
 
     If there are fewer nodes than zones, the zones are simulated. A listed node that does not exist still counts, and
     the operator waits for it.

@@ -47,6 +47,9 @@ def plan_rollout(
 ) -> bool:
     """Plan the creation, repair and rolling update of a component's workloads.
 
+    Running daemons are restarted one failure domain at a time. A daemon that is down is updated immediately, because
+    the new settings may be what fixes it.
+
     Args:
         plan: The plan to add to.
         component: The noun for the daemons in messages.
@@ -57,8 +60,8 @@ def plan_rollout(
         pods: Returns the pods of a StatefulSet with ordered pod management. Kubernetes replaces such a pod only when it
             is ready, which a misconfigured pod never is (kubernetes/kubernetes#67250), so this function deletes it.
         unknown_state: Returns why it is unknown whether an unready workload is running, or "" if it is known.
-        serving: Workloads that the MDS or etcd reports as working. Like those in an unknown state, they wait for their
-            turn even if Kubernetes reports them as not ready.
+        serving: Workloads that the MDS or etcd reports as working. Like those in an unknown state, they are treated as
+            running even if Kubernetes reports them as not ready.
 
     Returns:
         True if every workload is up to date and ready.
@@ -99,8 +102,9 @@ def plan_rollout(
         name = manifest["metadata"]["name"]
         why = unknown_state(name)
         gate = why or gate
-        # Kubernetes can leave a running pod unready after its node recovers, so pods that may be running wait for their
-        # turn.
+        # Kubernetes can leave a running pod unready after its node recovers. Such a pod, whose containers are ready, is
+        # not updated while another workload is unready or restarting. Otherwise it is updated like a pod that is down,
+        # without regard to `gate`.
         runs = any(map(containers_ready, pods(name)))
         if not why and name not in serving and not (runs and busy):
             plan.add(Apply(manifest, f"{name} is not running, so it is updated immediately"))

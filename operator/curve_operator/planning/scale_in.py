@@ -19,7 +19,10 @@ from curve_operator.model.placement import ExistingDaemon, Slot
 from curve_storage.units import format_size
 
 GRACE_PERIOD = timedelta(minutes=5)
-"""The delay before a drain starts. It allows a typo to be reverted, or a re-registered node to get its labels."""
+"""The delay between removing a disk from the spec and starting to drain it.
+
+It allows a typo to be reverted, or a re-registered node to get its labels.
+"""
 MAX_UTILIZATION = 0.9
 """The highest utilization that the remaining disks may have after a drain."""
 
@@ -114,7 +117,10 @@ class _ScaleInPlanner:
                     self._empty(name, view, f"the disk of {name} has been replaced")
 
     def release(self, item: ExistingDaemon) -> bool:
-        """Delete the daemon if the MDS no longer needs it, and return whether it did. The data stays on the disk."""
+        """Plan the deletion of a removed disk's StatefulSet if the MDS no longer needs it, and return whether it did.
+
+        The data stays on the disk.
+        """
         identity, workload = self._identity(item.name), self._observed.get("StatefulSet", item.name)
         assert workload is not None
         if identity.replaces:
@@ -140,7 +146,10 @@ class _ScaleInPlanner:
         return True
 
     def drain(self, item: ExistingDaemon) -> bool:
-        """Start or continue the daemon's drain. Return False if it is blocked; `plan.removal_messages` says why."""
+        """Plan the next step in draining a disk that was removed from the spec.
+
+        Return False if the drain is blocked; `plan.removal_messages` then says why.
+        """
         view = self._views.get(self._identity(item.name).id)
         if view is None:
             self._plan.removal_messages[item.name] = self._unknown_id_message()

@@ -28,11 +28,15 @@ _FROZEN = "the cluster is paused or its spec is invalid"
 def advance_spread(
     observed: ObservedCluster, slots: Sequence[Slot], own_zones: Mapping[str, str], desired: CreatePool, *, frozen: bool
 ) -> tuple[tuple[Slot, ...], SpreadProgress | None]:
-    """Advance the slots of one pool by one step, and return them with the remaining work, if any.
+    """Take the next step in moving one pool's disks from simulated zones to the real zones of their nodes.
 
     Args:
+        slots: The pool's disks.
         own_zones: The real zone of each node.
         frozen: Whether the operator must not change anything.
+
+    Returns:
+        The disks with their updated zones, and a description of the remaining work, if any.
     """
     simulated = [slot for slot in slots if slot.has_simulated_zone]
     if not simulated:
@@ -66,7 +70,7 @@ def advance_spread(
 
 
 def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: CreatePool) -> SpreadProgress | None:
-    """Return why the move must not start, or None if it may.
+    """Return why disks must not yet move from simulated zones to their nodes' real zones, or None if they may.
 
     A copyset with too few zones and no disk to move to would stay degraded.
     """
@@ -94,7 +98,10 @@ def _start_blocker(observed: ObservedCluster, after: Sequence[Slot], desired: Cr
 
 
 def _remaining_work(observed: ObservedCluster, joining: Sequence[Slot], desired: CreatePool) -> str:
-    """Return what must happen before a node's disks may be restarted together, or "" if the move is complete."""
+    """Describe what is unfinished in moving disks to their nodes' real zones, or return "" if the move is complete.
+
+    Only then may all disks of a node be restarted together.
+    """
     mds = observed.mds
     if not mds.known:
         return f"the MDS is unreachable ({mds.error})"
@@ -118,7 +125,7 @@ def _has_joined(slot: Slot, view: ChunkserverView | None) -> bool:
 
 
 def report_spread(layout: ClusterLayout, plan: Plan) -> None:
-    """Set the ZonesSpread condition.
+    """Set the ZonesSpread condition, which says whether all replicas and daemons are spread over separate nodes.
 
     False does not degrade the cluster's health, because a single-node cluster cannot do better.
     """

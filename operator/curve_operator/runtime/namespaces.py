@@ -19,7 +19,10 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_operator.runtime.namespaces")
 
 POLL_INTERVAL = 30.0
-"""Seconds between checks. It must be shorter than the time for which kopf retries a forbidden watch."""
+"""Seconds between checks of which namespaces are accessible.
+
+This must be shorter than the time for which kopf retries a forbidden watch.
+"""
 
 
 async def accessible_namespaces(kube: KubeClient, namespaces: Sequence[str]) -> tuple[str, ...]:
@@ -43,7 +46,11 @@ async def accessible_namespaces(kube: KubeClient, namespaces: Sequence[str]) -> 
 
 
 def unmanaged_clusters(clusters: Sequence[Mapping[str, Any]], operator_id: str, watched: Sequence[str]) -> list[str]:
-    """Return the namespace/name of each cluster outside `watched` that this operator, or an unnamed one, managed."""
+    """Return the namespace/name of each cluster that has been left without an operator.
+
+    These are the clusters outside the `watched` namespaces that this operator has managed, or an operator of release
+    0.1.0, which did not record its name.
+    """
     return [
         f"{metadata['namespace']}/{metadata['name']}"
         for item in clusters

@@ -29,7 +29,10 @@ EVENT_REPEAT_SECONDS = 1800.0
 
 
 def operator_of(resource: Mapping[str, Any]) -> str:
-    """Return the namespace/name of the managing operator's Lease, or "" if there is none or it is release 0.1.0."""
+    """Return the operator installation that manages a resource, as the namespace/name of that operator's Lease.
+
+    Return "" if the resource has no such annotation: no operator has reconciled it yet, or only one of release 0.1.0.
+    """
     return str((resource["metadata"].get("annotations") or {}).get(names.ANNOTATION_OPERATOR, ""))
 
 
@@ -47,7 +50,10 @@ class Ownership:
     _last_warned: dict[tuple[str, str], float] = field(default_factory=dict)
 
     async def reconcile(self, namespace: str, name: str) -> ReconcileResult:
-        """Claim the resource if no operator has, and reconcile it if it is this operator's."""
+        """Reconcile a resource unless another operator installation manages it.
+
+        A resource without an operator is first annotated with this operator's name.
+        """
         kube = self.publisher.kube
         resource = await kube.get(names.API, self.publisher.kind, name, namespace)
         if resource is None:
@@ -73,7 +79,7 @@ class Ownership:
         }
         try:
             await kube.patch(names.API, deciding["kind"], metadata["name"], namespace, {"metadata": mark})
-        # Another operator may have claimed the resource first.
+        # Another operator may have annotated the resource first.
         except (Aborted, NotFound):
             return ReconcileResult(REQUEUE_CHANGED)
         return await self.run(namespace, name)

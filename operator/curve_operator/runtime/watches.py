@@ -47,10 +47,10 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
     needs_reconcile = FilesystemEventFilter()
 
     def wake_all(label: str | None, namespace: str | None, name: str | None) -> None:
-        """Wake the resource under every kind that uses this label.
+        """Request a reconcile of the named resource, for every kind whose objects carry this application label.
 
-        An object does not record which kind its cluster has. The reconcile of a nonexistent resource returns
-        immediately.
+        An owned object does not record whether its cluster is a CurveCluster or a Curvefs. The reconcile of a
+        nonexistent resource returns immediately.
         """
         for each in kinds.ALL:
             if each.label == label and namespace and name:

@@ -35,7 +35,7 @@ _PROBLEMS = {
     ("DisksRefused", "True"): "DisksRefused",
     ("Reconciled", "False"): "ReconcileFailed",
 }
-"""The reason of the warning for a (condition, status) that has a cause of its own."""
+"""The reason of the Warning event for each (condition type, status) that is reported independently of health."""
 
 _CHANGES = {
     ("Accepted", "True"): "SpecAccepted",

@@ -13,7 +13,7 @@ TYPES = ("Reconciling", "Stalled")
 
 
 def kstatus_conditions(before: Mapping[str, Any], after: ClusterStatus | FilesystemStatus) -> list[ConditionUpdate]:
-    """Return the two conditions, of which at most one is True.
+    """Return the `Reconciling` and `Stalled` conditions, of which at most one is True.
 
     `Reconciling` is True from a change of the spec until that change is fully applied. Later failures are reported
     through `Ready` and `health` instead.

@@ -206,10 +206,11 @@ async def _apply_action(
 async def _set_admin_state(
     kube: KubeClient, mds: MdsConnection, settings: ClusterSettings, observed: ObservedCluster, action: SetAdminState
 ) -> None:
-    """Change a daemon's administrative state in the MDS and update the drain annotation.
+    """Drain, retire or reactivate a chunkserver or metaserver in the MDS, and record that on its StatefulSet.
 
-    The annotation is written before a drain starts and removed only after it has been cancelled. Whichever step fails,
-    a drain that the operator started can still be recognized as its own.
+    An annotation on the StatefulSet lists the drains that the operator has started. It is written before a drain starts
+    and removed only after the drain has been cancelled. Whichever step fails, such a drain can still be told apart from
+    one that an administrator started.
     """
 
     async def annotate() -> None:

@@ -26,7 +26,10 @@ from curve_operator.planning import manifests
 WIPE_DEADLINE_SECONDS = 300
 """The deadline of a wipe Job, in seconds."""
 STORE_UNMOUNT_TIMEOUT = timedelta(minutes=3)
-"""How long a confirmed deletion waits for object stores to unmount. Unmounting hangs once the cluster is gone."""
+"""How long a forced cluster deletion waits for the object servers' volumes to be unmounted.
+
+They are unmounted first, because unmounting hangs once the cluster is gone.
+"""
 
 
 def plan_blocked(settings: ClusterSettings, found: list[str], plan: Plan) -> None:
@@ -46,12 +49,12 @@ def plan_blocked(settings: ClusterSettings, found: list[str], plan: Plan) -> Non
 
 
 def plan_filesystems(settings: ClusterSettings, observed: ObservedCluster, now: datetime, plan: Plan) -> bool:
-    """Delete empty file systems first, while the cluster still serves their object stores.
+    """Plan the deletion of a cluster's empty file systems, while the cluster can still serve their object stores.
 
     File systems that hold data are kept even if the deletion is confirmed, like the PVCs of other volumes.
 
     Returns:
-        True if the teardown must wait for file systems or their stores.
+        True if the teardown must wait for file systems or their object stores.
     """
     empty_filesystems = [item for item in observed.filesystems if not item.in_use]
     leaving = [store.volume for store in observed.stores if store.leaving and not store.stranded]
@@ -204,7 +207,7 @@ def wipe_jobs(settings: ClusterSettings, observed: ObservedCluster) -> list[dict
     """Return one wipe Job for each ready node on which the cluster's daemons stored data.
 
     Paths that the spec requested but no daemon used are excluded, because they may belong to another cluster. The Job
-    removes only data that carries this cluster's marker and ID.
+    removes only data whose ownership file and cluster ID are this cluster's.
     """
     found = _data_paths(settings, observed)
     return [

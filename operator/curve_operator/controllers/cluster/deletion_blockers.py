@@ -16,7 +16,11 @@ def _persistent_volumes(observed: ObservedCluster) -> list[str]:
 
 
 def _volumes(observed: ObservedCluster) -> list[str]:
-    """Report the volumes in the MDS, except object store volumes, unless PersistentVolumes already block."""
+    """Return a message if block volumes still exist in the MDS, or if the MDS cannot be queried about them.
+
+    The volumes of object stores do not count. Remaining volumes are not reported while PersistentVolumes already block
+    the deletion.
+    """
     mds = observed.mds
     if not mds.known:
         if observed.status.get("poolCreated"):

@@ -23,7 +23,10 @@ def is_in_cluster(volume: Mapping[str, Any], cluster_id: str) -> bool:
 
 
 async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed: ObservedCluster) -> ObservedCluster:
-    """Return `observed` with the cluster's dependents. All PersistentVolumes are listed only during a deletion."""
+    """Return `observed` with the CurveFilesystems and PersistentVolumes that depend on the cluster.
+
+    Listing all PersistentVolumes is expensive, so it is done only during a deletion.
+    """
     filesystems: list[FilesystemView] = []
     claims: list[Mapping[str, Any]] = []
     if settings.metaserver is not None:

@@ -152,7 +152,7 @@ def plan_renewal(
 
 
 def _plan_restart(observed: ObservedCluster, secret: str, plan: Plan) -> None:
-    """Restart the members that started before the CA Secret was created.
+    """Restart the etcd members that were started before the Secret of the etcd CA was created.
 
     This applies to a CA without a predecessor, that is, after all of etcd's Secrets were deleted. The running members
     trust none of the new certificates, so a member that restarted alone would never become ready.

@@ -15,11 +15,11 @@ WIPE_RETRY_SECONDS = 3600
 
 
 def plan_etcd_cleanup(settings: ClusterSettings, observed: ObservedCluster, membership: MemberList, plan: Plan) -> None:
-    """Plan the next cleanup step for each former member.
+    """Plan the next step in removing the StatefulSet and the data of each former etcd member.
 
-    A member is cleaned up only after the stored member list also records it as former, because later reconciles rely on
-    that list. Its data is deleted only while etcd is complete and holds this cluster's metadata. Until then the data
-    may be the last copy.
+    A member is cleaned up only after the member list in the ConfigMap also records it as former, because later
+    reconciles rely on that list. Its data is deleted only while etcd has all its members and holds this cluster's
+    metadata. Until then the data may be the last copy.
     """
     before = {each.name for each in (rosters.load_stored(settings, observed) or MemberList()).former}
     ready = {node.name for node in observed.nodes if node.ready}

@@ -65,11 +65,11 @@ def find_conflicts(
 ) -> dict[tuple[str, str], str]:
     """Return a message for each (node, path) that `resource` would take from another cluster.
 
-    A path belongs to the cluster that holds it or, if none does, to the oldest cluster that requests it.
+    A path belongs to the cluster whose daemon uses it or, if there is none, to the oldest cluster that requests it.
 
     Args:
         resource: The cluster to check.
-        desired: The path claims of that cluster.
+        desired: The host paths that this cluster uses or requests.
         others: All other cluster resources.
         workloads: The StatefulSets of all clusters.
         nodes: The Kubernetes nodes.

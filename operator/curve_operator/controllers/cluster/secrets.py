@@ -94,7 +94,7 @@ def _certificates(settings: ClusterSettings, *, shared: bool) -> list[tuple[str,
 def _plan_node_trust_bundle(
     settings: ClusterSettings, observed: ObservedCluster, authority: tls.Authority, plan: Plan
 ) -> None:
-    """Plan the Secret that nodes mount, so that it holds only the trust bundle."""
+    """Plan the Secret that CSI node plugins mount, so that it holds only the CA certificates and no private key."""
     existing = observed.get("Secret", settings.shared_secret)
     if data(existing, "tls.key"):
         cause = "removing the legacy shared certificate because nodes now have their own"

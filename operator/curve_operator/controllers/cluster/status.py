@@ -224,10 +224,10 @@ def _capacity(observed: ObservedCluster) -> Capacity:
 
 
 def _slots_to_report(settings: ClusterSettings, observed: ObservedCluster, layout: ClusterLayout) -> Sequence[Slot]:
-    """Return the chunkserver slots to list in the status.
+    """Return the chunkserver disks to list in the cluster's status.
 
-    The status is the record of which disks hold this cluster's data. While the cluster is paused or invalid, it must
-    not list disks that the cluster has not started to use.
+    Later reconciles rely on the status to know which disks hold this cluster's data. While the cluster is paused or
+    invalid, it must therefore not list disks that the cluster has not started to use.
     """
     if not observed.cluster_id or not (settings.problems or settings.paused):
         return layout.slots
@@ -236,7 +236,7 @@ def _slots_to_report(settings: ClusterSettings, observed: ObservedCluster, layou
 
 
 def _started(metaservers: Sequence[Slot], observed: ObservedCluster) -> list[Slot]:
-    """Return the metaservers that exist or have existed. One that is only planned has no data to record."""
+    """Return those of the planned metaservers that exist or have existed, and so may have data on a node."""
     known = {item.name for item in (*observed.existing("metaserver"), *observed.recorded_in_status("metaserver"))}
     return [slot for slot in metaservers if slot.name in known]
 
@@ -246,7 +246,7 @@ def _count_filesystems_in_use(observed: ObservedCluster) -> int:
     if not observed.mds.known:
         return int(observed.status.get("filesystemsInUse") or 0)
     unmanaged = set(observed.mds.filesystems) - {item.name for item in observed.filesystems}
-    # CurveFilesystems count even if the MDS has lost their record.
+    # CurveFilesystems that are in use count even if the MDS no longer knows them.
     return len(unmanaged) + sum(bool(item.in_use) for item in observed.filesystems)
 
 

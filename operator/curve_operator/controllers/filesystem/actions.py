@@ -20,7 +20,7 @@ class CreateFilesystem:
 
 @dataclass(frozen=True)
 class SetOptions:
-    """Change the file system's object store options.
+    """Change the options (such as S3 credentials) with which a file system accesses its object store.
 
     Attributes:
         followers: Other file systems in the same store. Each gets the new options if it has the same old ones.
@@ -73,7 +73,10 @@ class ExtendVolume:
 
 @dataclass(frozen=True)
 class LabelVolume:
-    """Label a volume as the object store of the file system `name`. `data` is as in `StoreVolume`."""
+    """Label a block volume as the object store of the file system `name`.
+
+    `data` is the ID of the file system whose data the volume holds, or `DELETED` or `UNKNOWN`.
+    """
 
     name: str
     id: int
@@ -96,7 +99,7 @@ Call = CreateFilesystem | SetOptions | SetLimits | DeleteFilesystem | VolumeCall
 
 @dataclass
 class FilesystemPlan(Plan):
-    """The plan of a file system.
+    """What one reconcile of a CurveFilesystem is going to do: Kubernetes actions, and calls to the Curve cluster.
 
     Attributes:
         calls: Executed in order after the actions. A failure skips the remaining calls, unless the failed call only

@@ -1,6 +1,7 @@
-"""Advise the administrator on file systems that a metadata restore has found.
+"""Advise the administrator on file systems that a metadata restore has found on the metaservers.
 
-Such file systems have an ID but no name, so any resource that the MDS does not know may be one of them.
+They were created after the backup, so the MDS knows their IDs but not their names until an administrator adopts them.
+Any CurveFilesystem that the MDS does not know may be one of them.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ from curve_operator.controllers.filesystem.settings import FilesystemSettings
 
 
 def adoption_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
-    """Return why no empty file system may be created for this resource and what to do, or "" if one may be.
+    """Return instructions for the administrator if this resource may be a file system that a restore has found.
 
-    The resource's status is not consulted, because it may have been lost too.
+    No empty file system may be created under its name in that case. Otherwise return "". The resource's status is not
+    consulted, because it may have been lost too.
     """
     found = observed.reported.found_filesystems
     if not found or observed.reported.record is not None:
@@ -27,7 +29,11 @@ def adoption_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -
 
 
 def dedicated_claims_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
-    """Returns the advice for dedicated claims whose file systems the MDS does not know, or '' if there are none."""
+    """Return instructions for recovering PVCs that have their own file system, if the MDS has lost those file systems.
+
+    This happens when a PVC was created after the metadata backup that has been restored. Return "" if there is no such
+    PVC.
+    """
     found = observed.reported.found_filesystems
     unknown = sorted(set(observed.dedicated) - {record.name for record in observed.reported.sharing})
     if not found or not unknown:
@@ -42,6 +48,6 @@ def dedicated_claims_advice(desired: FilesystemSettings, observed: ObservedFiles
 
 
 def adopt_command(desired: FilesystemSettings, filesystem_id: str, name: str = "") -> str:
-    """Return the CLI command that adopts a found file system into this resource's object store."""
+    """Return the CLI command that registers a file system found by a restore, with this resource's object store."""
     prefix = " --prefix PREFIX" if desired.spec.s3 else ""
     return f"curve metadata adopt-fs {filesystem_id} {name or desired.name} --store {desired.store}{prefix}"

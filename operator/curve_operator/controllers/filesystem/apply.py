@@ -31,7 +31,10 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_operator.controllers.filesystem")
 
 TIMEOUT = 60.0
-"""The timeout of one call, in seconds. The next reconcile resumes long calls, such as emptying a large bucket."""
+"""Seconds allowed for one call to the Curve cluster or the object store.
+
+The next reconcile resumes work that takes longer, such as emptying a large bucket.
+"""
 _CALL_DESCRIPTIONS = {
     CreateFilesystem: "create",
     SetOptions: "change the object store options of",
@@ -86,7 +89,8 @@ async def apply_plan(
                 # The resource may be gone, and objects created for it now would never be deleted.
                 return errors, changed
             if isinstance(action, AnnotateClaim) and observed.deleting:
-                # Without the annotation, deleting the MDS record would later look as if it had been lost.
+                # Without the annotation, the file system would later appear to have been lost by the MDS rather than
+                # deleted.
                 return errors, changed
     for call in plan.calls:
         assert observed.cluster is not None
@@ -122,7 +126,8 @@ async def _call(cluster: Cluster, observed: ObservedFilesystem, call: Call) -> N
         case SetLimits():
             await lifecycle.usage(cluster, call.name, SetQuota(call.max_bytes, call.max_files))
         case SetOptions():
-            # Update this file system last. Until then its old options identify the followers, in case of a retry.
+            # Update this file system last. In case of a retry, its old options identify the other file systems in the
+            # store that still need the update.
             for name in call.followers:
                 if (
                     dict((await service.Administer(pb.NameRequest(name=name))).store_options)

@@ -23,7 +23,7 @@ CLAIM = "PersistentVolumeClaim"
 
 
 def find_users(desired: FilesystemSettings, observed: ObservedFilesystem) -> list[str]:
-    """Return a message for each known user or content of the file system."""
+    """Describe everything that uses the file system or would be lost with it: PersistentVolumes, mounts and files."""
     found = []
     reported, record = observed.reported, observed.own_record(desired.store)
     if volumes := observed.persistent_volumes:
@@ -126,7 +126,7 @@ def plan_teardown(
             ) + ("" if observed.on_volume else "; otherwise delete it")
         plan.conditions.append(ConditionUpdate("DataRemoved", False, "NoCluster", text))
     claim = observed.get(CLAIM, names.store_claim(desired.name))
-    # This resource's own record is gone by now, so a remaining record is another file system with the same name.
+    # This resource's file system has been deleted by now, so one that the MDS still lists under this name is another.
     name_conflict = reported.record is not None and not desired.confirmed
     foreign = not own_store or observed.on_volume or claim_cluster_id(claim) not in ("", observed.cluster_id)
     if claim is not None and not kept and (foreign or name_conflict):

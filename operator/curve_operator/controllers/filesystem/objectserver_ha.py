@@ -24,7 +24,10 @@ from curve_storage.objectstore.protocol import address_of
 PODS = 2
 REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
 TOLERATION_SECONDS = 30
-"""Seconds before a pod is evicted from an unreachable node. A failover is safe at any time, because the MDS fences."""
+"""Seconds before an object server pod is evicted from an unreachable node.
+
+A short time is safe, because the MDS fences the old pod's writes when another pod attaches the volume.
+"""
 _NODE_FAILURE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 _NODE_STATE_TAINT_PREFIX = "node.kubernetes.io/"
 """The prefix of the taints with which Kubernetes marks a node's temporary state."""
@@ -37,7 +40,10 @@ def plan_ha_store(
     now: datetime,
     plan: FilesystemPlan,
 ) -> ConditionUpdate | None:
-    """Plan the store's objects, and return the StoreReady condition, or None if both pods are ready."""
+    """Plan the block volume and Kubernetes objects of an object store with an active and a standby pod.
+
+    Return the StoreReady condition, or None if both pods are ready.
+    """
     problem = plan_volume(desired, cluster, observed, plan)
     if problem is not None:
         return problem
@@ -118,7 +124,7 @@ def _is_confined_to_one_node(observed: ObservedFilesystem, options: PodOptions) 
 
 
 def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetime, plan: FilesystemPlan) -> None:
-    """Delete the standby pod if both pods share a node and another node is free, as is done for the MDS."""
+    """Delete the standby object server pod if it shares a node with the active one while another node is free."""
     holder = observed.volume.holder if observed.volume else ""
     others = [pod for pod in observed.live_pods if (pod.get("status") or {}).get("podIP") != _host(holder)]
     steady = sum(

@@ -32,7 +32,10 @@ REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
 def plan_store_on_pvc(
     desired: FilesystemSettings, cluster: ClusterSettings, observed: ObservedFilesystem, plan: FilesystemPlan
 ) -> ConditionUpdate | None:
-    """Plan the store's objects, and return the StoreReady condition, or None if the pod is ready."""
+    """Plan the PVC and Kubernetes objects of an object store that runs as a single pod.
+
+    Return the StoreReady condition, or None if the pod is ready.
+    """
     name, claim_name = names.store_name(desired.name), names.store_claim(desired.name)
     claim = observed.get("PersistentVolumeClaim", claim_name)
     has_data = observed.has_data(desired.store)

@@ -169,7 +169,7 @@ async def _query_cluster(
     records = {item.name: _record(item) for item in listed}
     record = records.pop(desired.name, None)
     sharing = [each for each in records.values() if each.store == desired.store]
-    # Several CurveFilesystems may share one bucket. Each manages its own record.
+    # Several CurveFilesystems may share one bucket. Each manages its own file system, so leave those out.
     if sharing and desired.spec.s3 is not None:
         resources = await kube.list_custom(names.FILESYSTEM_KIND, desired.namespace)
         sharing = [each for each in sharing if each.name not in {item["metadata"]["name"] for item in resources}]

@@ -14,9 +14,12 @@ from curve_storage.fs.protocol.model import QuotaUsage
 from curve_storage.fs.protocol.requests import DeletionBacklog
 
 DELETED = "deleted"
-"""Replaces the file system ID on the store's PVC or volume before the operator deletes the MDS record."""
+"""The value that replaces the file system ID on an object store's PVC or volume before the file system is deleted.
+
+It distinguishes a deliberate deletion from a file system that the MDS has lost.
+"""
 UNKNOWN = "unknown"
-"""Replaces the file system ID on a volume that a restore has found, until the file system is adopted."""
+"""The value that stands in for the file system ID on an object store volume whose labels a restore has lost."""
 
 
 def claim_cluster_id(claim: Manifest | None) -> str:
@@ -48,7 +51,7 @@ class FilesystemRecord:
 
 @dataclass(frozen=True)
 class StoreVolume:
-    """A block volume as recorded in the MDS.
+    """A block volume that may hold a file system's object store, as the MDS describes it.
 
     Attributes:
         size: The size in bytes.
@@ -68,7 +71,10 @@ class StoreVolume:
 
     @property
     def content(self) -> str:
-        """The value of `data`, or UNKNOWN if the volume has lost its labels, because it may still hold data."""
+        """The ID of the file system whose data the volume holds, DELETED, or "" if it holds none yet.
+
+        It is UNKNOWN if the volume has lost its labels, because it may still hold data.
+        """
         return self.data or ("" if self.store_of else UNKNOWN)
 
 
@@ -82,10 +88,10 @@ class ReportedState:
         record: The file system with this name, even if it uses another object store.
         sharing: Other file systems in the same object store that have no CurveFilesystem.
         options: The object store options that the MDS holds.
-        volume: The volume at the store's path, even if it is not this file system's.
-        stray: The volume that used to be at that path.
-        found: The IDs of the volumes that a restore has found.
-        found_filesystems: The IDs of the file systems that a restore has found.
+        volume: The block volume at the path where the object store is expected, even if it is not this file system's.
+        stray: The volume that used to be at that path, if it has been renamed or deleted.
+        found_volumes: The IDs of the volumes that a metadata restore has found but that were not in the backup.
+        found_filesystems: The same for file systems.
         backlog: Objects whose deletion the store has been refusing.
     """
 
@@ -129,7 +135,10 @@ class ObservedFilesystem(ObservedResource):
     nodes: Sequence[Node] = ()
     daemons: Sequence[Manifest] = ()
     dedicated: tuple[str, ...] = ()
-    """The file systems of the dedicated claims in this store. Read only while a restore has found file systems."""
+    """The names of the file systems that were created for individual PVCs in this object store.
+
+    They are read only while a metadata restore has found file systems that nobody has adopted.
+    """
 
     @property
     def cluster_status(self) -> dict[str, Any]:
@@ -159,7 +168,7 @@ class ObservedFilesystem(ObservedResource):
 
     @property
     def volume(self) -> StoreVolume | None:
-        """The store's volume, or None if the volume at its path is not this file system's.
+        """The block volume of the object store, or None if the volume at the expected path is not this file system's.
 
         The ID in the status takes precedence over the labels, because a restore can lose labels but never changes IDs.
         """
@@ -201,13 +210,13 @@ class ObservedFilesystem(ObservedResource):
 
     @property
     def only_node(self) -> str:
-        """The node on which all scheduled pods run, or "" if there is not exactly one."""
+        """The node on which all scheduled object server pods run, or "" if there is not exactly one."""
         nodes = {str(node) for pod in self.live_pods if (node := (pod.get("spec") or {}).get("nodeName"))}
         return nodes.pop() if len(nodes) == 1 else ""
 
     @property
     def has_orphaned_data(self) -> bool:
-        """Whether the store holds data of which the MDS has no record, although the operator did not delete it.
+        """Whether the object store holds a file system that the MDS does not know and that the operator did not delete.
 
         This happens when etcd is restored from an older backup.
         """
@@ -231,6 +240,9 @@ class ObservedFilesystem(ObservedResource):
         return self.objects.get((kind, name))
 
     def own_record(self, store: str) -> FilesystemRecord | None:
-        """Return the MDS record, or None if there is none or it has another object store or cluster."""
+        """Return the MDS's description of this resource's file system, or None if it has none.
+
+        A file system of the same name with another object store, or in another cluster, does not count.
+        """
         record = self.reported.record
         return record if record is not None and record.store == store and not self.is_from_other_cluster else None

@@ -15,9 +15,10 @@ from curve_storage.units import GiB, format_size, parse_size
 def plan_volume(
     desired: FilesystemSettings, cluster: ClusterSettings, observed: ObservedFilesystem, plan: FilesystemPlan
 ) -> ConditionUpdate | None:
-    """Plan the volume, and return a StoreReady=False condition if the object servers cannot use it.
+    """Plan the creation, labeling or expansion of the block volume on which the object servers store their data.
 
-    If the MDS is unreachable, object servers that already run are assumed to be unaffected.
+    Return a StoreReady=False condition if they cannot use it. If the MDS is unreachable, object servers that already
+    run are assumed to be unaffected.
     """
     path, reported = names.store_volume(desired.name), observed.reported
     if not cluster.storage.enabled:
@@ -66,7 +67,7 @@ def plan_volume(
 
 
 def recovery_advice(desired: FilesystemSettings, observed: ObservedFilesystem) -> str:
-    """Return instructions for recovering a volume that is not at its path."""
+    """Return instructions for getting back an object store's block volume that was deleted, renamed or lost."""
     path, stray = names.store_volume(desired.name), observed.reported.stray
     if stray is None:
         return (

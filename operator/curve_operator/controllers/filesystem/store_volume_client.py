@@ -24,7 +24,9 @@ DATA_LABEL = "filesystem-id"
 
 
 async def with_volume(mds: MdsClient, reported: ReportedState, name: str, known: int) -> ReportedState:
-    """Return `reported` with the volume at the store's path, and with the earlier volume if that has moved.
+    """Look up the block volume of a file system's object store, and return `reported` with it.
+
+    If the volume that the file system used before has been renamed or deleted, it is returned in `stray`.
 
     Args:
         name: The name of the file system.
@@ -58,7 +60,7 @@ async def with_findings(mds: MdsClient, reported: ReportedState) -> ReportedStat
 
 
 async def apply_volume_call(mds: MdsClient, call: VolumeCall) -> None:
-    """Execute a volume call against the MDS."""
+    """Create, extend, label or delete an object store's block volume through the MDS."""
     service, labels = mds.namespace, {VOLUME_LABEL: call.name}
     match call:
         case CreateVolume():
