@@ -12,8 +12,8 @@ from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.units import format_size
 
 MDS_TIMEOUT = 25.0
-# The MDS uses this poolset for a volume that does not name one.
 """Timeout in seconds for each MDS call."""
+# The MDS uses this poolset for a volume that does not name one.
 DEFAULT_POOLSET = "default"
 NAME_LABEL = "csi.name"
 CREATOR_LABEL = "csi.driver"
@@ -70,7 +70,7 @@ class BlockBackend:
     async def create(
         self, name: str, size: int, limit: int, *, poolset: str, owner: str, labels: dict[str, str]
     ) -> mds.Volume:
-        """Create the volume for a request name, or return it if it already exists.
+        """Create the volume for the name in a CreateVolume request, or return it if it already exists.
 
         Raises AlreadyExists if the existing volume has an incompatible size or poolset.
         """

@@ -57,7 +57,7 @@ async def write(device: str, offset: int, data: bytes) -> None:
 
 
 async def is_blank(device: str, *, everywhere: bool, exclude: Iterable[tuple[int, int]] = ()) -> bool:
-    """Return whether the device contains only zeros, apart from the mkfs marker and the excluded ranges.
+    """Return whether the device contains only zeros, apart from the excluded ranges and an "mkfs has begun" marker.
 
     Args:
         everywhere: Whether to scan the whole device. Otherwise only the regions that can hold signatures are read,
@@ -95,7 +95,11 @@ async def _are_zeros(device: str, ranges: Sequence[int]) -> bool:
 
 
 async def read_edges(device: str) -> None:
-    """Read the regions that can hold signatures, and raise Unavailable if that fails."""
+    """Check that the start and end of the device, where blkid looks for signatures, are readable.
+
+    Raises:
+        Unavailable: They are not.
+    """
     size = size_of(device)
     for offset in (0, max(0, size - SIGNATURE_REGION_SIZE)):
         await read(device, offset, min(SIGNATURE_REGION_SIZE, size))
@@ -122,7 +126,7 @@ def _unreadable(device: str, reason: str) -> Unavailable:
 
 
 def marker_offset(size: int) -> int:
-    """Return the offset of the mkfs marker on a device of `size` bytes.
+    """Return where the block that marks an unfinished mkfs is stored on a device of `size` bytes.
 
     It avoids the end of the device, of which mkfs.ext4 clears 64 KiB and mkfs.xfs 128 KiB.
     """
@@ -130,10 +134,11 @@ def marker_offset(size: int) -> int:
 
 
 def xfs_in_progress(start: bytes, *, marked: bool) -> bool:
-    """Return whether an intact XFS superblock (struct xfs_dsb) has the flag sb_inprogress set.
+    """Return whether the XFS superblock at the start of a device shows that mkfs.xfs was interrupted.
 
-    mkfs.xfs clears the flag with its last write, and the kernel refuses to mount before that. A version 4 superblock
-    has no checksum, so there the mkfs marker must confirm the flag.
+    mkfs.xfs clears the flag sb_inprogress (struct xfs_dsb) with its last write, and the kernel refuses to mount before
+    that. The flag counts only if the superblock's checksum is correct. A version 4 superblock has no checksum, so there
+    it counts only if `marked`, which says that the driver's own marker of an unfinished mkfs is present.
     """
     sector = bytearray(start[: int.from_bytes(start[_XFS_SECTOR], "big")])
     if len(sector) < _XFS_CRC.stop or sector[_XFS_IN_PROGRESS] != 1:
@@ -146,9 +151,12 @@ def xfs_in_progress(start: bytes, *, marked: bool) -> bool:
 
 
 async def read_marker(device: str) -> list[int]:
-    """Return the device size at each unfinished mkfs attempt, or an empty list if there is no marker.
+    """Read the block with which the driver marks an unfinished mkfs, and return the device size at each attempt.
 
-    Raises Unavailable if the marker cannot be read.
+    The list is empty if there is no such marker.
+
+    Raises:
+        Unavailable: The block cannot be read.
     """
     size = size_of(device)
     found = _MARK.fullmatch(await read(device, marker_offset(size), MARK_SIZE))
@@ -156,7 +164,10 @@ async def read_marker(device: str) -> list[int]:
 
 
 async def write_marker(device: str) -> None:
-    """Write the marker before mkfs, and clear the first MiB, because mkfs refuses to overwrite an earlier attempt."""
+    """Record on the device that mkfs is about to run, so that an interrupted run can be recognized and repeated.
+
+    The first MiB is cleared too, because mkfs refuses to overwrite an earlier attempt.
+    """
     size = size_of(device)
     sizes = " ".join(map(str, sorted({*await read_marker(device), size})))
     await write(device, marker_offset(size), (MARK % sizes.encode()).ljust(MARK_SIZE, b"\0"))
@@ -164,6 +175,9 @@ async def write_marker(device: str) -> None:
 
 
 async def remove_marker(device: str) -> None:
-    """Remove the marker. Call this after mkfs and before any other write, since its block then belongs to the user."""
+    """Zero the block that marks an unfinished mkfs, if the device has one.
+
+    Call this after mkfs and before any other write, because from then on that block may hold the user's data.
+    """
     if await read_marker(device):
         await write(device, marker_offset(size_of(device)), bytes(MARK_SIZE))

@@ -20,7 +20,8 @@ from curve_storage.proto import mds_pb2 as mds
 
 EPOCH = "epoch"
 PATH = "path"
-# This key is "false" if the volume had no allocated space when it was attached, which means that it is blank.
+# This key of the publish context is "false" if the volume had no allocated space when it was attached, which means that
+# it is blank.
 WRITTEN = "written"
 
 

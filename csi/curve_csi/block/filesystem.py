@@ -19,7 +19,8 @@ PROBE_TIMEOUT = 30.0
 # Checking and resizing take time in proportion to the volume's size. A tool is therefore killed only after this many
 # seconds without progress.
 IDLE_TIMEOUT = 600.0
-# The superblock is within this many bytes, and mkfs writes nothing else there, whatever the block size.
+# The superblock is within this many bytes of the start of the device, and mkfs writes nothing else there, whatever the
+# block size.
 SUPERBLOCK = 2048
 # This text is stored in ext4's "last mounted on" field during an offline resize, because an interrupted resize2fs needs
 # a full repair. The superblock stays in place even if the volume grows again.
@@ -103,7 +104,7 @@ async def prepare(
     """Format a blank device, or check the existing file system, and return the file system's type.
 
     Args:
-        written: See `probe`.
+        written: False if the volume had no allocated space when it was attached, so that a full scan is unnecessary.
         strict: Whether an existing file system must be of type `kind`. Otherwise any supported type is accepted.
         report_step: Receives a description of each step that can take long.
 
@@ -133,7 +134,7 @@ async def prepare(
         )
     if read_only:
         return found
-    # An earlier call may have been interrupted after mkfs but before it removed the marker.
+    # An earlier call may have been interrupted after mkfs but before it removed the marker of an unfinished mkfs.
     await blank_check.remove_marker(device)
     if found == "ext4":
         report_step("checking the file system")

@@ -5,7 +5,10 @@ from __future__ import annotations
 from curve_storage.units import MiB
 
 VOLUME_MEMORY = 96 * MiB
-"""The memory budget of one attached volume. Its data process uses 37 MB when idle and 90 MB under load."""
+"""The memory, in bytes, to budget for each attached volume.
+
+The process that serves a volume's I/O uses 37 MB when idle and 90 MB under load.
+"""
 MEMORY_DIVISOR = 4
 """Volumes may use the node's memory divided by this number. The rest is left for pods."""
 MIN_VOLUMES, MAX_VOLUMES = 8, 256

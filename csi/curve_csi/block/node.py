@@ -48,9 +48,10 @@ async def run_cleanup(step: Awaitable[None], where: str) -> None:
 
 
 def _is_fenced(attachment: host.Attachment, epoch: str) -> bool:
-    """Return whether the attachment is fenced, or older than the `epoch` of the publish context.
+    """Return whether this node's attachment of a volume has been fenced, so that its device no longer works.
 
-    The epoch is compared too because an idle device learns only after some seconds that it was fenced.
+    An attachment with an older fencing epoch than the `epoch` of the publish context counts too, because an idle device
+    learns only after some seconds that it was fenced.
     """
     return attachment.health == host.HEALTH_FENCED or (epoch.isdigit() and int(epoch) > attachment.epoch > 0)
 
@@ -194,7 +195,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         report_step("growing the file system")
         try:
             await filesystem.grow(device, staging, kind)
-        # This node does not permit an online resize.
+        # If this node does not permit an online resize, resize the file system while it is unmounted.
         except FailedPrecondition:
             await mounts.unmount(staging)
             try:

@@ -12,7 +12,10 @@ from curve_storage.errors import InvalidArgument
 
 KNOWN = ("poolset", "owner", "user", "fsType", "fstype", "mkfsOptions", "onDelete", "accessibility", "clusterID")
 ATTRIBUTES = ("path", *KNOWN)
-"""The volumeAttributes that a PersistentVolume may have. Those that only matter at creation are harmless."""
+"""The volumeAttributes that a PersistentVolume may have.
+
+Those that only apply when a volume is created, such as `poolset`, are accepted and ignored.
+"""
 PURGE_LABEL = "csi.on-delete"
 
 
@@ -65,7 +68,7 @@ def filesystem_of(raw: Mapping[str, str]) -> str:
 
 
 def parse(raw: Mapping[str, str]) -> Parameters:
-    """Parse the parameters. Raises InvalidArgument for an unknown key or an invalid value."""
+    """Parse a block StorageClass's parameters. Raises InvalidArgument for an unknown key or an invalid value."""
     own = {key: value for key, value in raw.items() if not key.startswith(RESERVED_PREFIX)}
     for key in own:
         if key not in KNOWN:

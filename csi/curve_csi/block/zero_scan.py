@@ -20,7 +20,7 @@ ZEROS = bytes(PIECE)
 
 
 def scan(device: str, ranges: Iterable[tuple[int, int]]) -> str:
-    """Scan the ranges, and return the line that the program prints."""
+    """Read the ranges of a device, and return "zeros", "data at OFFSET", or "OFFSET: REASON" after a read error."""
     descriptor = os.open(device, os.O_RDONLY | os.O_CLOEXEC | os.O_DIRECT)
     with mmap.mmap(-1, PIECE) as aligned, memoryview(aligned) as buffer:
         for start, end in ranges:

@@ -18,10 +18,13 @@ from curve_storage.units import format_size
 
 MDS_TIMEOUT = 25.0
 _UNMOUNT_WAIT_SECONDS = 15.0
-"""Seconds that a deletion waits for mounts that are still finishing, because unpublishing does not wait for them."""
+"""Seconds for which deleting a PVC's dedicated file system is retried while that is still mounted.
+
+NodeUnpublishVolume returns before the mount has flushed its writes and ended.
+"""
 _RETRY_INTERVAL = 0.2
 _GC_INTERVAL = 60.0
-"""Seconds between garbage collection runs."""
+"""Seconds between the runs that free the space of deleted PVCs and files."""
 log = logs.get("curve_csi.files")
 
 
@@ -103,7 +106,8 @@ class FilesystemBackend:
                 "cannot expand the volume: it is a whole file system", where=csi_id, todo="Use `curve fs quota`"
             )
         if 0 < present < size:
-            # The request has no StorageClass parameters, so a default limit is recognized by its value.
+            # An expansion request has no StorageClass parameters. If the file limit equals the default for the old
+            # size, assume that it is the default and scale it too.
             usage = await quotas.usage(self._cluster, volume.filesystem, volume.directory)
             files = default_max_files(size) if usage.max_files == default_max_files(present) else None
             await quotas.set_quota(self._cluster, volume.filesystem, volume.directory, max_bytes=size, max_files=files)
@@ -158,7 +162,10 @@ class FilesystemBackend:
         return [each.name for each in reply.filesystems if each.status == pb.FILESYSTEM_STATUS_READY]
 
     async def run_garbage_collection(self) -> None:
-        """Free the space of deleted PVCs and files periodically, which otherwise happens only while a mount exists."""
+        """Periodically free the space of deleted PVCs and files in all file systems.
+
+        Mounts do this too, but a file system may not be mounted anywhere.
+        """
         while True:
             await asyncio.sleep(_GC_INTERVAL)
             try:

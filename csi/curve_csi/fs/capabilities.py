@@ -73,6 +73,9 @@ def check(capabilities: Iterable[csi.VolumeCapability]) -> None:
 
 
 def restrictions(capability: csi.VolumeCapability, read_only: bool) -> frozenset[str]:
-    """Return the RESTRICTIONS for a pod's mount. Each applies if any part of the request asks for it."""
+    """Return which of the mount options `ro` and `noexec` apply to a pod's mount.
+
+    `ro` applies if the mount options, the access mode or the request's readonly flag asks for it.
+    """
     reader = read_only or capability.access_mode.mode in READER_MODES
     return RESTRICTIONS.intersection(_options(capability) + ["ro"] * reader)

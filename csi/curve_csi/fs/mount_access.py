@@ -30,9 +30,10 @@ Publication = tuple[str, str]
 REVOKE_CHECK_INTERVAL: Final = 30.0
 """Seconds between checks for access that is no longer needed."""
 _WATCH_SECONDS: Final = 10
-"""The duration of one watch in seconds.
+"""The duration of one Kubernetes watch request, in seconds.
 
-A watch on the API server of a failed node just goes silent, and must time out before that node's pods are moved.
+It is short because a watch on the API server of a failed node just stops delivering events, and it must time out before
+that node's pods are moved.
 """
 _RETRY_INTERVAL: Final = 2.0
 log = logs.get("curve_csi.mount_access")
@@ -64,7 +65,7 @@ def filesystem_of(volume: Mapping[str, Any], driver: str) -> tuple[Claim, str] |
 
 
 def publications(pods: Iterable[tuple[str, list[Claim]]], volumes: Iterable[tuple[Claim, str]]) -> set[Publication]:
-    """Return the (file system, node) pairs that these pods need."""
+    """Return the (file system, node) pairs for which a pod on the node has a PVC in the file system."""
     filesystems = dict(volumes)
     return {(filesystems[claim], node) for node, claims in pods for claim in claims if claim in filesystems}
 
@@ -167,7 +168,7 @@ class MountAccessPublisher:
                     await self._changed.wait()
 
     def _desired(self) -> set[Publication] | None:
-        """Return the access that pods need, or None while a cache is not in sync."""
+        """Return the (file system, node) pairs that running pods need, or None while a watch cache is not in sync."""
         pods, volumes = self._pods.known, self._volumes.known
         return None if pods is None or volumes is None else publications(pods.values(), volumes.values())
 
@@ -181,7 +182,7 @@ class MountAccessPublisher:
                 self._published |= {(name, node) for node in nodes}
 
     async def _withdraw(self) -> None:
-        """Revoke the access that no pod needed in both this check and the previous one."""
+        """Revoke a node's permission to mount a file system if no pod needed it in this check and the previous one."""
         listed = (await self._mds.filesystems.List(pb.ListRequest())).filesystems
         self._published = {(each.name, node) for each in listed for node in each.nodes}
         desired = self._desired()

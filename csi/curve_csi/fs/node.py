@@ -93,7 +93,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 report_step(f"changing the group of the volume's files to {group}")
                 # A whole file system contains the volumes of other PVCs, so change only its root.
                 await run(fs_group.command(source, group, root_only=not volume.directory), deadline=None)
-            # Remove the bind mount of a dead mount, if there is one.
+            # An existing bind mount at the target belongs to an earlier, dead FUSE mount, so remove it.
             await mounts.detach(target)
             os.makedirs(target, exist_ok=True)
             await self._node_mounts.bind(mount, volume, target, restrictions)
@@ -122,7 +122,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             raise NotFound("the volume is not mounted at this path", where=path or text, todo="Publish it first")
         served = await self._node_mounts.host_status(mount)
         condition = _LOST if served is None else attachment_condition(served)
-        # Skip the query, because each one would leave a process blocked on the mount.
+        # Do not query the usage of a broken mount, because each query would leave a process blocked on it.
         if condition.abnormal:
             return condition, []
         try:

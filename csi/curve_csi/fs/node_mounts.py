@@ -49,7 +49,7 @@ def is_mount_of(mount: Mount, volume: VolumeId) -> bool:
 
 
 class NodeMounts:
-    """The shared mounts of this node.
+    """Manages this node's one FUSE mount of each file system, from which pods get bind mounts.
 
     `directory` must have the same path here and in the volume host, with bidirectional mount propagation.
     """
@@ -68,14 +68,17 @@ class NodeMounts:
         return [mount for mount in table if not mount.target.is_relative_to(self._directory)]
 
     async def host_status(self, mount: Mount) -> host.Mount | None:
-        """Return the volume host's status of a mount or of a bind mount of it, or None. Raises Unavailable."""
+        """Return the volume host's status of a FUSE mount or of a bind mount of it, or None if it does not serve it.
+
+        Raises Unavailable if the volume host cannot be reached.
+        """
         return next((each for each in await self._host.mounts() if mount.source.endswith(f":{each.id:016x}")), None)
 
     @asynccontextmanager
     async def using(self, filesystem: str) -> AsyncIterator[Mount]:
-        """Yield a working mount of the file system, which is not released while the context is open.
+        """Mount the file system on this node if necessary, and yield the mount.
 
-        Raises CurveError.
+        It is kept while the context is open, and is unmounted afterwards unless a pod uses it. Raises CurveError.
         """
         self._publishing[filesystem] += 1
         try:
@@ -147,9 +150,10 @@ class NodeMounts:
         await run(["mount", "--bind", intermediate, target], deadline=mounts.COMMAND_TIMEOUT)
 
     async def release(self, filesystem: str) -> None:
-        """Remove the mounts of a file system that no pod uses.
+        """Unmount this node's mount of a file system if no pod uses it, and remove leftover temporary bind mounts.
 
-        This never waits for a publish in progress, which calls it again when it finishes. Failures are left to `sweep`.
+        If a NodePublishVolume call is in progress, do nothing, because it calls this again when it finishes. Failures
+        are left to `sweep`.
         """
         if self._publishing[filesystem]:
             return

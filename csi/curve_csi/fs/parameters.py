@@ -35,7 +35,7 @@ class Parameters:
 
 
 def parse(raw: Mapping[str, str]) -> Parameters:
-    """Parse the parameters. Raises InvalidArgument for an unknown key or an invalid value."""
+    """Parse a shared StorageClass's parameters. Raises InvalidArgument for an unknown key or an invalid value."""
     for key in raw:
         if key not in KNOWN and not key.startswith(RESERVED_PREFIX):
             raise InvalidArgument(

@@ -201,5 +201,5 @@ def is_block(path: str) -> bool:
 
 
 def device_number(path: str) -> int:
-    """Return the device number of a block device file, in the form of `Mount.device_number`."""
+    """Return the device number of a block device file, for comparison with `Mount.device_number`."""
     return os.stat(path).st_rdev

@@ -31,7 +31,7 @@ READ_TIMEOUT: Final = 5.0
 _MAX_CONNECTIONS: Final = 16
 _KEEPALIVE_SECONDS: Final = 300.0
 _READ_BUFFER_BYTES: Final = 1 << 30
-"""A buffer limit that is never reached.
+"""A limit for aiohttp's read buffer that is so high that it is never reached.
 
 When aiohttp resumes reading after a full buffer, it restarts the read timer even at the end of a response. That timer
 then fails the next request on the connection.

@@ -21,9 +21,10 @@ ConfigurationLoader = Callable[[], Configuration]
 
 
 def from_service_account(server: str, account: Path) -> ConfigurationLoader:
-    """Return access to the HTTPS URL `server` with the files `ca.crt` and `token` in the directory `account`.
+    """Return a loader of the client configuration for the API server at the HTTPS URL `server`.
 
-    The files are read only when a connection is opened. The client library then rereads the token every minute.
+    It uses the files `ca.crt` and `token` in the directory `account`, which are read only when a connection is opened.
+    The client library then rereads the token every minute.
     """
     address = urlsplit(server)
     environ: Any = {"KUBERNETES_SERVICE_HOST": address.hostname, "KUBERNETES_SERVICE_PORT": str(address.port)}
@@ -38,7 +39,7 @@ def from_service_account(server: str, account: Path) -> ConfigurationLoader:
 
 
 def in_cluster() -> ConfigurationLoader:
-    """Return access with the pod's service account.
+    """Return a loader of the Kubernetes client configuration that uses the pod's service account.
 
     Raises:
         ConfigError: The process does not run in a pod.
@@ -55,7 +56,7 @@ def in_cluster() -> ConfigurationLoader:
 
 
 def in_cluster_or_kubeconfig() -> ConfigurationLoader:
-    """Return access with the pod's service account, or with $KUBECONFIG outside a pod.
+    """Return a loader of the Kubernetes client configuration: the pod's service account, or else $KUBECONFIG.
 
     Raises:
         ConfigError: There are no usable credentials.

@@ -30,7 +30,10 @@ from curve_storage.telemetry import logs, metrics
 RENEW_AFTER: Final = 1 / 3
 """The fraction of its lifetime after which a certificate is renewed. The rest is a margin for operator outages."""
 _CA_PROPAGATION_TIME: Final = timedelta(days=1, hours=1)
-"""The time after a CA's start of validity, which is backdated by a day, by which all daemons have loaded it."""
+"""How long after a new CA's notBefore time all daemons can be assumed to trust it.
+
+This is one hour, plus the day by which the CA's certificate is backdated.
+"""
 _CHECK_INTERVAL: Final = 10.0
 _INITIAL_POLL_DELAY: Final = 0.1
 _MAX_RETRY_DELAY: Final = 600.0

@@ -77,7 +77,10 @@ class KubernetesNodes:
 
 
 def create_node_directory(fixed: dict[str, str]) -> NodeDirectory:
-    """Return the Kubernetes directory when running in a pod without a fixed list, and the fixed list otherwise."""
+    """Return a source of node names and labels: the Kubernetes API, or the `fixed` list.
+
+    The API is used only if the driver runs in a pod and no fixed list is given.
+    """
     if fixed or "KUBERNETES_SERVICE_HOST" not in os.environ:
         return FixedNodes(fixed)
     return KubernetesNodes(KubeApi(credentials.in_cluster()))

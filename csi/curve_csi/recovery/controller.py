@@ -23,12 +23,12 @@ log = logs.get("curve_csi.recovery")
 
 @dataclass(frozen=True)
 class RecoveryTiming:
-    """The timing of the recovery loops, in seconds.
+    """The timing of the loops that recover pods and volumes after node failures, in seconds.
 
     Attributes:
         lost_node_interval: The interval between checks for lost nodes.
         dead_mount_interval: The interval between checks for dead mounts and obsolete taints.
-        orphan_interval: The interval between checks for orphaned attachments.
+        orphan_interval: The interval between checks for attached volumes without a VolumeAttachment.
         dead_mount_grace: How long a mount must look dead before its node is examined.
         unknown_node_timeout: How long a node that Kubernetes does not know must miss heartbeats to count as gone.
     """
@@ -41,7 +41,10 @@ class RecoveryTiming:
 
 
 class Recovery:
-    """The recovery loops that the command-line options enable."""
+    """Runs the background loops that handle lost nodes, dead mounts and orphaned volume attachments.
+
+    The command-line options determine which of them run.
+    """
 
     def __init__(self, options: Options, cluster: Cluster, objects: KubeObjects, timing: RecoveryTiming) -> None:
         self._options = options

@@ -14,7 +14,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.proto import mds_pb2 as mds
 
 MAX_RECHECK_INTERVAL = 300.0
-"""The maximum seconds between checks of a node on which an attached volume remains unopened."""
+"""The maximum seconds between checks for dead mounts on a node with a volume that is attached but not open."""
 
 
 class DeadMountRecovery:
@@ -34,9 +34,10 @@ class DeadMountRecovery:
         """For each node, the time of its next examination and the current backoff interval."""
 
     async def reconcile(self, inventory: NodeInventory) -> None:
-        """Schedule the nodes that lost a mount or have a new unopened volume, and examine those that are due.
+        """Look for pods with dead mounts on the nodes where the MDS's state suggests them, and delete those pods.
 
-        Raises CurveError.
+        A node is examined some time after it has lost a file system mount, or has got a volume that is attached but not
+        open. Raises CurveError.
         """
         now, nodes = self._cluster.clock.monotonic(), inventory.nodes.values()
         mounts = {(node.name, each.filesystem) for node in nodes for each in node.mounts}

@@ -63,9 +63,9 @@ class KubeObjects:
         return await self._api.items(_LEASES)
 
     async def pods_on(self, node: str, cluster: str, *, only_used: bool = False) -> list[Pod]:
-        """Return the pods on a node that use volumes of our drivers.
+        """Return the pods on a node that use Curve volumes.
 
-        `cluster` is the ID of the storage cluster. For `only_used`, see `pod_policy.claims`.
+        `cluster` is the ID of the storage cluster. With `only_used`, PVCs that no container mounts do not count.
         """
 
         async def volume(namespace: str, name: str) -> Manifest | None:
@@ -208,7 +208,7 @@ class KubeObjects:
             "count": 1,
         }
         try:
-            # Another controller replica has already created the event.
+            # A conflict means that another controller replica has already created the event.
             with suppress(Aborted):
                 await self._api.create(f"/api/v1/namespaces/{subject.get('namespace', 'default')}/events", event)
             self._recorded_events[1].add(digest)

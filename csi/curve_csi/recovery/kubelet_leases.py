@@ -13,7 +13,10 @@ from dataclasses import dataclass
 from curve_csi.kube.client import Manifest
 
 MAX_OBSERVATION_GAP = 10.0
-"""The maximum seconds between two observations. After a longer gap, all earlier observations are discarded."""
+"""The maximum seconds between two readings of the kubelets' Leases.
+
+After a longer gap, for example an outage of the API server, all earlier readings are discarded.
+"""
 _DEFAULT_LEASE_SECONDS = 40
 
 

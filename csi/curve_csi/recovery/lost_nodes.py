@@ -24,7 +24,10 @@ from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
 
 SUSPECT_FRACTION = 0.4
-"""The fraction of the node-loss timeout after which kubelet Leases are watched. Healthy nodes report sooner."""
+"""The fraction of the node-loss timeout without storage heartbeats after which kubelet Leases are polled.
+
+Healthy nodes send heartbeats more often than that, so normally no Leases are read.
+"""
 MAX_CONCURRENT_NODES = 8
 """The maximum number of nodes that are recovered concurrently."""
 _FENCE_TIMEOUT = 10.0
@@ -50,13 +53,12 @@ class LostNodeRecovery:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._due: dict[str, float] = {}
         self._known_nodes: set[str] = set()
-        """Nodes known to belong to this Kubernetes cluster.
+        """The nodes that are known to belong to this Kubernetes cluster, rather than to another user of the storage.
 
-        That cannot be determined once a node and its pods are deleted.
+        They are remembered because that cannot be determined once a node and its pods are deleted.
         """
         self._evicted: dict[int, str] = {}
-        """For each evicted mount that the MDS still lists, the version of its node's Lease at the time of the eviction.
-        """
+        """For each fenced file system mount that the MDS still lists, the version of its node's Lease at that time."""
 
     async def reconcile(self, inventory: NodeInventory) -> None:
         """Start a recovery task for each node that has missed heartbeats for long enough. Raises CurveError."""
@@ -80,7 +82,7 @@ class LostNodeRecovery:
             task.cancel()
 
     async def _release_evicted(self, inventory: NodeInventory) -> None:
-        """Release the evicted mounts of nodes that returned before their recovery finished.
+        """Deregister from the MDS the fenced file system mounts of nodes that returned before their recovery finished.
 
         Only then are their pods detected as having dead mounts. The kubelet must have renewed its Lease too, because
         after an MDS leader change every node appears to have sent a recent heartbeat.
@@ -114,7 +116,11 @@ class LostNodeRecovery:
         self._due[held.name] = self._cluster.clock.monotonic() + pause
 
     async def _recover_if_lost(self, inventory: NodeInventory, held: mds.HoldingNode) -> bool:
-        """Fence the node and move its pods if it is lost. Return whether it is lost and nothing is left to try."""
+        """Fence an unresponsive node and move its pods, provided that its kubelet has stopped too.
+
+        Return True if the node was handled or is not part of this Kubernetes cluster, and False if it does not count as
+        lost yet.
+        """
         objects, name = self._objects, held.name
         node = await objects.node(name)
         if kubelet_leases.is_ready(node) and not self._kubelets.has_stopped(name):
@@ -168,10 +174,10 @@ class LostNodeRecovery:
         return True
 
     async def _fence(self, name: str, plan: pod_policy.Plan, mounts: list[mds.HeldMount]) -> pod_policy.Plan:
-        """Fence the planned volumes and mounts, and return the plan without those for which that failed.
+        """Fence a lost node's volumes and file system mounts, and return the plan without those for which that failed.
 
-        The MDS checks the node's heartbeats again, because the inventory may be stale. Raises FailedPrecondition if the
-        node has sent one since.
+        The MDS checks the node's heartbeats again, because the caller's information may be stale. Raises
+        FailedPrecondition if the node has sent one since.
         """
 
         async def fence(volumes: Sequence[int] = (), mounts: Sequence[int] = ()) -> Mapping[int, bytes]:

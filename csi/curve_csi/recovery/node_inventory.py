@@ -11,12 +11,15 @@ from curve_storage.proto import mds_pb2 as mds
 
 MDS_TIMEOUT = 5.0
 ONLY_UNOPENED = 86400.0
-"""A heartbeat threshold in seconds that is so long that only unopened volumes are listed."""
+"""A value for `silent` in `fetch_inventory` that is so large that only attached, unopened volumes are listed."""
 
 
 @dataclass(frozen=True)
 class NodeInventory:
-    """The volumes and mounts that nodes hold. `cluster` is the cluster's ID, and `nodes` is keyed by node name."""
+    """The volumes attached to each node and its file system mounts, according to the MDS.
+
+    `cluster` is the storage cluster's ID, and `nodes` is keyed by node name.
+    """
 
     cluster: str
     nodes: dict[str, mds.HoldingNode]
@@ -27,9 +30,10 @@ class NodeInventory:
 
 
 async def fetch_inventory(cluster: Cluster, silent: float) -> NodeInventory:
-    """Fetch the inventory from the MDS. Raises CurveError.
+    """Fetch from the MDS the attached volumes and the file system mounts of each node. Raises CurveError.
 
-    For nodes that sent a heartbeat within the last `silent` seconds, only unopened volumes are listed.
+    For nodes that sent a heartbeat within the last `silent` seconds, only the volumes that they have not opened are
+    listed.
     """
     reply = await cluster.mds.admin.ListNodes(mds.ListNodesRequest(silent_ms=int(silent * 1000)), timeout=MDS_TIMEOUT)
     return NodeInventory(reply.cluster_id, {node.name: node for node in reply.nodes})

@@ -1,4 +1,4 @@
-"""Release volumes whose VolumeAttachment was removed without the driver, by deleting its finalizer."""
+"""Detach volumes at the MDS whose VolumeAttachment was force-deleted, so that the driver was never called."""
 
 from __future__ import annotations
 

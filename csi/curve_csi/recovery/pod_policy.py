@@ -153,10 +153,11 @@ def _find_stay_reason(pod: Manifest, owner: str, terminating: bool, foreign: Seq
 
 
 def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[str]) -> Plan:
-    """Plan the recovery of a lost node that holds these volumes and file systems through our drivers.
+    """Decide which volumes and file systems of a lost node to fence, and which of its pods to delete.
 
     Nothing is fenced if only unmovable pods use it, so those pods continue when the node returns. However, all pods of
-    a node share one mount of each file system.
+    a node share one mount of each file system, so an unmovable pod loses its mount if a movable one uses that file
+    system too.
     """
     reasons = {pod: pod.stay_reason for pod in pods if pod.stay_reason}
     while True:
@@ -173,7 +174,7 @@ def plan(pods: Sequence[Pod], volumes: Collection[int], filesystems: Collection[
 
 
 def exclude_unfenced(original: Plan, volumes: Collection[int], filesystems: Collection[str]) -> Plan:
-    """Reduce a plan after these volumes and file systems could not be fenced.
+    """Remove from a lost node's recovery plan the volumes and file systems that could not be fenced.
 
     The pods that use them are not moved yet, and keep all their other volumes.
     """
@@ -188,7 +189,7 @@ def exclude_unfenced(original: Plan, volumes: Collection[int], filesystems: Coll
 
 
 def exclude_undeleted(original: Plan, undeleted: Collection[Pod]) -> Plan:
-    """Reduce a plan after these pods could not be deleted, so that the node keeps everything that they use."""
+    """Remove from a lost node's recovery plan the pods that could not be deleted, and everything that they use."""
     reason = "Kubernetes refused to delete the pod: see the log of the CSI controller"
     return Plan(
         original.volumes.difference(*(pod.volumes for pod in undeleted)),

@@ -30,7 +30,10 @@ from curve_storage.errors import (
 
 
 class OfflineResizeRequired(FailedPrecondition):
-    """The only error for which the kubelet should postpone an expansion until the volume is staged again."""
+    """The file system can grow only while it is unmounted.
+
+    This is the only error for which the kubelet should postpone an expansion until the volume is staged again.
+    """
 
     code = "grows_only_unmounted"
 
@@ -44,16 +47,16 @@ def for_caller(method: str, error: CurveError) -> CurveError:
 
 def _must_be_retried(method: str, error: CurveError) -> bool:
     """Return whether the error's own status code would make the caller abandon an operation that it must retry."""
-    # Unless a pool is full, this means that the MDS or its etcd is overloaded or full.
+    # Unless a poolset is full, ResourceExhausted means that the MDS or its etcd is overloaded or full.
     if isinstance(error, ResourceExhausted):
         return not (isinstance(error, PoolsetFull) and method == "CreateVolume")
-    # This is a problem of the driver, such as a certificate that is being replaced, and not of the PVC.
+    # A ConfigError is a problem of the driver, such as a certificate that is being replaced, and not of the PVC.
     if isinstance(error, ConfigError):
         return True
     # Only a refusal guarantees that neither this call nor an earlier one has created a volume.
     if method == "CreateVolume":
         return not (error.retryable or isinstance(error, (InvalidArgument, AlreadyExists, FailedPrecondition)))
-    # The volume has already grown, and the node has not seen the new size yet.
+    # The volume has already grown, but the node has not seen the new size yet.
     if method == "NodeExpandVolume" and isinstance(error, OutOfRange):
         return True
     if method.endswith("ExpandVolume"):

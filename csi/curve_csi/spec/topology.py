@@ -17,7 +17,10 @@ def reachable_key(driver: str) -> str:
 
 
 def driver_zone_key(driver: str) -> str:
-    """Return the key of the driver's copy of the zone. Nodes keep it, because older volumes are bound to it."""
+    """Return the driver's own topology key for the zone, which duplicates the standard zone label.
+
+    Nodes still report it, because the node affinity of older PersistentVolumes refers to it.
+    """
     return f"topology.{driver}/zone"
 
 
