@@ -80,6 +80,7 @@ class GroupStatus:
     change_error: str = ""
     corrupt: bool = False
     hibernating: bool = False
+    """Whether the group is idle and has suspended its Raft heartbeats and timers."""
     halted: str = ""
     """Why the replica has stopped applying entries (the next one needs a newer version); empty if it has not."""
     # When the replica halted, in seconds on the monotonic clock.
@@ -120,7 +121,7 @@ class SnapshotSource(Protocol):
     index: int
 
     def exclude_existing(self, held: bytes) -> None:
-        """Omit the data that the receiver already has. Must be called before `pieces`.
+        """Leave out of the Raft snapshot the data that the receiving member already has. Call this before `pieces`.
 
         Args:
             held: The value of the receiver's `SnapshotSink.held`. The receiver may run a different version.
@@ -141,7 +142,10 @@ class SnapshotSink(Protocol):
     async def piece(self, piece: SnapshotPiece) -> None: ...
 
     async def commit(self, index: int) -> None:
-        """Atomically and durably replace the state, after which `durable_index` returns `index`."""
+        """Atomically and durably replace the state machine's state with the received Raft snapshot.
+
+        Afterwards `StateMachine.durable_index` returns `index`, the last log index that the snapshot covers.
+        """
         ...
 
     def abort(self) -> None: ...
@@ -151,7 +155,7 @@ class StateMachine(Protocol):
     """The replicated state of one Raft group, to which the host applies committed commands."""
 
     def durable_index(self) -> int:
-        """Return the index up to which the state on disk is complete. The host replays the log from the next entry."""
+        """Return the last Raft log index whose effects are fully on disk. After a restart, replay begins at the next."""
         ...
 
     def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> Any:
@@ -170,7 +174,7 @@ class StateMachine(Protocol):
         ...
 
     def flush_applied(self) -> None:
-        """Finish the work that `apply` deferred so that results could be sent first.
+        """Finish the work, such as disk writes, that `apply` postponed so that clients could get their replies first.
 
         Nothing else runs on the event loop between `apply` and this call. Exceptions are treated as in `apply`.
         """
@@ -180,10 +184,13 @@ class StateMachine(Protocol):
         """Handle this member becoming, or ceasing to be, the leader."""
 
     def on_membership(self, membership: Membership) -> None:
-        """Handle a change of the membership in effect, which may not be committed yet."""
+        """Handle a change of the Raft group's voters or learners. The new membership may not be committed yet."""
 
     def checkpoint_policy(self) -> CheckpointPolicy | None:
-        """Return when to checkpoint, or None for the host's default. This is called often and must be cheap."""
+        """Return how often to checkpoint this state machine to disk, or None for the host's default.
+
+        This is called often and must be cheap.
+        """
         ...
 
     async def checkpoint(self) -> int:
@@ -210,11 +217,14 @@ class ConsensusHost(Protocol):
 
     member_id: int
     notice: Callable[[], int]
-    """Returns the notice for each outgoing frame: 16 bits of server status for the peers, or 0 for none."""
+    """Returns this server's notice: a 16-bit status word, such as its free space, that every Raft frame carries.
+
+    The value 0 means that there is nothing to report.
+    """
     notices: dict[int, int]
-    """The latest non-zero notice of each peer that is currently alive, by member ID."""
+    """The latest non-zero status word (see `notice`) received from each live peer, by member ID."""
     last_notices: dict[int, int]
-    """The last notice of each peer that has stopped sending frames. It is kept for two minutes."""
+    """The last status word (see `notice`) of each peer that has stopped sending frames. It is kept for two minutes."""
 
     async def start(self) -> None:
         """Open the WAL and recover hard states and entries. Groups are started separately, with `add_group`."""
@@ -227,15 +237,15 @@ class ConsensusHost(Protocol):
         ...
 
     def add_group(self, group: int, machine: StateMachine, membership: Membership | None = None) -> None:
-        """Start a group, either a new one with `membership` or one from the WAL, for which `membership` is ignored.
+        """Start the local replica of a Raft group, creating it with `membership` if the WAL has no record of it.
 
-        To join an existing group, pass a membership whose voters do not include this member. It then waits as a
-        learner.
+        For a group that the WAL already has, `membership` is ignored. To join an existing group, pass a membership
+        whose voters do not include this member. It then waits as a learner.
         """
         ...
 
     async def remove_group(self, group: int) -> None:
-        """Stop the group and durably discard its log. This is idempotent."""
+        """Stop the local replica of a Raft group and durably discard its log. This is idempotent."""
         ...
 
     def propose(self, group: int, header: bytes, payload: Buffer = b"") -> asyncio.Future[Any]:
@@ -262,9 +272,9 @@ class ConsensusHost(Protocol):
         ...
 
     def read_barrier(self, group: int) -> Awaitable[None]:
-        """Wait until subsequent reads are linearizable (read index, dissertation §6.4).
+        """Wait until the local state machine has applied every committed write, so that reads of it are linearizable.
 
-        Fails with NotLeader or Aborted.
+        This uses a read index (Raft dissertation §6.4). Fails with NotLeader or Aborted.
         """
         ...
 

@@ -28,12 +28,12 @@ class RaftConfig:
     election_spread: float = 0.3
     lease: float = 0.6
     former_lease: float = 0.0
-    """The lease duration that this process used before its restart. Such a lease may still be running."""
+    """Seconds of the leader lease as configured before this process restarted. Such a lease may still be running."""
     drift: float = 0.1
     pause: float = 0.5
-    """If two ticks are further apart than this, the process is assumed to have been paused."""
+    """If two timer ticks are more than this many seconds apart, the process is assumed to have been suspended."""
     hibernate_after: float = 10.0
-    """Idle time before a group hibernates; 0 disables hibernation."""
+    """Seconds without requests after which a group hibernates (suspends its heartbeats); 0 disables hibernation."""
     max_append_bytes: int = MiB
     max_append_entries: int = 1024
     max_inflight_bytes: int = 8 * MiB
@@ -44,7 +44,7 @@ class RaftConfig:
     learner_lag: int = 256
     """A learner may be promoted to voter once it is at most this many entries behind the leader."""
     change_timeout: float = 60.0
-    """A membership change fails if a new member does not respond for this long, so that another member can be tried."""
+    """Seconds without a response from a new member after which adding it fails, so that another can be tried."""
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat * 2 < self.lease <= self.election_timeout:
@@ -107,11 +107,12 @@ class ConsensusConfig:
     max_queued_bytes: int = 128 * MiB
     max_frame_bytes: int = 8 * MiB
     checkpoint_bytes: int = 256 * MiB
-    """A group is checkpointed after it has applied this many bytes of commands."""
+    """A Raft group's state machine is checkpointed after it has applied this many bytes of commands."""
     checkpoint_interval: float = 60.0
-    """A group is also checkpointed after this many seconds, if it has applied any command."""
+    """A Raft group's state machine is checkpointed after this many seconds, if it has applied any command."""
     snapshot_piece: int = MiB
     snapshot_bytes_per_second: int = 200 * MiB
     snapshot_concurrency: int = 2
     snapshot_timeout: float = 20.0
-    """Timeout for sending one snapshot piece, including retries. The transfer restarts when it expires."""
+    """Seconds allowed for sending one piece of a Raft snapshot, including retries. After that, the transfer restarts.
+    """

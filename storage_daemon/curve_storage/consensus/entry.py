@@ -39,7 +39,10 @@ class LogEntry:
 
     @property
     def crc(self) -> int:
-        """The CRC32C of header and payload. The proposer computes it once, and it protects both network and disk."""
+        """The CRC32C of header and payload.
+
+        The leader computes it once, and it is verified on the network and on disk.
+        """
         if self._crc is None:
             self._crc = crc32c(self.payload, crc32c(self.header)) if self.payload else crc32c(self.header)
         return self._crc

@@ -81,7 +81,7 @@ def _sequence(number: int, sys: Path) -> int:
 
 
 def find_binding(number: int, sequence: int, sys: Path = Path("/sys"), dev: Path = Path("/dev")) -> LoopDevice | None:
-    """Return the binding with this device number and sequence number, or None if it no longer exists."""
+    """Return /dev/loop`number` if it is still bound as it was when its kernel `diskseq` was `sequence`, else None."""
     for device in bound_devices(sys, dev):
         if device.number == number and device.sequence == sequence != 0:
             return device
@@ -196,7 +196,7 @@ def size(device: LoopDevice) -> int:
 
 
 def is_bound(device: LoopDevice) -> bool:
-    """Return whether this exact binding still exists."""
+    """Return whether the loop device is still bound to the same file, and has not been unbound and reused since."""
     return any(
         bound.number == device.number and bound.sequence == device.sequence and bound.backing == device.backing
         for bound in bound_devices(device.sys, device.dev)

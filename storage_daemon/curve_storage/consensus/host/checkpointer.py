@@ -30,11 +30,12 @@ class Checkpointer:
         self._slow: asyncio.Task[None] | None = None
         self._slow_group: Group | None = None
         self._logged_blocker = -1
-        """The group last logged as blocking a full WAL (0 if there was none), or -1 while the WAL has space."""
+        """The ID of the group last logged as keeping the WAL full (0 if there was none), or -1 while the WAL has space.
+        """
         self._default_policy = CheckpointPolicy(host.config.checkpoint_bytes, host.config.checkpoint_interval)
 
     def tick(self, now: float) -> None:
-        """Start the checkpoints that are due. This is cheap if there are none."""
+        """Start the state machine checkpoints that are due, and log changes of whether the WAL is full."""
         if self._task is None or self._task.done():
             due = self._due(now)
             if due or self._host.engine.log.stalled:
@@ -61,7 +62,7 @@ class Checkpointer:
         return (group.machine.checkpoint_policy() or self._default_policy).slow
 
     def _is_blocked_by_slow_checkpoint(self, group: Group) -> bool:
-        """Return whether the group's checkpoint is slow and must wait for the slow one in progress."""
+        """Return whether the group must wait, because its checkpoints are slow and another slow one is running."""
         return self._slow is not None and not self._slow.done() and self._is_slow(group)
 
     async def _run(self, due: list[Group]) -> None:
@@ -90,7 +91,7 @@ class Checkpointer:
         self.release()
 
     def _slow_checkpoint_will_free_space(self) -> bool:
-        """Return whether a slow checkpoint is running that will allow entries to be discarded."""
+        """Return whether a long-running checkpoint is in progress that will allow WAL entries to be discarded."""
         group = self._slow_group
         if group is None or group.raft is None or self._slow is None or self._slow.done():
             return False

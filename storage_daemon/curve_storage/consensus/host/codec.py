@@ -36,11 +36,11 @@ _SMALL_ENTRY: Final = 16 * KiB
 
 log: Final = logs.get("consensus.codec")
 _logged_groups: Final[set[int]] = set()
-"""The groups for which an entry of a newer version has already been logged."""
+"""The IDs of the Raft groups for which the error about an entry from a newer software version has been logged."""
 
 
 def _is_known_entry(group: int, kind: int, header: bytes) -> bool:
-    """Return whether this version understands the entry. If not, log an error once per group."""
+    """Return whether this software version understands a received Raft entry. If not, log an error once per group."""
     try:
         check_known(kind, header)
     except NewerVersion as error:
@@ -106,7 +106,11 @@ def _pack_header(head: BatchHeader, count: int) -> bytes:
 
 
 def decode_header(meta: Buffer) -> BatchHeader:
-    """Decode only the header of a frame. Raises InvalidArgument if it is malformed or has an unknown version."""
+    """Decode only the sender and receiver information at the start of a frame of Raft messages.
+
+    Raises:
+        InvalidArgument: The header is malformed or has an unknown format version.
+    """
     try:
         version, notice, _, source, destination, incarnation = _BATCH.unpack_from(meta)
     except StructError as error:

@@ -19,7 +19,10 @@ from curve_storage.wire.channel import Channel
 
 
 class PendingRequest:
-    """A pending proposal or read. `size` is the bytes that count against the queue limits, and is 0 for a read."""
+    """A Raft proposal or read that is waiting for its result.
+
+    `size` is the number of bytes that count against the limits on queued proposals, and is 0 for a read.
+    """
 
     __slots__ = ("_group", "_on_complete", "size")
 
@@ -61,7 +64,9 @@ class RaftHostContext(Protocol):
     level: FeatureLevel
 
     def schedule(self) -> None:
-        """Request a flush of the engine as soon as the event loop is free."""
+        """Arrange for the Raft engine to process its pending input and send its output when the event loop is next
+        free.
+        """
         ...
 
     def channel(self, member_id: int) -> Channel | None: ...

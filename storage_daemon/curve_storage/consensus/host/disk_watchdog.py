@@ -25,7 +25,7 @@ class DiskWatchdog:
         self._writes: list[float] = []
         """Start times of the small writes in progress, oldest first."""
         self._maintenance: list[float] = []
-        """Start times of the maintenance operations in progress, oldest first."""
+        """Start times of the background disk operations in progress, such as checkpoints, oldest first."""
 
     def on_batch_start(self) -> None:
         self._batch, self._batch_began = True, self._monotonic()
@@ -38,7 +38,10 @@ class DiskWatchdog:
         return await self._timed(self._writes, work)
 
     async def track_maintenance(self, work: Awaitable[Any]) -> Any:
-        """Await work that may legitimately be slow. It counts as a wait only while the WAL is full."""
+        """Await disk work that may legitimately be slow, such as a checkpoint.
+
+        Its duration counts as a sign of a hung disk only while the WAL is full and writes depend on it.
+        """
         return await self._timed(self._maintenance, work)
 
     async def _timed(self, began: list[float], work: Awaitable[Any]) -> Any:
@@ -50,7 +53,10 @@ class DiskWatchdog:
             began.remove(now)
 
     def longest_wait_seconds(self, now: float) -> float:
-        """Return the age of the oldest unfinished wait. Attempts that fail for lack of space are timed separately."""
+        """Return for how many seconds the oldest unfinished disk operation has been running, or 0 if there is none.
+
+        Attempts that fail for lack of space are timed separately.
+        """
         since = self._writes[0] if self._writes else now
         if self._batch:
             since = min(since, self._batch_began)

@@ -29,7 +29,7 @@ def encode(number: int) -> bytes:
 
 
 def decode(data: bytes) -> int:
-    """Parse the content of an incarnation file. Raises ValueError if it is damaged."""
+    """Return the server's start counter from the bytes of its incarnation file. Raises ValueError if they are damaged."""
     number = int(data.split()[0]) if data.strip() else -1
     if number < 0 or encode(number) != data:
         raise ValueError("the checksum does not match")
@@ -37,7 +37,7 @@ def decode(data: bytes) -> int:
 
 
 def next_incarnation(path: Path, wall: Callable[[], float] = time.time) -> int:
-    """Durably increment the incarnation number stored at `path`, and return the new value.
+    """Durably increment the server's start counter (its incarnation number) in the file `path`, and return it.
 
     `wall` returns the Unix time in seconds. Raises DiskFailed if the file cannot be read or written.
     """

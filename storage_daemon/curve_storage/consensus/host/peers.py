@@ -25,7 +25,10 @@ PEER_TIMEOUT_FRACTION: Final = 0.85
 If frames resume before an election is due, the only cost is that the groups were woken.
 """
 NOTICE_RETENTION_SECONDS: Final = 120.0
-"""Seconds for which the last notice of an unresponsive peer stays valid. Most restarts take less time."""
+"""Seconds for which the last status word (`ConsensusHost.notice`) of an unresponsive peer stays valid.
+
+Most restarts take less time.
+"""
 
 
 @dataclass(slots=True)
@@ -55,7 +58,11 @@ class Peers:
     def __init__(
         self, config: RaftConfig, engine: MultiRaftEngine, notices: dict[int, int], last_notices: dict[int, int]
     ) -> None:
-        """Keep `notices` and `last_notices` up to date in place; see `ConsensusHost` for their meaning."""
+        """Create a tracker that knows no peers yet.
+
+        `notices` and `last_notices` are the host's tables of the status words that live and timed-out peers last sent
+        (see `ConsensusHost`). The tracker updates them in place.
+        """
         self._config = config
         self._engine = engine
         self._notices = notices
@@ -65,7 +72,7 @@ class Peers:
         self._peer_timeout = PEER_TIMEOUT_FRACTION * config.election_timeout
 
     def retain(self, member_ids: Iterable[int], now: float) -> list[Peer]:
-        """Track exactly the given members, and return the peers that were dropped."""
+        """Track the liveness of exactly the given members from now on, and return the peers that are no longer tracked."""
         wanted = set(member_ids)
         gone = [peer for member_id, peer in self.known.items() if member_id not in wanted]
         for peer in gone:
@@ -80,7 +87,10 @@ class Peers:
         return gone
 
     def received(self, member_id: int, incarnation: int, now: float, notice: int = 0) -> bool:
-        """Record a frame from a peer. Returns False if it comes from an earlier incarnation and must be dropped."""
+        """Record that a frame has arrived from a peer, which proves that its process is alive.
+
+        Returns False if the frame was sent before the peer's latest restart and must be dropped.
+        """
         peer = self.known.get(member_id)
         if peer is None:
             peer = self.known[member_id] = Peer(member_id, now)
@@ -122,13 +132,17 @@ class Peers:
         return soonest
 
     def is_keepalive_due(self, peer: Peer, now: float) -> bool:
-        """Return whether half of the keepalive interval has passed, so that one wakeup can serve all peers."""
+        """Return whether to send the peer a keepalive frame now.
+
+        It is sent up to half an interval early, so that one wakeup of this process can serve all peers.
+        """
         return now - peer.sent >= self._keepalive_interval / 2
 
     def update_connection(self, peer: Peer, connected: bool, now: float) -> None:
-        """Record the state of the connection to a peer, and suspect the peer if it has been down for two ticks.
+        """Record whether the connection to a peer is up, and report the peer as probably dead after two ticks without
+        it.
 
-        A suspicion only makes elections start earlier.
+        Such a report only makes the Raft groups that the peer leads start their elections earlier.
         """
         if connected:
             peer.connected = True

@@ -79,7 +79,7 @@ def exit_process(error: CurveError) -> None:
 
 
 class RaftHost:
-    """The implementation of `consensus.api.ConsensusHost`.
+    """Runs all Raft groups of a server process. It implements `consensus.api.ConsensusHost`.
 
     It registers its handlers with the data-plane server. Raft snapshots are accepted only after `start`.
 
@@ -204,7 +204,7 @@ class RaftHost:
         self.engine.log.close()
 
     def fatal(self, error: CurveError) -> None:
-        """Stop after an unrecoverable error. Nothing is written, acknowledged or served afterwards."""
+        """Stop all Raft groups after an unrecoverable error. Nothing is written, acknowledged or served afterwards."""
         if self.fatal_error is not None:
             return
         self.fatal_error = error
@@ -304,7 +304,8 @@ class RaftHost:
         channel = self.channel(member_id)
         if channel is None:
             return
-        # Stop sending the notice if the disk has hung for a long time, so that it cannot block the peers.
+        # Stop sending this server's status word if its disk has hung for a long time, so that a stale report of low
+        # space cannot keep blocking writes on the peers.
         hung = self.disk_watchdog.longest_wait_seconds(now) > NOTICE_RETENTION_SECONDS
         head = BatchHeader(self.member_id, member_id, self._incarnation, 0 if hung else self.notice())
         for meta, payload in encode(head, messages, self.config.max_frame_bytes):
@@ -381,7 +382,8 @@ class RaftHost:
         )
 
     def _due(self, now: float) -> float:
-        # When idle, allow a longer interval: a keepalive wakes the process earlier anyway.
+        # When idle, let maintenance be up to twice as late: it then runs during a wakeup for keepalives and needs no
+        # wakeup of its own.
         return min(self.engine.due, self._peers.due(now), self._next_maintenance_at(2 * _MAINTENANCE_INTERVAL_SECONDS))
 
     def _run_maintenance(self, now: float) -> None:

@@ -31,7 +31,7 @@ _RETRY_DELAY_SECONDS: Final = 0.01
 
 
 class Relocator:
-    """Decides which groups' entries to relocate, and drives their relocation."""
+    """Frees old WAL segments by rewriting, at the end of the WAL, the entries that some Raft groups still need."""
 
     def __init__(self, host: RaftHostContext, segments: SegmentPreallocator) -> None:
         self._host = host
@@ -40,12 +40,12 @@ class Relocator:
 
     @property
     def due(self) -> bool:
-        """Whether at least half of the WAL's capacity is still needed by local groups."""
+        """Whether relocation should run, because local Raft groups still need at least half of the WAL's capacity."""
         wal = self._host.engine.log
         return wal.needed_segments()[0] * 2 >= wal.pool.limit
 
     async def run(self, *, beyond_limit: bool = False) -> None:
-        """Relocate the entries that still block old segments after checkpoints, unless there are too many.
+        """Rewrite the entries that keep old segments in use at the end of the WAL, unless there are too many of them.
 
         Args:
             beyond_limit: The WAL is full, so first add one segment beyond its limit. Other writes may use the rest of
@@ -70,9 +70,9 @@ class Relocator:
         self._host.schedule()
 
     def _unpin(self) -> None:
-        """Stop keeping entries for snapshot receivers, because the WAL is full and cannot grow.
+        """Allow the WAL to discard entries kept for members that are receiving a Raft snapshot, because it is full.
 
-        The lagging members will need another snapshot.
+        Those lagging members will need another snapshot.
         """
         wal = self._host.engine.log
         for group_id in wal.needed_segments()[1]:
@@ -116,12 +116,15 @@ class Relocator:
                 host.engine.mark_corrupt(group, error)
 
     def _is_copy_worthwhile(self, blockers: list[Group], total: int) -> bool:
-        """Return whether copying these groups' `total` bytes is urgent and frees at least twice as much."""
+        """Return whether to copy `total` bytes of old WAL entries of the groups `blockers` to the end of the WAL.
+
+        That is worthwhile if the WAL is nearly full and the copy frees at least twice its own size.
+        """
         host = self._host
         wal, size = host.engine.log, host.config.log.segment_size
         if not host.level.allows(Feature.LOG_COPIES):
             return False
-        # Allow half as much again for what other groups write during the copy.
+        # Estimate the segments that the copy will fill, plus 50% for what other groups write in the meantime.
         copies = total * 3 // (2 * size) + 1
         return (
             wal.needed_segments()[0] + copies >= wal.pool.limit
@@ -129,7 +132,7 @@ class Relocator:
         )
 
     def _count_reclaimable_segments(self, blockers: list[Group]) -> int:
-        """Return how many segments become free if `blockers` are relocated and the others checkpointed."""
+        """Return how many WAL segments become free if the groups `blockers` are relocated and all others checkpointed."""
         engine = self._host.engine
         for at, segment in enumerate(engine.log.segments):
             for group_id, last in segment.last.items():
@@ -141,7 +144,8 @@ class Relocator:
         return len(engine.log.segments)
 
     async def _copy(self, group: Group) -> None:
-        """Copy the group's needed entries over many batches, while other writes continue.
+        """Copy the entries that a group still needs to the end of the WAL, over many batches, while other writes
+        continue.
 
         Raises:
             Corruption: An entry is unreadable.
@@ -192,7 +196,7 @@ class Relocator:
         await written
 
     async def _ensure_free_segment(self) -> None:
-        """Obtain a free segment for copies, beyond the WAL's size limit if necessary.
+        """Obtain a free WAL segment for relocated entries, beyond the WAL's size limit if necessary.
 
         In that case other appends are suspended, because they would use up the segment.
         """
@@ -208,7 +212,10 @@ class Relocator:
         await self._host.in_background(lambda: pool.prepare(beyond_limit=full))
 
     async def _relocate_with_retries(self, group: Group) -> bool:
-        """Relocate the group's entries in one batch, and return whether that succeeded. May raise Corruption."""
+        """Move a group's old entries to the end of the WAL in one batch, with retries. Return whether that succeeded.
+
+        Raises Corruption if an entry is unreadable.
+        """
         for _ in range(_MAX_ATTEMPTS):
             if await self._try_relocate(group):
                 log.debug(
@@ -219,7 +226,10 @@ class Relocator:
         return False
 
     async def _try_relocate(self, group: Group) -> bool:
-        """Make one attempt to relocate the group's entries in one batch. Raises Corruption if one is unreadable."""
+        """Try once to move a group's old entries to the end of the WAL in one batch. Return whether that succeeded.
+
+        Raises Corruption if an entry is unreadable.
+        """
         host = self._host
         entries: list[LogEntry] = []
         first = group.log.releasable() + 1

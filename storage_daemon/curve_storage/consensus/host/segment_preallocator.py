@@ -16,7 +16,7 @@ _RETRY_DELAY_SECONDS = 1.0
 
 
 class SegmentPreallocator:
-    """Keeps the segment pool supplied with files, without blocking the event loop."""
+    """Keeps preallocated WAL segment files ready for use, without blocking the event loop."""
 
     def __init__(self, host: RaftHostContext) -> None:
         self._host = host
@@ -24,7 +24,7 @@ class SegmentPreallocator:
         self._used: deque[DiskFile] = deque()
         """Files to be recycled, oldest first. In any other order, a crash could leave a gap between live segments."""
         self.recycling = False
-        """Whether released files are being recycled and will soon be free."""
+        """Whether WAL segment files that are no longer needed are being erased and will soon be reusable."""
 
     def prepare(self) -> None:
         """Start preallocating one segment file, unless one is already being written."""

@@ -181,8 +181,9 @@ class SnapshotReceiver:
         """Switch the state machine and the log to the snapshot, and return the index that the replica has reached."""
         host = self._host
         engine, group, begin = host.engine, incoming.group, incoming.begin
-        # In a full WAL, the first record would queue behind all other writes. The group could not be checkpointed
-        # during that time, although it may be the one that keeps the WAL full.
+        # Wait while the WAL is full. Otherwise the record that begins the installation would queue behind all other
+        # writes, and the group could not be checkpointed during that time, although it may be the one that keeps the
+        # WAL full.
         while group.checkpointing or engine.log.stalled:
             await asyncio.sleep(0.01)
         loop = asyncio.get_running_loop()
@@ -215,8 +216,8 @@ class SnapshotReceiver:
         return begin.index
 
     def drop(self, group: int) -> None:
-        """Abort the group's incoming transfer, unless it is already being committed."""
-        # The replica may be about to be removed, and a new one would not have that snapshot.
+        """Abort the Raft snapshot that the group is receiving, if any, unless it is already being installed."""
+        # Forget the last installed snapshot: the replica may be about to be removed, and a new one would not have it.
         self._installed.pop(group, None)
         incoming = self._incoming.get(group)
         if incoming is not None and incoming.committing:
@@ -227,7 +228,7 @@ class SnapshotReceiver:
             self._host.metrics.snapshots.labels("received", "failed").inc()
 
     def expire(self, now: float) -> None:
-        """Abort the transfers whose sender has been inactive for twice the snapshot timeout."""
+        """Abort the incoming Raft snapshots whose sender has been inactive for twice the snapshot timeout."""
         limit = 2 * self._host.config.snapshot_timeout
         for group, incoming in list(self._incoming.items()):
             if now - incoming.touched > limit and not incoming.lock.locked():

@@ -143,7 +143,7 @@ class SnapshotSender:
 
     @asynccontextmanager
     async def _transfer_slot(self, replication: Replication, member_id: int, *, is_retry: bool) -> AsyncIterator[None]:
-        """Hold one of the limited transfer slots.
+        """Hold one of the slots that limit how many Raft snapshots this process sends concurrently.
 
         Time spent queueing does not count against a learner's progress timeout, because other transfers may take hours.
         If `is_retry` is set and this transfer fails too, its pieces do not count as progress: a disk that is too small
@@ -183,7 +183,7 @@ class SnapshotSender:
         return False
 
     async def _transfer(self, group: Group, member_id: int) -> int:
-        """Send one snapshot and return the index that the receiver has reached. Raises CurveError."""
+        """Send one Raft snapshot to a member, and return the log index that the member has reached. Raises CurveError."""
         host = self._host
         while group.installing:
             raise Aborted("cannot send a snapshot while this replica is installing one", where=f"group {group.id}")
@@ -267,9 +267,10 @@ class SnapshotSender:
         held: bytes = b"",
         timeout: float = 0.0,
     ) -> Any:
-        """Send a request, retrying across reconnects. Pieces and commits are idempotent.
+        """Send one request of a Raft snapshot transfer and return the reply, retrying across reconnects.
 
-        For a piece, `held` is the receiver's `SnapshotSink.held` from which the piece was computed.
+        Retries are safe because pieces and commits are idempotent. For a piece, `held` describes the data that the
+        receiver reported having (`SnapshotSink.held`) when the piece was computed.
         """
         host = self._host
         deadline = host.clock.monotonic() + (timeout or host.config.snapshot_timeout)
@@ -296,8 +297,8 @@ class SnapshotSender:
                     reply = await self._try_resume(begin, member_id)
                 if not reply.needed:
                     raise Aborted("the receiver no longer needs this snapshot", where=f"member {member_id}")
-                # The receiver's data has changed. It would accept the first piece, but keep chunks that are now stale
-                # or deleted.
+                # The receiver has restarted and now holds different data than this transfer assumed. It would accept
+                # the first piece, but keep chunks that are now stale or deleted.
                 if reply.held != held:
                     raise Aborted(
                         "the receiver has restarted",
@@ -306,7 +307,7 @@ class SnapshotSender:
                     )
 
     async def _try_resume(self, begin: SnapshotBegin, member_id: int) -> BeginReply | None:
-        """Send the begin request again and return the reply, or None after a retryable error."""
+        """Ask the receiver to resume a snapshot transfer, and return its reply, or None after a retryable error."""
         channel = self._host.channel(member_id)
         if channel is None:
             return None
@@ -338,7 +339,7 @@ class SnapshotSender:
         self._apply_pins(group.id)
 
     def unpin(self, now: float) -> None:
-        """Stop keeping entries for receivers that have caught up, have left the group, or are taking too long."""
+        """Stop retaining log entries for snapshot receivers that have caught up, left the group, or take too long."""
         if not self._pins:
             return
         for (group_id, member_id), (index, until) in list(self._pins.items()):
@@ -355,9 +356,11 @@ class SnapshotSender:
                 self._apply_pins(group_id)
 
     def _apply_pins(self, group_id: int) -> None:
-        """Pin the group's log at the oldest snapshot index that is still in the log.
+        """Make the WAL retain a group's entries after the oldest Raft snapshot being sent, for its receiver to catch
+        up.
 
-        A pin that was dropped for lack of space is not restored: its first entries are gone, so the rest is useless.
+        Such a pin is not restored once it has been dropped for lack of space: its first entries are gone, so the rest
+        is useless.
         """
         group = self._host.engine.groups.get(group_id)
         if group is not None:

@@ -16,7 +16,7 @@ from curve_storage.consensus.wal.appender import WalBatch
 from curve_storage.telemetry import logs
 
 _SLOW_WRITE_TIMEOUTS: Final = 0.5
-"""A WAL write that takes longer than this many election timeouts restarts the probation period."""
+"""A WAL write that takes longer than this many election timeouts shows that a stalled disk has not recovered yet."""
 _PROBATION_TIMEOUTS: Final = 5.0
 """Election timeouts without a slow write after which the disk counts as healthy again."""
 
@@ -37,7 +37,10 @@ class DiskStall:
         self._since = 0.0
 
     def begin(self, groups: Collection[Group], now: float) -> float:
-        """Mark the disk as stalled in all groups. Returns the next tick deadline, which is `now`."""
+        """Mark the disk as stalled in all Raft groups, so that they give up leadership and stop campaigning.
+
+        Returns `now`, the time at which the groups must next be ticked.
+        """
         self.hangs = True
         self._slow_at = self._since = now
         log.warning(
@@ -48,7 +51,7 @@ class DiskStall:
         return now
 
     def watch(self, groups: Collection[Group], now: float) -> None:
-        """End the stall once the probation period has passed without a slow write."""
+        """Declare a stalled disk healthy again once no WAL write has been slow for five election timeouts."""
         if self.writing is not self._seen:
             self._seen, self._since = self.writing, now
         elif self.writing is not None and now - self._since > self._slow:

@@ -111,7 +111,11 @@ class MultiRaftEngine:
         return replica
 
     def _finish_interrupted_install(self, log: GroupLog, durable: int) -> RestoredState | None:
-        """Finish a snapshot installation that a crash interrupted, unless it has been abandoned since."""
+        """Finish a Raft snapshot installation that a crash interrupted, unless it has been abandoned since.
+
+        `durable` is the log index that the state machine has on disk. Returns the state from which to start the Raft
+        core, or None if there was nothing to finish.
+        """
         if log.pending is not None and durable >= log.pending[0] and not log.corrupt:
             index, term, membership = log.pending
             if not log.reached(index, term):
@@ -158,7 +162,7 @@ class MultiRaftEngine:
             group.machine.on_role(False, 0)
 
     def _halt(self, group: Group, index: int, error: NewerVersion, now: float) -> None:
-        """Stop applying at entry `index`, which needs a newer version (see `VersionHalt`)."""
+        """Stop applying a group's log at entry `index`, which only a newer software version understands."""
         group.halt = VersionHalt(index, f"log entry {index}: {error.what}", now)
         if group.raft is not None:
             group.raft.output.hold_apply = True
@@ -174,7 +178,10 @@ class MultiRaftEngine:
             self._dirty.append(group)
 
     def tick(self, now: float) -> None:
-        """Run the timers that are due. Groups are scanned only if a deadline has passed or the process was paused."""
+        """Run the election and heartbeat timers that are due in any Raft group.
+
+        Groups are scanned only if a deadline has passed or the process was paused.
+        """
         before, self._ticked = self._ticked, now
         paused = now - before > self._config.pause
         if self._stall.hangs:
@@ -213,7 +220,7 @@ class MultiRaftEngine:
             self._dirty.append(group)
 
     def propose(self, group: Group, header: bytes, payload: Buffer, token: Any) -> None:
-        """Queue a command for the next `flush`. Raises NotLeader or Corruption."""
+        """Queue a command to be appended to the group's Raft log by the next `flush`. Raises NotLeader or Corruption."""
         raft = group.raft
         if raft is None:
             self.raft_of(group.id)
@@ -231,7 +238,9 @@ class MultiRaftEngine:
             self._dirty.append(group)
 
     def read(self, group: int, token: Any, now: float) -> None:
-        """Start a linearizable read, whose token is completed by a later `flush`.
+        """Start a linearizable read of a Raft group.
+
+        A later `flush` passes `token` to the listener when it may proceed.
 
         Raises NotFound, Corruption or NotLeader.
         """
@@ -271,7 +280,7 @@ class MultiRaftEngine:
                 self.mark_dirty(group)
 
     def peer_suspected(self, member_id: int, last_seen: float, now: float) -> None:
-        """Make the groups led by a disconnected peer hold elections sooner, though never within a lease."""
+        """Make the groups led by a disconnected peer hold elections sooner, though not before its leader lease expires."""
         for group in self.groups.values():
             raft = group.raft
             if raft is not None and raft.leader == member_id:
@@ -282,7 +291,7 @@ class MultiRaftEngine:
     # --- output ----------------------------------------------------------------------------------------------------
 
     def flush(self, now: float, dispatch: Callable[[], None] | None = None) -> bool:
-        """Process dirty groups until further progress depends on the disk or the network.
+        """Process all Raft groups with pending work until further progress depends on the disk or the network.
 
         Args:
             now: The monotonic time in seconds.
@@ -341,7 +350,10 @@ class MultiRaftEngine:
         return not later
 
     def _collect(self, group: Group, raft: Raft, now: float) -> list[LogEntry]:
-        """Dispatch the core's output, and return the committed entries to apply before polling it again."""
+        """Move a Raft core's output to the outgoing messages and the WAL, and return its newly committed entries.
+
+        The caller must apply those entries before it polls the core again.
+        """
         if group.queue:
             self._propose_queued(group, raft, now)
         while (ready := raft.ready()) is not None:
@@ -474,7 +486,10 @@ class MultiRaftEngine:
         return batch
 
     def batch_done(self, batch: WalBatch) -> None:
-        """Report that a WAL batch is durable. Each of its tokens is either (group, Ready number) or a callback."""
+        """Handle a WAL batch that has become durable: notify the Raft cores and run the callbacks that waited for it.
+
+        Each token of the batch is either (group, Ready number) or a callback.
+        """
         self._stall.writing = None
         self.log.finish(batch)
         for token in batch.tokens:

@@ -54,7 +54,8 @@ class Group:
         """The term in which this member is the leader, or 0 if it is not the leader."""
         self.dirty = False
         self.halt: VersionHalt | None = None
-        """Set if the replica has stopped at an entry that needs a newer version."""
+        """Set if the replica has stopped applying its log at an entry that only a newer software version understands.
+        """
         self.installing = False
         self.applied_bytes = 0
         self.checkpointing = False

@@ -19,9 +19,9 @@ from curve_storage.consensus.wal.shared_log import SharedLog
 from curve_storage.errors import FailedPrecondition, NewerVersion
 
 _ELECTION_DELAY_TIMEOUTS: Final = 2.0
-"""Extra election timeouts that a halted replica waits, so that the other voters campaign first."""
+"""Extra election timeouts that a replica which needs an upgrade waits, so that the other voters campaign first."""
 _MAX_TRANSFER_BACKOFF_SECONDS: Final = 30.0
-"""Maximum seconds between leadership transfers, which repeat indefinitely if all voters are halted."""
+"""Maximum seconds between leadership transfers, which repeat indefinitely if all voters need an upgrade."""
 
 
 class VersionHalt:
@@ -43,7 +43,10 @@ class VersionHalt:
         self._next_transfer_at = 0.0
 
     def deadline(self, raft: Raft) -> float:
-        """Return when the Raft core should next be ticked. A halted follower's elections are delayed."""
+        """Return when the Raft timer of this replica, which cannot apply entries until it is upgraded, should next run.
+
+        Its elections are delayed, so that a member that can serve clients wins.
+        """
         if raft.role is Role.LEADER:
             return raft.deadline
         return raft.deadline + _ELECTION_DELAY_TIMEOUTS * raft.config.election_timeout
@@ -84,7 +87,7 @@ class UnreadableStateMachine:
         self._index = 0
 
     def halt(self, log: GroupLog, now: float) -> VersionHalt:
-        """Return the halt for this replica, at the first entry that is still in its log."""
+        """Return the state that stops this replica from applying entries, starting at the first one still in its log."""
         self._index = log.base_index
         return VersionHalt(self._index + 1, self._error.what, now)
 

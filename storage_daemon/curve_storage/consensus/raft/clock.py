@@ -25,13 +25,15 @@ class RaftClock:
             self.now = now
 
     def stamp(self) -> int:
-        """Return a stamp for the current time that is not smaller than any earlier stamp."""
+        """Return the current time in nanoseconds, for a leader's message. It is never smaller than an earlier result."""
         stamp = int(self.now * 1e9)
         if stamp > self.last_stamp:
             self.last_stamp = stamp
         return self.last_stamp
 
     def later_stamp(self) -> int:
-        """Return a stamp greater than all earlier ones, so that replies to older messages can be told apart."""
+        """Return a timestamp in nanoseconds greater than all earlier ones, so that replies to older messages are
+        recognized.
+        """
         self.last_stamp = max(int(self.now * 1e9), self.last_stamp + 1)
         return self.last_stamp

@@ -130,7 +130,9 @@ class Raft:
         return self.log.membership_at(index)
 
     def needs_snapshot(self, index: int, term: int) -> bool:
-        """Return whether a snapshot with this last index and term would advance this member."""
+        """Return whether this member needs a Raft snapshot that ends at `index` and `term`, because it lacks that
+        entry.
+        """
         return index > self.log.commit and self.log.term(index) != term
 
     # --- time ------------------------------------------------------------------------------------------------------
@@ -161,7 +163,10 @@ class Raft:
             self.deadline = self.election.postpone()
 
     def _on_heartbeat_timer(self) -> None:
-        """Run the leader's periodic work: check the quorum and the disk, then send heartbeats or hibernate."""
+        """Run the leader's periodic work: step down if the quorum is lost or the disk is slow, else send heartbeats.
+
+        An idle group suspends its heartbeats (hibernates) instead.
+        """
         leadership = self.leadership
         if not leadership.has_quorum:
             self._become_follower(self.out.term, 0)
@@ -298,9 +303,10 @@ class Raft:
     # --- roles -----------------------------------------------------------------------------------------------------
 
     def campaign(self, *, forced: int = 0) -> None:
-        """Start an election with a pre-vote (dissertation §9.6).
+        """Start an election with a pre-vote (Raft dissertation §9.6).
 
-        For a leadership transfer, `forced` is the transfer's stamp, and the pre-vote is skipped.
+        For a leadership transfer, `forced` is the timestamp from the old leader's TIMEOUT_NOW message, and the pre-vote
+        is skipped. Otherwise it is 0.
         """
         if not self.election.may_campaign():
             # This member's removal may have been committed in the meantime.
@@ -402,7 +408,7 @@ class Raft:
     # --- clients -----------------------------------------------------------------------------------------------------
 
     def _require_leader(self, now: float, action: str) -> Leadership:
-        """Return the leader state, or raise NotLeader with a message that ends in `action`."""
+        """Return the leader's state, or raise NotLeader("only the leader <action>") if this member is not the leader."""
         self.clock.advance(now)
         if self.role is not Role.LEADER:
             raise NotLeader(f"only the leader {action}", leader=str(self.leader or ""), where=self.log.where)
@@ -454,7 +460,10 @@ class Raft:
         self.deadline = NEVER
 
     def wake(self, now: float, contact: float | None = None) -> None:
-        """End hibernation. `contact` is when the leader's process was last seen, and defaults to `now`."""
+        """Resume the heartbeats and timers of a group that was hibernating because it was idle.
+
+        `contact` is when the leader's process was last seen, and defaults to `now`.
+        """
         self.clock.advance(now)
         if not self.hibernating:
             return
@@ -472,7 +481,7 @@ class Raft:
     # --- the host ----------------------------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Return the output accumulated since the previous call, or None if there is none."""
+        """Return the messages to send and the entries to persist or apply since the previous call, or None if idle."""
         if self.role is Role.LEADER:
             leadership = self.leadership
             if leadership.commit_due and not leadership.commit():
@@ -483,7 +492,7 @@ class Raft:
         return self.output.collect(self.role, self.leader)
 
     def persisted(self, number: int) -> None:
-        """Record that every `Ready` up to `number` is durable."""
+        """Record that the entries, term and vote of every `Ready` batch up to `number` are now durable on disk."""
         if self.log.persist(number):
             self.leadership.commit_due = True
         saved = self.out.saving and self.out.persisted(number)

@@ -37,7 +37,10 @@ class Election:
         """
         self.refused: set[int] = set()
         self.forced = 0
-        """The stamp of the leadership transfer that allows this candidacy to override the lease, or 0."""
+        """During a leadership transfer, its deadline in the old leader's nanoseconds; otherwise 0.
+
+        Vote requests that carry it are granted even during the old leader's lease.
+        """
 
     # --- election timer ----------------------------------------------------------------------------------------------
 
@@ -73,12 +76,12 @@ class Election:
         return self.due
 
     def advance(self, seconds: float) -> float:
-        """Shorten the timer by `seconds`, the time that has already passed without contact with the leader."""
+        """Shorten the election timer by `seconds`, the time that has already passed without contact with the leader."""
         self.due = max(self.clock.now, self.due - seconds)
         return self.due
 
     def defer_to_others(self) -> float:
-        """Wait two election timeouts, so that other members campaign first."""
+        """Set the election timer to two election timeouts from now, so that other members campaign first."""
         self.due = self.clock.now + 2 * self.config.election_timeout
         return self.due
 
@@ -90,9 +93,10 @@ class Election:
     # --- requesting votes --------------------------------------------------------------------------------------------
 
     def may_campaign(self) -> bool:
-        """Return whether this member is a voter, or was one and its removal is not committed yet.
+        """Return whether this member may start an election: it is a voter, or its removal is not committed yet.
 
-        The others may need its vote while lacking its last entries, so only it could win (dissertation §4.2.2).
+        In the latter case the others may need its vote while lacking its last entries, so only it could win (Raft
+        dissertation §4.2.2).
         """
         log, member_id = self.log, self.out.member_id
         if is_voter(log.membership, member_id):
@@ -140,7 +144,7 @@ class Election:
         return has_quorum(self.log.membership, self.prevotes)
 
     def record_rejection(self, member_id: int) -> bool:
-        """Count a rejection, and return whether a quorum has become impossible."""
+        """Count a member's refusal to vote for this candidate, and return whether winning has become impossible."""
         self.refused.add(member_id)
         return lost_quorum(self.log.membership, self.refused)
 

@@ -52,12 +52,16 @@ class Follower:
         lease was longer than the current setting.
         """
         self.force_from = self.contact + config.lease
-        """When transfers may start to override the lease. Until then, stamps from before a restart could be missing."""
+        """The time from which this member may vote for a leadership transfer's target despite a leader lease.
+
+        Right after a restart it may not, because it has forgotten the leader's timestamps that would show an aborted
+        transfer.
+        """
         self.former_until = self.force_from if config.former_lease > config.lease else -NEVER
         self.leader_term = 0
         """The term of the leader that last sent a message."""
         self.leader_stamp = 0
-        """The newest stamp received from that leader."""
+        """The newest send timestamp, in nanoseconds, on a message from the most recent leader."""
         self.verified = log.commit
         """The index up to which this log is known to match the leader's."""
         self._acknowledged = 0
@@ -85,14 +89,18 @@ class Follower:
         return self.clock.now < self.former_until
 
     def is_transfer_vote(self, message: Message) -> bool:
-        """Return whether a vote request comes from a leadership transfer not known to be aborted."""
+        """Return whether a vote request overrides the leader lease, because it stems from a live leadership transfer.
+
+        A transfer counts as aborted if the leader has sent a message after the transfer's deadline.
+        """
+        # In a vote request, `reject` is the flag that marks a leadership transfer.
         if not message.reject or self.clock.now < self.force_from:
             return False
         term = message.term - 1
         return self.leader_term < term or (self.leader_term == term and self.leader_stamp <= message.stamp)
 
     def is_transfer_current(self, message: Message) -> bool:
-        """Return whether the leader that sent this TIMEOUT_NOW is not known to have aborted the transfer."""
+        """Return whether to obey a TIMEOUT_NOW message: the leader has sent nothing after the transfer's deadline."""
         return self.leader_term != message.term or self.leader_stamp <= message.stamp
 
     # --- entries ---------------------------------------------------------------------------------------------------
@@ -150,7 +158,7 @@ class Follower:
             self.out.reply(message, APPEND_REPLY, self._acknowledged, log.last, False, self.lease_ns)
 
     def _reject_append(self, message: Message) -> None:
-        """Reject an append, with a hint at the last local entry that could match the leader's log."""
+        """Reject an AppendEntries request, and tell the leader the last local entry that could match its log."""
         log = self.log
         hint = min(message.index - 1, log.last)
         while hint > log.commit:

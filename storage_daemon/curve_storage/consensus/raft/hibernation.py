@@ -14,7 +14,7 @@ from curve_storage.consensus.raft.replication import Replication
 
 
 class Hibernation:
-    """The leader's and the follower's side of the HIBERNATE exchange."""
+    """The exchange of messages by which the members of an idle Raft group agree to suspend their heartbeats."""
 
     __slots__ = ("_round", "clock", "log", "out", "replication")
 
@@ -24,7 +24,7 @@ class Hibernation:
         self.out = out
         self.replication = replication
         self._round = 0
-        """The stamp of the latest request. Only replies to that request count."""
+        """The timestamp of the leader's latest request to hibernate. Only replies to that request count."""
 
     def request(self) -> None:
         log = self.log
@@ -33,14 +33,17 @@ class Hibernation:
             self.out.send(HIBERNATE, member_id, log.last, log.last_term, log.last, self._round)
 
     def record_reply(self, message: Message, progress: Progress) -> bool:
-        """Record a member's reply, and return whether all members have agreed to the latest request."""
+        """Record a member's reply to the request to suspend heartbeats, and return whether all members have agreed."""
         if message.reject or message.index != self.log.last:
             return False
         progress.hibernated = message.stamp
         return all(peer.hibernated == self._round for peer in self.replication.progress.values())
 
     def handle_request(self, message: Message) -> bool:
-        """As a follower, agree to hibernate if the durable log equals the leader's, all of which is committed."""
+        """Reply to the leader's request to suspend heartbeats, and return whether this follower agreed.
+
+        It agrees if its durable log equals the leader's, all of which is committed.
+        """
         log = self.log
         same = log.last == message.index and log.last_term == message.log_term and log.persisted == message.index
         if same and message.index > log.commit:

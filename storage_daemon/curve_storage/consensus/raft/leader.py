@@ -85,7 +85,10 @@ class Leadership:
         self.replication.progress.clear()
 
     def wake(self) -> None:
-        """Resume after hibernation. Replies to earlier messages no longer count towards the lease."""
+        """Resume leading after an idle period without heartbeats.
+
+        Replies from before it do not extend the leader lease.
+        """
         self.since = self.active_at = self.clock.now
         self.reads.no_lease_before(self.clock.stamp())
 
@@ -113,7 +116,7 @@ class Leadership:
 
     @property
     def idle(self) -> bool:
-        """Whether the group may hibernate, having no recent requests and no lagging members."""
+        """Whether the group may suspend its heartbeats (hibernate), having no recent requests and no lagging members."""
         after = self.config.hibernate_after
         last = self.log.last
         return (
@@ -130,7 +133,7 @@ class Leadership:
     # --- clients -----------------------------------------------------------------------------------------------------
 
     def propose(self, commands: Iterable[tuple[bytes, Buffer]]) -> int:
-        """Append the commands and return the first index.
+        """Append the commands to the leader's Raft log, and return the index of the first one.
 
         Raises NotLeader in the final phase of a leadership transfer.
         """
@@ -162,7 +165,10 @@ class Leadership:
         return read_id
 
     def may_read(self, now: float, single_voter_expiry: float) -> bool:
-        """Return whether a lease read is allowed at `now` (see `LinearizableReads.lease_until`)."""
+        """Return whether the leader lease allows a read from local state at `now`, without contacting the followers.
+
+        `single_voter_expiry` is the end of the lease if the leader is the only voter.
+        """
         if self.log.applied < self.replication.term_start or self.transfer.closed:
             return False
         self.active_at = now
@@ -171,7 +177,9 @@ class Leadership:
     # --- members -----------------------------------------------------------------------------------------------------
 
     def record_reply(self, message: Message) -> Progress | None:
-        """Record a reply's stamp and return the sender's progress.
+        """Record that a follower has replied, and to which of the leader's timestamps.
+
+        Return its replication progress.
 
         Returns None if the sender is not a member, or if the reply may come from a replica that has since been
         replaced.
@@ -264,7 +272,7 @@ class Leadership:
         return True
 
     def drive_change(self) -> None:
-        """Append the next membership of the change in progress, if the previous one is committed."""
+        """Append the next configuration entry of a membership change to the log, if the previous one is committed."""
         membership = self.change.next_step()
         if membership is not None:
             self._append(CONFIG, pack_membership(membership))
@@ -274,7 +282,10 @@ class Leadership:
     # --- output ----------------------------------------------------------------------------------------------------
 
     def commit(self) -> bool:
-        """Advance the commit index. Returns False if this committed the leader's own removal (dissertation §4.2.2)."""
+        """Advance the commit index, and return whether this member may remain the leader.
+
+        The result is False if the leader's own removal has just been committed (Raft dissertation §4.2.2).
+        """
         self.commit_due = False
         if not self.replication.advance_commit():
             return True

@@ -46,7 +46,10 @@ class LeaderTransfer:
         self.replication.replicate(to, self.replication.progress[to])
 
     def try_close(self) -> bool:
-        """Enter the final phase if the target has caught up far enough. Returns True only on that transition."""
+        """Stop accepting proposals if the transfer's target has all entries that existed when the transfer began.
+
+        Returns True only on the call that enters this final phase.
+        """
         progress = self.replication.progress.get(self.to)
         if self.closed or progress is None or progress.match < self._goal:
             return False
@@ -55,7 +58,9 @@ class LeaderTransfer:
         return True
 
     def send_timeout_now(self) -> None:
-        """Send TIMEOUT_NOW to the target if the final phase has begun and it has the whole log."""
+        """Tell the transfer's target to start an election (TIMEOUT_NOW), once proposals have stopped and it has the
+        whole log.
+        """
         progress = self.replication.progress.get(self.to)
         if self.closed and progress is not None and progress.match == self.log.last:
             self.out.send(TIMEOUT_NOW, self.to, self.log.last, self.log.last_term, stamp=int(self.deadline * 1e9))

@@ -27,7 +27,10 @@ _TRIM_BYTES: Final = 256 << 10
 
 
 class RaftLog:
-    """The entries from `base + 1` to `last`. The term of each entry is known without reading the disk."""
+    """One member's Raft log, with the entries from index `base + 1` to `last`.
+
+    The term of each entry is known without reading the disk.
+    """
 
     __slots__ = (
         "_base_term", "_batches", "_last_term", "_starts", "_terms", "applied", "applying", "base", "bytes", "commit",
@@ -151,7 +154,7 @@ class RaftLog:
 
     @property
     def trim_due(self) -> bool:
-        """Whether enough applied entries are in memory to justify the cost of trimming the list."""
+        """Whether enough applied entries are cached in memory to make dropping them worth the cost."""
         return self.applied - self.offset + 1 >= _TRIM_ENTRIES or self.bytes > _TRIM_BYTES
 
     def trim(self, index: int) -> None:
@@ -164,7 +167,7 @@ class RaftLog:
             self.bytes -= sum([entry.size for entry in gone])
 
     def compact(self, index: int) -> None:
-        """Make `index`, which must be applied, the new base, after storage has discarded the entries up to it."""
+        """Forget the applied entries up to `index`, which the write-ahead log has discarded."""
         index = min(index, self.applied)
         if index <= self.base:
             return
@@ -211,10 +214,10 @@ class RaftLog:
         return self.configs[-1][0]
 
     def match_without_snapshot(self, index: int) -> int:
-        """Return the durable match index to report when declining an unneeded snapshot at `index`.
+        """Return the match index to report to a leader that offers an unneeded Raft snapshot ending at `index`.
 
-        This may exceed the local commit index. Reporting only the commit index would make a leader whose log starts
-        after it offer the snapshot again and again.
+        The result is durable on this member, and may exceed the local commit index. Reporting only the commit index
+        would make a leader whose log starts after it offer the snapshot again and again.
         """
         return max(min(self.commit, self.persisted), index if self.persisted >= index else 0)
 
@@ -230,9 +233,9 @@ class RaftLog:
     # --- persisting and applying -------------------------------------------------------------------------------------
 
     def take_unstable(self, number: int) -> list[LogEntry]:
-        """Return the entries that the `Ready` with this number must persist.
+        """Return the entries not yet handed to the write-ahead log, and note that `Ready` batch `number` persists them.
 
-        There are none if only the hard state changed.
+        There are none if only the term or vote changed.
         """
         entries: list[LogEntry] = []
         last = self.last
@@ -243,7 +246,7 @@ class RaftLog:
         return entries
 
     def persist(self, number: int) -> bool:
-        """Record that all batches up to `number` are durable, and return whether `persisted` advanced."""
+        """Record that all `Ready` batches up to `number` are on disk, and return whether the durable index advanced."""
         batches = self._batches
         upto = self.persisted
         while batches and batches[0][0] <= number:

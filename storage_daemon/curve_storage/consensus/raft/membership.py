@@ -22,7 +22,10 @@ RUNNING: Final = "running"
 DONE: Final = "done"
 FAILED: Final = "failed"
 _NO_PROGRESS_TIMEOUT_FACTOR: Final = 10
-"""How many times `change_timeout` a responsive learner may go without storing anything, not counting queue time."""
+"""A learner that responds but stores nothing for this many times `change_timeout` fails the membership change.
+
+Time during which its snapshot waits behind other transfers does not count.
+"""
 
 
 class MembershipChange:
@@ -41,7 +44,7 @@ class MembershipChange:
         self._abandoning = False
 
     def on_elected(self) -> None:
-        """As a new leader, resume a joint membership or this member's own removal.
+        """As a new leader, resume an inherited membership change if it is in joint consensus or removes this member.
 
         Other unfinished changes are dropped.
         """
@@ -58,7 +61,7 @@ class MembershipChange:
             self.error = "the leader changed during the membership change; the new leader will complete or repeat it"
 
     def start(self, voters: tuple[int, ...]) -> bool:
-        """Start changing to exactly these voters. Returns False if that is already done or in progress.
+        """Start changing the group to exactly these voters. Returns False if that is already done or in progress.
 
         Raises:
             InvalidArgument: The voters are empty or contain 0 or a duplicate.
@@ -87,7 +90,9 @@ class MembershipChange:
         return True
 
     def next_step(self) -> Membership | None:
-        """Return the membership to append now, or None if the change must wait or has finished."""
+        """Return the next configuration to append to the log, or None if the membership change must wait or has
+        finished.
+        """
         log = self.log
         if log.config_index > log.commit or log.commit < self.replication.term_start:
             return None
@@ -124,10 +129,10 @@ class MembershipChange:
         return progress.state == REPLICATE and self.log.last - progress.match <= self.config.learner_lag
 
     def check_learners(self) -> bool:
-        """Abandon the change if a learner is unresponsive or stuck. A joint membership is always completed.
+        """Abandon the membership change if a learner is unresponsive or stuck, and return whether a step may be due.
 
-        Returns whether the next step may be due, since a learner can catch up without sending a further
-        acknowledgement.
+        A step may be due without any new message, since a learner can catch up without sending a further
+        acknowledgement. A change that has reached joint consensus is never abandoned.
         """
         if self.state != RUNNING or self._abandoning or self.log.membership.outgoing:
             return False

@@ -11,14 +11,14 @@ from curve_storage.consensus.entry import HardState, LogEntry
 from curve_storage.consensus.raft.messages import Message
 
 _MAX_HELD: Final = 256
-"""Maximum number of held messages, since a disk may hang for hours.
+"""Maximum number of messages held back until the term and vote are durable, since a disk may hang for hours.
 
 Dropping later ones is safe: everything except a vote is sent again, and votes are queued first.
 """
 
 
 class Outbox:
-    """Holds the hard state and queues every outgoing message."""
+    """Keeps a member's term and vote, and holds its outgoing messages back until both are durable."""
 
     __slots__ = ("_held", "changed", "group", "member_id", "messages", "saving", "term", "vote")
 
@@ -77,7 +77,7 @@ class Outbox:
         hint: int = 0,
         log_term: int = 0,
     ) -> None:
-        """Queue a reply that echoes the stamp of `message`. `last` is the last index of this member's log."""
+        """Queue a reply to `message` that echoes its send timestamp. `last` is the last index of this member's log."""
         response = Message(
             kind, self.group, self.member_id, message.src, self.term, index, log_term, last, message.stamp, reject, hint
         )
@@ -87,13 +87,17 @@ class Outbox:
             self.messages.append(response)
 
     def take_hard_state(self, number: int) -> HardState:
-        """Return the term and vote, which the `Ready` with this number will persist."""
+        """Return the term and vote to be written to disk, and note that `Ready` batch `number` persists them."""
         self.changed = False
         self.saving = number
         return HardState(self.term, self.vote)
 
     def persisted(self, number: int) -> bool:
-        """Release the held messages and return True if `Ready` `number` has made the current term and vote durable."""
+        """Handle `Ready` batch `number` reaching the disk, and return whether that made the current term and vote
+        durable.
+
+        If so, the messages that were held back for them may now be sent.
+        """
         if not self.saving or self.saving > number:
             return False
         self.saving = 0

@@ -25,7 +25,8 @@ class ReadyBuilder:
         self.reads = leadership.reads
         self.replication = leadership.replication
         self.hold_apply = False
-        """Whether applying is suspended because a snapshot is being installed or the replica is halted."""
+        """Whether applying entries is suspended because a snapshot is being installed or the replica needs an upgrade.
+        """
         self.paused = False
         """Whether applying is briefly suspended at the state machine's request."""
         self._number = 0

@@ -34,7 +34,9 @@ class Progress:
 
     def __init__(self, next_index: int, created_stamp: int = 0) -> None:
         self.created_stamp = created_stamp
-        """The stamp at which tracking began. Replies to older messages may come from a replica that has been replaced.
+        """The leader's time in nanoseconds when it began to track this follower.
+
+        Replies to older messages may come from a replica that has been replaced.
         """
         self.match = 0
         self.next = next_index
@@ -44,7 +46,8 @@ class Progress:
         """The send time of the newest message to which the follower has replied, in nanoseconds on the leader's clock.
         """
         self.lease = 0
-        """Nanoseconds for which the follower refuses votes after that message, or 0 to assume the leader's own setting.
+        """Nanoseconds for which the follower refuses votes after a message from the leader; 0 means the leader's own
+        setting.
         """
         self.active = 0.0
         """When the follower last replied or received a piece of a snapshot."""
@@ -55,7 +58,7 @@ class Progress:
         self.inflight: deque[tuple[int, int]] = deque()
         self.inflight_bytes = 0
         self.hibernated = 0
-        """The stamp of the last hibernation request to which the follower agreed."""
+        """The timestamp of the last request to suspend heartbeats (hibernate) to which the follower agreed."""
 
     def record_sent(self, last: int, size: int) -> None:
         if self.state == PROBE:

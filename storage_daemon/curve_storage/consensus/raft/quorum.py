@@ -8,7 +8,10 @@ from curve_storage.consensus.api import Membership
 
 
 def majority_value(voters: tuple[int, ...], value: Callable[[int], int]) -> int:
-    """Return the largest value that a majority of `voters` has reached, or a huge value if there are no voters."""
+    """Return the largest value, such as a log index, that a majority of `voters` has reached.
+
+    `value` maps a member ID to its value. Without voters, the result is larger than any real value.
+    """
     count = len(voters)
     if count == 3:
         a, b, c = value(voters[0]), value(voters[1]), value(voters[2])
@@ -21,7 +24,10 @@ def majority_value(voters: tuple[int, ...], value: Callable[[int], int]) -> int:
 
 
 def quorum_value(membership: Membership, value: Callable[[int], int]) -> int:
-    """Return the largest value that a quorum has reached. A joint membership needs a majority of both voter sets."""
+    """Return the largest value, such as a log index, that a quorum has reached. `value` maps a member ID to its value.
+
+    A joint membership needs a majority of both voter sets.
+    """
     reached = majority_value(membership.voters, value)
     if membership.outgoing:
         reached = min(reached, majority_value(membership.outgoing, value))

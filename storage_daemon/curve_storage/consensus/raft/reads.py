@@ -1,7 +1,8 @@
-"""Linearizable reads, using the leader lease (dissertation §6.4.1) or, without a lease, a read index (§6.4).
+"""Linearizable reads, using the leader lease (Raft dissertation §6.4.1) or, without a lease, a read index (§6.4).
 
-Both rely on the newest stamp that a quorum has acknowledged (see `replication`). The lease runs from that stamp, and
-reads registered before it are confirmed. Reads that are registered together share one round of heartbeats.
+Both rely on the send time (the stamp) of the newest leader message that a quorum has acknowledged; see `replication`.
+The lease runs from that time, and reads registered before it are confirmed. Reads that are registered together share
+one round of heartbeats.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class LinearizableReads:
         self.lease = int(self.configured_lease_ns * self.drift_factor)
         """The usable lease duration in nanoseconds, after allowing for clock drift."""
         self.lease_floor = 0
-        """Only replies to messages sent after this stamp count towards the lease."""
+        """Only replies to messages sent after this time, in nanoseconds, extend the leader lease."""
         self.last_read_id = 0
         self.early: list[int] = []
         """The reads that wait for this leader's first entry to be committed."""
@@ -60,7 +61,9 @@ class LinearizableReads:
     # --- the lease -------------------------------------------------------------------------------------------------
 
     def no_lease_before(self, stamp: int) -> None:
-        """Exclude replies to messages sent at or before `stamp` from the lease."""
+        """Prevent replies to messages sent at or before `stamp`, a time in nanoseconds, from extending the leader
+        lease.
+        """
         if stamp > self.lease_floor:
             self.lease_floor = stamp
 
@@ -91,7 +94,9 @@ class LinearizableReads:
     # --- read-index --------------------------------------------------------------------------------------------------
 
     def register(self) -> int:
-        """Register a read and return its ID, which later appears in `done` or `failed`."""
+        """Register a linearizable read and return its ID, which appears in `done` once it may be served, or in
+        `failed`.
+        """
         self.last_read_id += 1
         if self.log.commit < self.replication.term_start:
             self.early.append(self.last_read_id)
@@ -109,7 +114,9 @@ class LinearizableReads:
             self.confirm()
 
     def start_early(self) -> None:
-        """Start the reads that waited for this leader's first entry, which has brought the commit index up to date."""
+        """Start the reads that had to wait until the new leader committed its first entry and so learned the commit
+        index.
+        """
         early, self.early = self.early, []
         for read_id in early:
             self._await_quorum(read_id)

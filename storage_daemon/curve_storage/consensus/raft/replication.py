@@ -18,7 +18,7 @@ from curve_storage.consensus.raft.progress import PROBE, REPLICATE, SNAPSHOT, Pr
 from curve_storage.consensus.raft.quorum import quorum_value
 
 ALWAYS: Final = 1 << 62
-"""The stamp that the leader counts for itself, and thus the quorum's stamp if it is the only voter."""
+"""A timestamp later than any real one, which stands for the leader's acknowledgement of its own messages."""
 
 
 class Replication:
@@ -109,7 +109,10 @@ class Replication:
             self.replicate(message.src, progress)
 
     def after_rejection(self, message: Message, progress: Progress) -> None:
-        """Probe further back after a rejected append, using the follower's entry given by `hint` and `log_term`."""
+        """Step back in the log after a follower has rejected an append, to find the last entry on which both agree.
+
+        The reply's `hint` and `log_term` are the index and term of the follower's last entry that could match.
+        """
         if progress.state == SNAPSHOT or message.index < progress.match:
             return
         if progress.state == PROBE and message.index != progress.next - 1:
@@ -185,11 +188,13 @@ class Replication:
         return progress.stamp if progress is not None else 0
 
     def quorum_stamp(self) -> int:
-        """Return the newest stamp that a quorum, including the leader itself, has acknowledged."""
+        """Return the send time, in nanoseconds, of the newest leader message that a quorum has acknowledged."""
         return quorum_value(self.log.membership, self._stamp_of)
 
     def trimmable(self, index: int) -> int:
-        """Return the highest index, at most `index`, that every member has and that need not stay in memory."""
+        """Return the highest log index, at most `index`, that every follower has, so that it may be dropped from
+        memory.
+        """
         for progress in self.progress.values():
             if progress.match < index:
                 index = progress.match

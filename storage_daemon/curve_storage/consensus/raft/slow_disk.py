@@ -16,7 +16,7 @@ from curve_storage.consensus.raft.log import RaftLog
 _GRACE_TIMEOUTS: Final = 2.0
 """The disk never counts as slow before an entry has waited for this many election timeouts."""
 _SLOWDOWN_FACTOR: Final = 4.0
-"""The disk counts as slow if it takes this many times as long as the quorum."""
+"""The leader's disk counts as slow if it takes this many times as long to store an entry as a quorum of followers."""
 
 
 class SlowDiskDetector:

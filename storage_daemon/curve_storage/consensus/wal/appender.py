@@ -106,7 +106,7 @@ class LogAppender:
         self.appended_bytes = 0
 
     def _put(self, log: GroupLog, kind: int, *, term: int = 0, index: int = 0, header: bytes = b"") -> bool:
-        """Append a record without a payload for a group. Returns False if there is no space."""
+        """Append a WAL record other than a log entry, such as a vote, for a group. Returns False if there is no space."""
         if len(header) > MAX_HEADER:
             raise InvalidArgument(f"a log record of {len(header)} bytes is too large", where=f"group {log.group}")
         if not self._reserve_space(record_length(len(header), 0)):
@@ -129,9 +129,9 @@ class LogAppender:
         self.appended_bytes += length
 
     def _reserve_space(self, length: int) -> bool:
-        """Ensure that a record of `length` bytes fits, starting a new segment if needed.
+        """Ensure that a WAL record of `length` bytes fits, starting a new segment if needed.
 
-        Returns False if none is ready.
+        Returns False if a new segment is needed and no preallocated file is ready.
         """
         size = self._config.segment_size
         if self._current.tail + length + HEADER_SIZE > size and not self._roll():
@@ -162,9 +162,9 @@ class LogAppender:
         return True
 
     def _close_part(self) -> None:
-        """End the current contiguous write, and pad it with zeros to a page boundary.
+        """End the current contiguous write to a WAL segment, and pad it with zeros to a page boundary.
 
-        The next write overwrites the pad.
+        The next write overwrites the padding.
         """
         if self._buffers:
             pad = -self._current.tail % PAGE

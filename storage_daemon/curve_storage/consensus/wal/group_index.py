@@ -40,7 +40,10 @@ class GroupLog:
         """The (first index, term) of each run of entries with the same term."""
         self.configs: list[tuple[int, Membership]] = []
         self.released = 0
-        """The index covered by the last checkpoint. Entries up to it are needed only by lagging members."""
+        """The log index covered by the state machine's last checkpoint.
+
+        Only lagging members need the entries up to it.
+        """
         self.pinned: int | None = None
         """The index of a snapshot that is being sent, if any. The entries after it are kept for the receiver."""
         self.corrupt = ""
@@ -118,7 +121,7 @@ class GroupLog:
         self.drop_old_configs()
 
     def drop_old_configs(self) -> None:
-        """Drop the memberships that precede the one in effect at the last checkpoint.
+        """Forget the Raft configurations that are older than the one in effect at the last checkpoint.
 
         Checkpointed entries are committed, so no truncation can bring those memberships back. Without this, the list
         could outgrow the size limit of a state record, because segments may be kept for months.
@@ -135,7 +138,7 @@ class GroupLog:
         return self.runs[bisect_right(self.runs, (index, 1 << 62)) - 1][1]
 
     def reached(self, index: int, term: int) -> bool:
-        """Return whether the log has this entry, or has already been compacted past its index."""
+        """Return whether the log has the entry with this index and term, or has already been compacted past that index."""
         return index < self.base_index or (index <= self.last_index and self.term_at(index) == term)
 
     def move(self, moves: list[tuple[int, int, int]]) -> None:
@@ -149,7 +152,8 @@ class GroupLog:
                 self._positions[at] = after
 
     def take_copies(self, first: int, previous_term: int, copies: list[tuple[int, int, int]]) -> None:
-        """During recovery, point the entries from `first` onwards at their copies.
+        """During WAL recovery, replace the positions of the entries from index `first` on with those of relocated
+        copies.
 
         Copies can also restore entries whose original segment has been reclaimed.
 
@@ -183,9 +187,10 @@ class GroupLog:
     # --- queries ---------------------------------------------------------------------------------------------------
 
     def releasable(self, checkpoint: int = 0) -> int:
-        """Return the highest index that may be discarded, now or after a checkpoint at index `checkpoint`.
+        """Return the highest log index that the WAL may discard, now or after a checkpoint at index `checkpoint`.
 
-        A pin has no effect on entries that have already been discarded.
+        Entries that are retained for the receiver of a Raft snapshot (`pinned`) may not be discarded, unless they are
+        already gone.
         """
         if self.corrupt:
             return 1 << 62
@@ -214,7 +219,10 @@ class GroupLog:
         )
 
     def load(self, state: GroupState) -> None:
-        """Initialize from the state record of the oldest segment. All earlier entries have been discarded."""
+        """Initialize the group's term, vote and membership from its state record in the oldest WAL segment.
+
+        All earlier entries have been discarded.
+        """
         self.term, self.vote = state.term, state.vote
         self.reset(state.last_index, state.last_term)
         self.configs = [(index, unpack_membership(data)) for index, data in state.configs]
@@ -238,7 +246,7 @@ class GroupLog:
         )
 
     def installed(self, index: int, term: int, membership: Membership) -> RestoredState:
-        """Return the state that `restored` will report once the given snapshot is installed."""
+        """Return the state from which to start a Raft core whose log is replaced by the snapshot at `index` and `term`."""
         return RestoredState(self.term, self.vote, index, term, index, [], [(index, membership)], index)
 
     def segment_of(self, index: int) -> int:

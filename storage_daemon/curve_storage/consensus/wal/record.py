@@ -59,7 +59,10 @@ HEADER_SIZE: Final = _HEAD.size + _CRC.size
 ALIGN: Final = 8
 MAX_HEADER: Final = 0xFFFF
 MAX_CHAIN: Final = 0xFFFF_FFFF
-"""The chain counter wraps after this value. A group with thousands of writes per second reaches it in weeks."""
+"""The largest value of a group's record counter (`chain`), after which it wraps to 0.
+
+A group with thousands of writes per second reaches it in weeks.
+"""
 
 
 class RecordHeader(NamedTuple):

@@ -79,7 +79,7 @@ class _Reader:
         return at
 
     def header(self, offset: int, identity: SegmentIdentity | None) -> RecordHeader | None:
-        # This avoids `view`, because it runs for every record in the WAL.
+        # Read from the buffer directly instead of calling `view`, because this runs for every record in the WAL.
         at = self._at(offset, HEADER_SIZE)
         record = unpack_header(self._data, at)
         if record is None or (identity is not None and (record.segment, record.salt) != identity):
@@ -187,7 +187,10 @@ def _refresh_unsynced(files: list[DiskFile]) -> None:
 
 
 def _identify_headless_segment(reader: _Reader) -> SegmentIdentity | None:
-    """Identify a segment whose first record is damaged although it was synced, or return None."""
+    """Return the sequence number and salt of a WAL segment whose first record is damaged, taken from a later batch.
+
+    Returns None if the file has no later batch, so that nothing proves that the first record was ever synced.
+    """
     found = reader.search(ALIGN, None)
     while found is not None:
         position, record = found
@@ -214,7 +217,10 @@ def _has_single_bit_error(file: DiskFile, identity: SegmentIdentity) -> bool:
 
 
 def _has_complete_start(newest: tuple[SegmentIdentity, DiskFile, int]) -> bool:
-    """Return whether the newest segment's initial state records are complete, or are known to have been synced."""
+    """Return whether the newest WAL segment was started successfully, rather than torn by a crash.
+
+    It was if the group state records at its start are all intact, or are known to have been synced.
+    """
     identity, file, end_of_previous = newest
     if end_of_previous < 0:
         return True
@@ -272,9 +278,10 @@ class _Replay:
         self._result = result
         self._files = files
         self._proved: dict[int, int] = {}
-        """For each group, how many of the damaged places are known not to have cost it a record."""
+        """For each group, how many of the damaged places in the WAL are known not to have destroyed one of its records.
+        """
         self._copies: dict[int, _Copies] = {}
-        """The copies of each group that no COPY_END record has confirmed yet."""
+        """For each group, the relocated entries read so far that no COPY_END record has confirmed yet."""
 
     def run(self, live: list[tuple[SegmentIdentity, DiskFile, int]]) -> None:
         result = self._result
@@ -438,7 +445,10 @@ class _Replay:
             self._discard_entries(log.group)
 
     def _copy(self, segment: WalSegment, offset: int, record: RecordHeader, log: GroupLog) -> None:
-        """Replay a COPY, COPIED or COPY_END record. Raises Corruption or Internal if it does not fit the log."""
+        """Replay a record of an entry relocation (COPY, COPIED or COPY_END) during WAL recovery.
+
+        Raises Corruption or Internal if the record is inconsistent with the group's log.
+        """
         group, index = log.group, record.position
         copies = self._copies.get(group)
         if record.type == COPY:

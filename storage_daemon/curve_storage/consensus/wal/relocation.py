@@ -20,7 +20,7 @@ from curve_storage.consensus.wal.segment import release_copied
 
 
 class RelocatingAppender(LogAppender):
-    """Extends the WAL appender with the relocation of entries."""
+    """The WAL layer that rewrites old entries at the end of the log, so that their segments can be reclaimed."""
 
     def __init__(self, disk: Disk, config: LogConfig, salt: Callable[[], int]) -> None:
         super().__init__(disk, config, salt)
@@ -75,7 +75,7 @@ class RelocatingAppender(LogAppender):
         return True
 
     def begin_copying(self, log: GroupLog) -> CopyProgress | None:
-        """Start copying at the first entry that is still needed, or resume a copy that ran out of space.
+        """Start copying a group's still-needed entries to the end of the WAL, or resume a copy that ran out of space.
 
         Returns None if the group has been removed or is already being relocated.
         """
@@ -87,7 +87,7 @@ class RelocatingAppender(LogAppender):
         return copying
 
     def copy(self, copying: CopyProgress, entries: list[LogEntry]) -> int:
-        """Append copies of the next entries, and return how many of them fit.
+        """Append copies of a group's next old entries to the end of the WAL, and return how many of them fit.
 
         The entries must be durable, and the copy must not have been cancelled.
         """
@@ -106,7 +106,9 @@ class RelocatingAppender(LogAppender):
         return len(entries)
 
     def end_copying(self, copying: CopyProgress) -> bool:
-        """Append the record that makes the copies replace the originals. Returns False if there is no space.
+        """Append the WAL record that makes relocated entries replace their originals.
+
+        Returns False if there is no space.
 
         The copy must not have been cancelled. The change takes effect when the current batch is durable.
         """
@@ -124,7 +126,7 @@ class RelocatingAppender(LogAppender):
             copying.cancelled = True
 
     def _apply_relocations(self, batch: WalBatch) -> None:
-        """Point the index at the new positions of the entries that this durable batch relocated."""
+        """Update the in-memory positions of the WAL entries that this batch, which is now durable, has relocated."""
         for log, moves in batch.moved:
             log.move(moves)
             self.relocating.discard(log.group)
@@ -134,10 +136,10 @@ class RelocatingAppender(LogAppender):
             self.relocating.discard(copying.log.group)
 
     def _release_after(self, group: int, last: int) -> None:
-        """Stop counting the group's entries after index `last` as keeping segments in use.
+        """Record that the group's entries after index `last` are obsolete and no longer keep their WAL segments in use.
 
-        For older segments, this takes effect when the current batch is durable. A copy in progress is cancelled
-        immediately, because recovery would discard it too.
+        For older segments, this takes effect when the current batch is durable. A relocation copy in progress is
+        cancelled immediately, because recovery would discard it too.
         """
         self._drop_copying(group)
         for segment in self.segments:

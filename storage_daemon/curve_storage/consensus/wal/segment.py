@@ -55,9 +55,10 @@ class WalSegment:
 
 
 def release_copied(segments: list[WalSegment], group: int, first: int, last: int, sequence: int) -> None:
-    """Release older segments from holding the entries `first` to `last`, whose copies begin in segment `sequence`.
+    """Record that a group no longer needs older WAL segments for its entries `first` to `last`, which were relocated.
 
-    A segment that also has newer entries of the group stays in use.
+    The copies begin in the segment numbered `sequence`. A segment that also has newer entries of the group stays in
+    use.
     """
     for segment in segments:
         if segment.sequence < sequence and first <= segment.last.get(group, 0) <= last:
@@ -82,7 +83,8 @@ class SegmentPool:
         self._reserve: DiskFile | None = None
 
     def keep_reserve(self) -> None:
-        """Set one file aside for `prepare(beyond_limit=True)`.
+        """Set one preallocated segment file aside for emergencies in which the WAL is full
+        (`prepare(beyond_limit=True)`).
 
         The reserve counts towards `max_size`, unless that allows only the minimum of three segments. Other versions see
         it as an ordinary free file.
@@ -119,7 +121,7 @@ class SegmentPool:
 
     @property
     def files(self) -> int:
-        """The number of live and free files, not counting the reserve."""
+        """The number of WAL segment files, in use or free, not counting the emergency reserve."""
         return len(self._numbers) - (self._reserve is not None)
 
     @property
@@ -140,9 +142,9 @@ class SegmentPool:
         return (len(self._free) < self._config.ready_segments or self._lacks_reserve) and self._may_grow
 
     def prepare(self, beyond_limit: bool = False) -> bool:
-        """Preallocate one more file, or return False if the limit has been reached. Raises DiskFailed.
+        """Preallocate one more WAL segment file, or return False if the WAL is at its size limit. Raises DiskFailed.
 
-        With `beyond_limit`, the limit is ignored, and the reserve is used if there is one.
+        With `beyond_limit`, the limit is ignored, and the emergency reserve is used if there is one.
         """
         with self._lock:
             if beyond_limit and self._reserve is not None:
@@ -175,7 +177,7 @@ class SegmentPool:
                 self._free.append(file)
 
     def recycle(self, file: DiskFile) -> None:
-        """Return a file to the pool, or delete it if there are more files than the limit. Raises DiskFailed."""
+        """Erase a WAL segment file for reuse, or delete it if there are more files than the limit. Raises DiskFailed."""
         match = _NAME.match(file.name)
         with self._lock:
             surplus = match is not None and self.files > self.max_files + self._lacks_reserve

@@ -136,7 +136,10 @@ class SharedLog(RelocatingAppender):
         self._token(token)
 
     def save(self, log: GroupLog, hard: HardState | None, entries: list[LogEntry], token: Any) -> None:
-        """Append the hard state and entries of a `Ready`, truncating the log if the entries overlap it."""
+        """Append a Raft group's new term, vote and entries to the WAL.
+
+        Existing entries that they overlap are truncated.
+        """
         if hard is not None:
             self._run_or_queue(lambda: self._put_hard(log, hard))
         waiting = self._waiting
@@ -199,7 +202,7 @@ class SharedLog(RelocatingAppender):
         return True
 
     def resume(self) -> None:
-        """Retry the queued appends in order, as far as there is space."""
+        """Retry, in order, the appends that were queued because the WAL was full, as far as there is now space."""
         waiting = self._waiting
         while waiting and waiting[0]():
             waiting.popleft()
@@ -209,7 +212,7 @@ class SharedLog(RelocatingAppender):
         self._batch.tokens.append(done)
 
     def suspend_appends(self) -> None:
-        """Queue all appends until `allow_appends`, so that relocation copies get the remaining space."""
+        """Queue all WAL appends until `allow_appends`, so that the remaining space is used to relocate old entries."""
         if not self._suspended:
             self._suspended = True
             self._waiting.appendleft(lambda: not self._suspended)
@@ -274,11 +277,11 @@ class SharedLog(RelocatingAppender):
     # --- sealing the end ---------------------------------------------------------------------------------------------
 
     def seal_idle(self) -> bool:
-        """Append an empty batch if nothing has been appended since the previous call, and return whether it did.
+        """Append an empty batch to an idle WAL, as proof that the batch before it was synced. Return whether it did.
 
-        Recovery can distinguish corruption from a torn write only if an intact batch follows. An empty batch at the end
-        of an idle WAL provides that evidence, so only the writes just before a crash lack it. The previous batch must
-        be finished.
+        Recovery can distinguish corruption from a torn write only if an intact batch follows, so only the writes just
+        before a crash lack that evidence. The WAL counts as idle if nothing has been appended since the previous call.
+        The previous batch must be finished.
         """
         position = (self._current.sequence, self._current.tail)
         if self._waiting or self._batch.parts or position == self._sealed_at:
@@ -292,7 +295,7 @@ class SharedLog(RelocatingAppender):
         return True
 
     def seal_end(self) -> None:
-        """Append and write the empty batch of `seal_idle` immediately, before shutdown. Raises DiskFailed."""
+        """Write an empty batch at shutdown, as proof for recovery that all earlier data was synced. Raises DiskFailed."""
         self._idle_position = (self._current.sequence, self._current.tail)
         if self.seal_idle() and (batch := self.take_batch()) is not None:
             batch.write()
@@ -322,7 +325,10 @@ class SharedLog(RelocatingAppender):
         return 0, []
 
     def blocking_groups(self) -> list[int]:
-        """Return the groups that need the older half of the needed segments, ordered by their oldest segment."""
+        """Return the Raft groups that prevent the oldest WAL segments from being reclaimed, oldest segment first.
+
+        Only the older half of the segments that are still needed is considered.
+        """
         needed, _ = self.needed_segments()
         older = self.segments[len(self.segments) - needed :][: (needed + 1) // 2]
         return list(dict.fromkeys(group for segment in older for group in self._groups_needing(segment)))

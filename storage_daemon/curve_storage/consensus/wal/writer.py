@@ -25,7 +25,7 @@ _MAX_INLINE_BYTES: Final = 256 * KiB
 FAST_SYNC_SECONDS: Final = 0.0005
 """Batches are written on the event loop while their average duration is below this many seconds."""
 SLOW_SYNC_SECONDS: Final = 0.03
-"""A batch that takes longer than this many seconds sends the next COOLDOWN_BATCHES batches to the thread."""
+"""After a WAL write that takes more than this many seconds, the next COOLDOWN_BATCHES are written in the thread."""
 COOLDOWN_BATCHES: Final = 200
 
 
@@ -90,13 +90,13 @@ class AdaptiveLogWriter:
             self._queue.put(batch)
 
     def write_pending(self) -> None:
-        """Write the batch that is scheduled on the event loop, if any, immediately."""
+        """Write the WAL batch that `submit` scheduled on the event loop now, if there is one."""
         batch, self._inline_batch = self._inline_batch, None
         if batch is not None:
             self._done(batch, *_write(batch))
 
     def stop(self) -> None:
-        """Block until the thread has written its batch and exited. Call `write_pending` first."""
+        """Block until the WAL writer thread has finished its last batch and exited. Call `write_pending` first."""
         if self._worker.is_alive():
             self._queue.put(None)
             self._worker.join(30)
