@@ -32,8 +32,8 @@ _MIN_RECEIVE_SPACE: Final = 128 * KiB
 _MAX_REQUESTS: Final = 256
 _MAX_BYTES: Final = 64 * MiB
 _JOIN_BELOW: Final = 64 * KiB
-# How many large write buffers are kept for reuse.
 """Replies smaller than this many bytes are concatenated before they are sent."""
+# How many large write buffers are kept for reuse.
 _MAX_POOLED_BUFFERS: Final = 16
 
 _READ: Final = int(nbd.Command.READ)
@@ -130,7 +130,10 @@ class NbdServer:
 
 
 class _FastRequest:
-    """A read or write that runs without a task. `buffer`, if any, is returned to the pool when it completes."""
+    """An NBD read or write that completes through a callback instead of an asyncio task.
+
+    `buffer`, if any, is returned to the server's pool when the request completes.
+    """
 
     __slots__ = ("buffer", "connection", "cookie", "length", "offset", "started", "write")
 
@@ -187,7 +190,10 @@ class _Connection(asyncio.BufferedProtocol):
         self._server.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Stop parsing, but let requests in flight finish, so that no write is left with an unknown outcome."""
+        """Handle a closed NBD connection: parse no more requests, but let those in flight finish.
+
+        Cancelling them would leave writes with an unknown outcome.
+        """
         self._stopped = True
         self._server.remove(self)
 

@@ -32,7 +32,7 @@ FILE_INODE: Final = 2
 _NAME: Final = FILE_NAME.encode()
 _ROOT: Final = Attributes(inode=abi.ROOT_INODE, mode=stat.S_IFDIR | 0o500, links=2)
 _OPENED: Final = OpenResult(flags=abi.Open.DIRECT_IO | abi.Open.NOFLUSH | abi.Open.PARALLEL_DIRECT_WRITES)
-"""The reply to every OPEN.
+"""The FUSE reply to every open of the volume file: direct I/O, parallel writes, and no FLUSH request on close.
 
 NOFLUSH is safe because acknowledged writes are already durable. It is also necessary: a new process closes the
 descriptors it inherited before it starts, and if that waited for the volume's data process, a replacement for that
@@ -58,7 +58,7 @@ class VolumeFile(Operations):
         self._mode = stat.S_IFREG | (0o400 if device.read_only else 0o600)
 
     def update_size(self) -> None:
-        """Adopt the device's current size."""
+        """Set the size that the FUSE file reports to the block device's current size, after the volume was expanded."""
         self._size = self._device.size
 
     def _attributes(self) -> Attributes:

@@ -62,7 +62,7 @@ class ChunkServer:
         )
 
     async def start(self) -> None:
-        """Start serving.
+        """Open the disk, register with the MDS, load the copysets and start serving chunk requests.
 
         Raises:
             CurveError: For example, the data directory is locked or belongs to another cluster, the MDS rejects the

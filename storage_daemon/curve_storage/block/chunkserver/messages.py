@@ -41,7 +41,10 @@ class DeleteVolumeMeta(msgspec.Struct):
 
 
 class AllocateMeta(msgspec.Struct):
-    """The header of an ALLOCATE request. `chunks` holds (chunk, volume) pairs; see `AllocationTable` for `complete`."""
+    """The header of the MDS's request that tells a copyset which chunks it has allocated to which volumes.
+
+    `chunks` holds (chunk, volume) pairs. `complete` means that all allocations of the copyset have now been sent.
+    """
 
     group: int
     chunks: list[tuple[int, int]]

@@ -191,7 +191,7 @@ class ChunkService:
             self._submit(meta.group, meta.volume, touched, header, request.payload, on_done)
 
     async def _after_election(self, request: Request, copyset: Copyset, handler: Callable[[Request], None]) -> None:
-        """Handle a request once the commands of earlier leaders are applied: they can change chunk owners."""
+        """Run `handler` once this new leader has applied the commands of earlier terms, which can change chunk owners."""
         await self._host.read_barrier(copyset.group)
         if copyset.applied_term != copyset.term:
             raise self._not_leader(copyset.group)
@@ -206,8 +206,9 @@ class ChunkService:
         payload: Buffer,
         on_done: CompletionCallback,
     ) -> None:
-        """Propose a command, and keep other volumes from its chunks until it has been applied."""
-        if self._groups[group].allocations.complete:  # The table decides when the command is applied.
+        """Propose a Raft command for `volume`, and refuse other volumes' commands for its chunks until it is applied."""
+        # Once all allocations are known, applying the command checks the chunk's volume, so no tracking is needed.
+        if self._groups[group].allocations.complete:
             self._host.submit(group, header, payload, on_done)
             return
         for chunk in chunks:
@@ -236,7 +237,10 @@ class ChunkService:
         payload: Buffer,
         on_done: CompletionCallback,
     ) -> None:
-        """Propose a command that creates `chunks`. `touched` lists all chunks that it writes."""
+        """Propose a write that creates `chunks`, or raise NoSpace if any replica lacks free files for them.
+
+        `touched` lists all chunks that the write changes, both new and existing.
+        """
         group = copyset.group
         if not self._admission.admit(group, chunks, self._space.peer_capacity(copyset)):
             if self._pool.accepts_new_chunk(len(self._admission) + len(chunks)):
@@ -291,7 +295,10 @@ class ChunkService:
         )
 
     def allocate(self, request: Request) -> None:
-        """Record chunk allocations. The MDS sends them only when the feature level allows it."""
+        """Handle the MDS's request to record which volume each of a copyset's chunks is allocated to.
+
+        The MDS sends it only when the cluster's feature level allows it.
+        """
         meta = decode(AllocateMeta, request.meta)
         self._group(meta.group)
         header, payload = commands.allocate(meta.chunks, meta.complete)
@@ -301,7 +308,10 @@ class ChunkService:
         self._start(request, self._delete_volume(request, decode(DeleteVolumeMeta, request.meta)))
 
     async def _delete_volume(self, request: Request, meta: DeleteVolumeMeta) -> None:
-        """Delete the listed chunks, except those of other volumes: after a restore, a client has supplied the list."""
+        """Delete a volume's chunks from a copyset, skipping any listed chunk that belongs to another volume.
+
+        The list cannot be trusted, because after a restore of the MDS it may have come from a client.
+        """
         copyset = self._group(meta.group)
         if not copyset.leader:
             raise self._not_leader(meta.group)
@@ -350,8 +360,9 @@ class ChunkService:
     def _check_chunk(self, copyset: Copyset, chunk: int, volume: int, wait: bool = True) -> bool:
         """Raise PermissionDenied if the chunk is allocated to another volume, or another volume has written it.
 
-        Without `wait`, return False if the answer requires reading the disk. Chunks that are allocated to no volume
-        are refused when a command is applied, because this replica may not have applied the allocation yet.
+        Return True if the check passed, or False if `wait` is false and the check would have to read the disk. Chunks
+        that are allocated to no volume are refused when a command is applied, because this replica may not have applied
+        the allocation yet.
         """
         if copyset.allocations.is_foreign(chunk, volume):
             raise not_allocated_error(chunk, volume)
@@ -367,9 +378,9 @@ class ChunkService:
         return True
 
     async def _read(self, copyset: Copyset, volume: int, chunk: int, offset: int, length: int) -> Buffer:
-        """Return verified data.
+        """Read a range of one of the volume's chunks, verifying checksums and repairing bad blocks.
 
-        Raise PermissionDenied for another volume's chunk, or any error of the module's `read`.
+        Raises PermissionDenied for another volume's chunk, or any error of `verified_read.read`.
         """
         await copyset.chunks.prefetch(chunk, copyset.context.io)
         self._check_chunk(copyset, chunk, volume)
@@ -524,7 +535,10 @@ class ChunkService:
             request.identity.check(VOLUME, volume, write=False)
 
     def fetch(self, request: Request) -> None:
-        """Return verified blocks to another replica. See `FetchRequest`."""
+        """Handle another replica's request for checksum-verified blocks, which it needs for a repair.
+
+        See `FetchRequest`.
+        """
         self._start(request, self._fetch(request, decode(FetchRequest, request.meta)))
 
     async def _fetch(self, request: Request, meta: FetchRequest) -> None:

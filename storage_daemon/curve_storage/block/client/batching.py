@@ -133,7 +133,7 @@ class BatchingDataPath(DataPath):
                 self._send(batch)
 
     def _send_waiting(self) -> None:
-        """Send all queued batches, so that they do not wait behind a slow batch whose leader may have changed."""
+        """Send all queued batches now, so that they do not wait behind a slow batch whose leader may have changed."""
         batches, self._queued = self._queued, {}
         for batch in batches.values():
             self._send(batch)

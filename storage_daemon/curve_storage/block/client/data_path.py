@@ -68,7 +68,7 @@ class DataPath:
             sequence.end(seq)
 
     def sequence(self, group: int) -> SequenceAllocator:
-        """Return the sequence number allocator for a copyset, creating it on first use."""
+        """Return the allocator of write sequence numbers for a copyset, which uses them to detect retried writes."""
         allocator = self._sequences.get(group)
         if allocator is None:
             allocator = self._sequences[group] = SequenceAllocator()
@@ -86,7 +86,11 @@ class DataPath:
         seq: int,
         failure: FailedAttempt | None = None,
     ) -> Coroutine[Any, Any, Reply]:
-        """Return a coroutine that sends one chunk request, with retries. See `CopysetClient.call` for `failure`."""
+        """Return a coroutine that sends one chunk request to its copyset's leader, with retries.
+
+        `sequence` and `seq` number a mutation, and are None and 0 for a read. `failure` is an earlier failed attempt at
+        the same request, if any (see `CopysetClient.call`).
+        """
         session = self._session
         attempts: RetryNumbering | None = None
 

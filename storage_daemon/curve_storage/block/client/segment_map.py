@@ -22,7 +22,7 @@ from curve_storage.wire.messages import group_id, split_group
 ABSENT_SECONDS: Final = 1.0
 """Seconds for which a reader assumes that an unallocated segment is still unallocated."""
 MAX_UNPACKED_SEGMENTS: Final = 1024
-"""How many segments are also kept as lists, which take about 8 KiB each."""
+"""How many of a volume's segments are cached in decoded form, which takes about 8 KiB each."""
 
 # The layout for consecutive chunk IDs in one pool: the pool ID, the first chunk ID and the copyset IDs.
 _COMPACT_LAYOUT: Final = struct.Struct(f"<IQ{CHUNKS_PER_SEGMENT}I")
@@ -54,7 +54,7 @@ def chunks_of(segment: mds_pb2.Segment) -> Chunks:
 
 
 def pack(chunks: Chunks) -> bytes:
-    """Encode a chunk list, using the compact layout if possible."""
+    """Encode a segment's (Raft group, chunk ID) list for the cache, compactly if the chunk IDs are consecutive."""
     first, pool = chunks[0][1], split_group(chunks[0][0])[0]
     places = [split_group(group) for group, _ in chunks]
     ids = [chunk for _, chunk in chunks]
@@ -72,7 +72,10 @@ def unpack(packed: bytes) -> Chunks:
 
 
 class SegmentMap:
-    """The segment cache of one volume. `exclusive` is true for the writer, whose entries never become stale."""
+    """Caches which chunks make up each 1 GiB segment of a volume, as reported by the MDS.
+
+    `exclusive` is true for the volume's writer, whose entries never become stale.
+    """
 
     def __init__(self, clock: Clock, *, exclusive: bool) -> None:
         self._clock = clock

@@ -37,7 +37,7 @@ _log = logs.get("client")
 
 
 class VolumeSession:
-    """The session of one open volume.
+    """A client's session at the MDS for one open volume, which holds its fencing epoch and its access token.
 
     Attributes:
         epoch: The attachment epoch. Together with `generation`, it identifies the writer in every request.
@@ -148,9 +148,10 @@ class VolumeSession:
             self._update_volume(reply.volume)
 
     async def renew_or_reopen(self, generation: int, timeout: float = RENEW_TIMEOUT) -> None:
-        """Get a fresh token, reopening the session if necessary. Concurrent callers share one attempt.
+        """Get a fresh access token for the volume from the MDS, reopening the session if the MDS has lost it.
 
-        `generation` is that of the rejected request. If the session has been reopened since then, this does nothing.
+        Concurrent callers share one attempt. `generation` is the session generation with which a request was rejected.
+        If the session has been reopened since then, this does nothing.
         """
         if generation != self.generation:
             return

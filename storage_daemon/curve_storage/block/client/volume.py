@@ -225,7 +225,7 @@ class BlockVolume:
         self._data.submit()
 
     def _fast_path_target(self, offset: int, length: int) -> tuple[int, int] | None:
-        """Return the (Raft group ID, chunk ID) for a request that can use the fast path, or None if it cannot."""
+        """Return the (Raft group ID, chunk ID) for a small, aligned request that can be batched, or None if it cannot."""
         if (
             not 0 < length <= MAX_BATCHED_LENGTH
             or (offset | length) & _BLOCK_MASK
@@ -262,7 +262,10 @@ class BlockVolume:
 
     @property
     def flushed(self) -> bool:
-        """Whether `flush` can be skipped, which is true until the volume is fenced or closed."""
+        """Whether `flush` can be skipped.
+
+        Completed writes are always durable, so it can until the volume is fenced or closed.
+        """
         return self._calls.fatal_error is None
 
     async def flush(self) -> None:

@@ -12,10 +12,10 @@ from typing import Any
 
 
 class AllocationTable:
-    """Maps chunk ids to volume ids.
+    """Records to which volume the MDS has allocated each chunk of a copyset, so that other volumes cannot use it.
 
     Attributes:
-        volumes: The volume of each allocated chunk, whether or not the chunk is written.
+        volumes: The volume ID of each allocated chunk ID, whether or not the chunk is written.
         complete: The MDS has sent all earlier allocations, so a chunk without an entry belongs to no volume.
     """
 
@@ -35,7 +35,10 @@ class AllocationTable:
         return self.volumes.get(chunk, volume) != volume
 
     def add(self, allocations: Iterable[tuple[int, int]], complete: bool) -> None:
-        """Record (chunk, volume) pairs. A chunk that is already allocated keeps its volume."""
+        """Record the (chunk ID, volume ID) allocations that the MDS has sent. An allocated chunk keeps its volume.
+
+        `complete` means that the MDS has now sent all allocations that it ever made in this copyset.
+        """
         for chunk, volume in allocations:
             self.volumes.setdefault(chunk, volume)
         self.complete = self.complete or complete
@@ -44,7 +47,7 @@ class AllocationTable:
         self.volumes = {chunk: owner for chunk, owner in self.volumes.items() if owner != volume}
 
     def dump(self) -> dict[str, Any]:
-        """Return the table in a form that MessagePack can encode. An unused table gives an empty dictionary."""
+        """Return the chunk allocations as a dictionary for a checkpoint. It is empty if the table was never used."""
         if not (self.volumes or self.complete):
             return {}
         return {
@@ -54,7 +57,7 @@ class AllocationTable:
         }
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Replace the table with the result of `dump`."""
+        """Replace all chunk allocations with those in `state`, which `dump` produced for a checkpoint."""
         self.volumes = dict(
             zip(array("Q", state.get("chunks", b"")), array("Q", state.get("volumes", b"")), strict=True)
         )

@@ -28,9 +28,10 @@ NEXT_FILE = "changes.next"
 _MAGIC = b"CURVECHG"
 _VERSION = 1
 _RETAIN_CHECKPOINTS = 60
-"""For how many checkpoints after the last Raft snapshot changed blocks are tracked.
+"""For how many checkpoints after sending a Raft snapshot to keep recording which blocks change.
 
-Under load this is about an hour. An idle copyset has no changes to track.
+The record makes the next snapshot incremental. Under load this is about an hour. An idle copyset has no changes to
+track.
 """
 _MAX_INTERVALS = 8
 """How many intervals between Raft snapshots are tracked separately."""
@@ -55,7 +56,10 @@ class ChangedBlocks:
         self.idle_checkpoints = 0
 
     def start_interval(self, applied: int) -> None:
-        """Start a new interval after the log index `applied`, dropping the oldest one if there are too many."""
+        """Start a new set of changed blocks for the writes after log index `applied`, where a Raft snapshot begins.
+
+        The oldest set is dropped if there are too many.
+        """
         if not self._intervals or self._intervals[-1][0] < applied:
             self._newest = {}
             self._intervals = [*self._intervals[1 - _MAX_INTERVALS :], (applied, self._newest)]
@@ -66,13 +70,13 @@ class ChangedBlocks:
         self._newest[chunk] = self._newest.get(chunk, 0) | (1 << end) - (1 << first)
 
     def covers(self, after: int) -> bool:
-        """Return whether all changes after the log index `after` have been recorded."""
+        """Return whether the record of changed blocks reaches back to the Raft log index `after`."""
         return bool(self._intervals) and self._intervals[0][0] <= after
 
     def changed_runs(self, chunk: int, after: int, first: int, count: int) -> list[tuple[int, int]]:
-        """Return the (first block, count) runs within a range that changed after the log index `after`.
+        """Return which of a chunk's `count` blocks from block `first` on changed after the Raft log index `after`.
 
-        The result may include blocks that changed somewhat earlier.
+        The result is a list of (first block, count) runs, and may include blocks that changed somewhat earlier.
         """
         bits = 0
         for since, blocks in reversed(self._intervals):
@@ -115,7 +119,7 @@ class ChangeIndex:
             self.recent.record(chunk, offset, length)
 
     def remove(self, chunks: Iterable[int]) -> None:
-        """Drop the entries of deleted chunks. If such a chunk is recreated, its blocks are recorded as new changes."""
+        """Forget when the given deleted chunks last changed. If one is recreated, its blocks count as new changes."""
         for chunk in chunks:
             self.last.pop(chunk, None)
 
@@ -144,7 +148,7 @@ class ChangeIndex:
         return {chunk for chunk in chunks if last.get(chunk, 0) <= after}
 
     def encode(self, group: int, index: int, term: int) -> bytes:
-        """Serialize the index for the checkpoint that has the given Raft group, log index and term."""
+        """Serialize the record of when each chunk last changed, for the checkpoint at this group, log index and term."""
         body = {
             "version": _VERSION,
             "of": [group, index, term],
@@ -156,7 +160,11 @@ class ChangeIndex:
 
 
 def decode(data: bytes, group: int, index: int, term: int, *, where: str) -> ChangeIndex:
-    """Deserialize an index. Raise Corruption if it is corrupt or belongs to a different checkpoint."""
+    """Parse the `changes` file, which records the Raft log index at which each chunk last changed.
+
+    Raises:
+        Corruption: The file is corrupt, or does not belong to the checkpoint at this group, log index and term.
+    """
     body = unseal(_MAGIC, data, where=where)
     try:
         state: dict[str, Any] = msgspec.msgpack.decode(body)
@@ -171,7 +179,10 @@ def decode(data: bytes, group: int, index: int, term: int, *, where: str) -> Cha
 
 
 def load(directory: Path, group: int, index: int, term: int) -> ChangeIndex:
-    """Load the index of the given checkpoint, or return an empty one that starts at that checkpoint."""
+    """Load the record of when each chunk last changed, for the checkpoint at this Raft group, log index and term.
+
+    If no readable file matches that checkpoint, return an empty record that starts there.
+    """
     for name in (FILE, NEXT_FILE):
         with suppress(Corruption, OSError):
             return decode((directory / name).read_bytes(), group, index, term, where=str(directory / name))
@@ -179,12 +190,12 @@ def load(directory: Path, group: int, index: int, term: int) -> ChangeIndex:
 
 
 def prepare(directory: Path, data: bytes) -> bool:
-    """Write the next index beside the current one, before the `meta` file that it belongs to.
+    """Write the encoded record of chunk changes to `changes.next`, before the checkpoint's `meta` file is written.
 
-    Writing `meta` makes the new file's name durable. The old index stays in place until `commit`.
+    Writing `meta` makes the new file's name durable. The old `changes` file stays in place until `commit`.
 
     Returns:
-        False if the disk is full, in which case the checkpoint has no index.
+        False if the disk is full, in which case the checkpoint has no such record.
 
     Raises:
         OSError: The write failed for another reason.
@@ -209,5 +220,5 @@ def prepare(directory: Path, data: bytes) -> bool:
 
 
 def commit(directory: Path) -> None:
-    """Replace the current index with the prepared one, after `meta` has been written. Raise OSError on failure."""
+    """Rename `changes.next` to `changes` once the checkpoint's `meta` file has been written. May raise OSError."""
     os.rename(directory / NEXT_FILE, directory / FILE)

@@ -21,9 +21,9 @@ FILE = "meta"
 MAGIC = b"CURVECPM"
 VERSION = 1
 VERSION_WITH_DEFERRED = 2
-"""The format version that is used only while there are deferred writes.
+"""The checkpoint format version that is used only while committed writes are waiting for disk space.
 
-An older chunkserver then rejects the file instead of silently ignoring those writes.
+An older chunkserver then rejects the file instead of silently ignoring those deferred writes.
 """
 
 
@@ -78,7 +78,7 @@ def encode(meta: CopysetMeta) -> bytes:
 
 
 def decode(data: bytes, *, where: str) -> CopysetMeta:
-    """Parse a `meta` file. Raise Corruption if it is corrupt, and NewerVersion if its format is unknown."""
+    """Parse a copyset's checkpoint file. Raise Corruption if it is corrupt, and NewerVersion if its format is unknown."""
     body = unseal(MAGIC, data, where=where)
     try:
         state = msgspec.msgpack.decode(body, strict=False)
@@ -110,7 +110,12 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
 
 
 def load(directory: Path) -> CopysetMeta:
-    """Read a copyset's `meta` file. Raise Corruption if it is missing or corrupt, or NewerVersion."""
+    """Read the checkpoint file (`meta`) in a copyset's directory.
+
+    Raises:
+        Corruption: The file is missing or corrupt.
+        NewerVersion: A newer version wrote it in an unknown format.
+    """
     path = directory / FILE
     try:
         data = path.read_bytes()

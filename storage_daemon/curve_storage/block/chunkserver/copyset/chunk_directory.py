@@ -30,7 +30,7 @@ from curve_storage.units import BLOCK_SIZE
 
 PREFIX: Final = CHUNK_PREFIX
 _MAX_TRIM_SCAN: Final = 32
-"""How many open chunks one call to `trim` examines."""
+"""How many open chunk files one call to `OpenFiles.trim` considers for closing."""
 
 log: Final = logs.get("chunks")
 
@@ -71,7 +71,7 @@ class OpenFiles:
         return len(self._queue)
 
     def groups_with_bad_blocks(self) -> set[int]:
-        """Return the IDs of the Raft groups that have an open chunk with bad blocks."""
+        """Return the IDs of the Raft groups with an open chunk whose corrupt or missing blocks need repair from a peer."""
         return {directory.group for directory, chunk in self._queue if chunk.bad and not chunk.stale}
 
     def add(self, directory: ChunkDirectory, chunk: ChunkFile) -> None:
@@ -80,7 +80,10 @@ class OpenFiles:
         self._queue.append((directory, chunk))
 
     def trim(self) -> None:
-        """Close some of the chunks that exceed the limit. This also runs after checkpoints, when chunks are clean."""
+        """Close some idle chunk files if too many are open.
+
+        Changed files cannot be closed before their checkpoint, so this also runs after each checkpoint.
+        """
         for _ in range(min(_MAX_TRIM_SCAN, len(self._queue))):
             if len(self._queue) < self._limit:
                 break
@@ -106,12 +109,15 @@ class ChunkDirectory:
         self.missing_chunks: set[int] = set()
         """The chunks that exist in the replicated state but have no file on this disk."""
         self._unchanged_since: dict[int, int] = {}
-        """For each chunk with missing data, the log index after which that data has not changed."""
+        """For each chunk with data that only other replicas hold, the log index after which that data has not changed.
+        """
         self.missing_blocks: dict[int, bytes] = {}
-        """For each closed chunk with bad blocks, a bitmap of the blocks to fetch, excluding those that were corrupted.
+        """For each closed chunk file that needs repair, a bitmap of its blocks that were never stored on this disk.
+
+        Blocks that were stored and then corrupted are not included.
         """
         self.replacements = 0
-        """Increases whenever the whole state is reloaded or a chunk is replaced from a Raft snapshot."""
+        """Counts reloads and chunk files replaced from a Raft snapshot, so that a running repair can detect them."""
         self._snapshot_indexes: dict[int, int] = {}
         """For each chunk replaced from a Raft snapshot, that snapshot's log index, which this replica may not have
         reached.
@@ -125,10 +131,11 @@ class ChunkDirectory:
         A power failure would lose those blocks, and replaying the log would not restore them.
         """
         self._owners: dict[int, int] = {}
-        """The owning volume of each missing chunk, and of each chunk whose owner has been read."""
+        """The ID of the volume that first wrote each chunk, if the chunk has no local file or its header has been read.
+        """
 
     def load(self, meta: CopysetMeta) -> None:
-        """Reconcile the directory with the last checkpoint. Raise OSError on failure.
+        """Reconcile a copyset's chunk files with the list in its last checkpoint. Raise OSError on failure.
 
         Files that were created after the checkpoint are recycled, because replaying the log recreates them. Listed
         chunks without a file are marked as missing, although the replay may delete them. Files created by a newer
@@ -173,7 +180,7 @@ class ChunkDirectory:
         return len(self._chunks) + len(self.missing_chunks)
 
     def ids(self) -> list[int]:
-        """Return the IDs of all chunks in the replicated state, including missing ones."""
+        """Return the IDs of all chunks of the copyset, including those that have no file on this disk."""
         return sorted({*self._chunks, *self.missing_chunks})
 
     def with_files(self) -> list[int]:
@@ -181,14 +188,17 @@ class ChunkDirectory:
         return sorted(self._chunks)
 
     def with_bad_blocks(self) -> list[int]:
-        """Return the IDs of the chunks that have a file with known bad blocks."""
+        """Return the IDs of the chunks whose file has blocks that are known to be corrupt or absent."""
         return [
             *self.missing_blocks,
             *[number for number, chunk in self._chunks.items() if chunk is not None and chunk.bad],
         ]
 
     def incomplete_chunks(self) -> list[tuple[int, int, bytes]]:
-        """Return (chunk ID, unchanged-since index, bitmap of blocks to fetch) for each chunk with bad blocks."""
+        """Describe, for a checkpoint, each chunk file with blocks that must be fetched from another replica.
+
+        Each item is (chunk ID, log index after which those blocks have not changed, bitmap of the blocks).
+        """
         incomplete = [
             (number, self._unchanged_since.get(number, 0), blocks) for number, blocks in self.missing_blocks.items()
         ]
@@ -232,7 +242,10 @@ class ChunkDirectory:
         return chunk_file
 
     def owner(self, chunk: int, wait: bool = True) -> int:
-        """Return the ID of the volume that first wrote the chunk, or 0 if unknown. Errors are as for `get`."""
+        """Return the ID of the volume that first wrote the chunk, or 0 if unknown.
+
+        This may open the chunk's file; see `get` for `wait` and the errors.
+        """
         volume = self._owners.get(chunk)
         if volume is None:
             opened = self.get(chunk, wait)
@@ -251,7 +264,10 @@ class ChunkDirectory:
         return self._chunks.get(chunk) is not None
 
     def for_write(self, chunk: int, volume: int, sn: int) -> ChunkFile | None:
-        """Return the chunk, creating it if necessary, and mark it as dirty. Return None if there is no space for it."""
+        """Return the chunk's open file for a write, creating it if necessary, or None if the disk has no space for it.
+
+        The chunk is included in the next checkpoint. `sn` is the writer's volume snapshot sequence number.
+        """
         chunk_file = self._chunks.get(chunk)
         if chunk_file is None:
             chunk_file = self.get(chunk) or self._create(chunk, volume, sn)
@@ -290,14 +306,20 @@ class ChunkDirectory:
         return chunk_file
 
     def materialize(self, chunk: int) -> bool:
-        """Create a file for a missing chunk, with all blocks marked as bad. Return False if there is still no space."""
+        """Create a file for a chunk that only other replicas hold, with all blocks still to be fetched from them.
+
+        Return False if there is still no space.
+        """
         return self.for_write(chunk, 0, 0) is not None
 
     def lacks_file(self, chunk: int) -> bool:
         return chunk not in self._chunks
 
     def mark_held_by_peers(self, chunk: int, since: int, owner: int) -> None:
-        """Record that every other replica that has reached the log index `since` holds the chunk's missing data."""
+        """Record that this replica has dropped some of a chunk's data for lack of space, because its peers hold it.
+
+        Every other replica that has reached the log index `since` has that data. `owner` is the chunk's volume ID.
+        """
         if chunk not in self._chunks:
             self.missing_chunks.add(chunk)
             self._owners.setdefault(chunk, owner)
@@ -313,7 +335,11 @@ class ChunkDirectory:
         return []
 
     def unchanged_since(self, chunk: int, blocks: Collection[int], now: int) -> int:
-        """Return the log index after which these missing blocks have not changed, or at least `now` if unknown."""
+        """Return the Raft log index after which the given blocks, which this replica lacks, have not changed.
+
+        A peer that has applied that index has current copies. If it is unknown, the result is at least `now`, the log
+        index that this replica has applied.
+        """
         chunk_file, unknown = self._chunks.get(chunk), max(now, self._snapshot_indexes.get(chunk, 0))
         if chunk in self.missing_chunks or (
             chunk_file is not None and chunk_file.bad.issuperset(blocks) and chunk_file.corrupted.isdisjoint(blocks)
@@ -322,7 +348,10 @@ class ChunkDirectory:
         return unknown
 
     def unchanged_since_indexes(self, chunks: Sequence[int]) -> list[int]:
-        """Return for each chunk the log index after which its missing data has not changed, or 0 if it is unknown."""
+        """Return, for each chunk, the log index after which the data that this replica lacks has not changed.
+
+        The value is 0 if it is unknown.
+        """
         return [self._unchanged_since.get(chunk, 0) for chunk in chunks]
 
     def mark_dirty(self, chunk: ChunkFile) -> None:
@@ -337,7 +366,7 @@ class ChunkDirectory:
         self.mark_dirty(chunk)
 
     def on_checkpoint(self) -> None:
-        """Record that the chunks from `take_dirty` are durable, except those that have been changed again."""
+        """Note that a checkpoint has made the blocks fetched from peers durable, except in chunks changed again since."""
         self.fetched &= {chunk.id for chunk in self._dirty}
 
     def delete(self, chunks: Iterable[int]) -> None:
@@ -387,7 +416,7 @@ class ChunkDirectory:
         return old_path
 
     def close(self, chunk: ChunkFile) -> None:
-        """Close a chunk, which must not be dirty. Its next use reopens it."""
+        """Close a chunk's file, which must have no changes since the last checkpoint. Its next use reopens it."""
         if self._chunks.get(chunk.id) is chunk:
             self._chunks[chunk.id] = None
             if chunk.bad:
@@ -422,7 +451,7 @@ class ChunkDirectory:
         return bool(self._dirty)
 
     def take_dirty(self) -> list[ChunkFile]:
-        """Return the chunks that changed since the last call. The caller must `flush` and sync each of them."""
+        """Return and clear the list of chunks changed since the last call. The caller must `flush` and sync each."""
         taken, self._dirty = self._dirty, []
         return taken
 
@@ -440,7 +469,7 @@ class ChunkDirectory:
         return True
 
     def put_back_dirty(self, chunks: list[ChunkFile]) -> None:
-        """Mark chunks as dirty again after a failed checkpoint."""
+        """Include these changed chunks in the next checkpoint again, because the current one has failed."""
         waiting = set(map(id, self._dirty))
         for chunk in chunks:
             current = self.get(chunk.id)
@@ -450,7 +479,9 @@ class ChunkDirectory:
 
 
 def _classify_bad_blocks(chunk: ChunkFile, missing: Set[int]) -> None:
-    """Split the bad blocks of a newly opened chunk into those known to be `missing` and those that were corrupted.
+    """Determine which unusable blocks of a newly opened chunk were corrupted, rather than never stored on this disk.
+
+    `missing` holds the blocks that the checkpoint lists as never stored. The others go into `chunk.corrupted`.
 
     Raises:
         DiskFailed: A block cannot be read.

@@ -69,17 +69,17 @@ def parse_fence(header: bytes) -> tuple[int, int]:
 
 
 def delete_volume(volume: int, chunks: Iterable[int], expired: Iterable[int] = ()) -> tuple[bytes, bytes]:
-    """Return the header and payload of a DELETE_VOLUME command.
+    """Encode the Raft command that deletes a volume's chunks from a copyset, as a header and a payload.
 
-    `expired` lists the tombstones to drop (see `WriterTable.delete`). It must be empty unless `Feature.FORGET_DELETED`
-    is allowed.
+    `expired` lists volumes that were deleted long ago and whose tombstones can be dropped (see `WriterTable.delete`).
+    It must be empty unless `Feature.FORGET_DELETED` is allowed.
     """
     header = PREFIX.pack(DELETE_VOLUME, VERSION) + _VOLUME.pack(volume)
     return header + array("Q", expired).tobytes(), array("Q", chunks).tobytes()
 
 
 def parse_delete_volume(header: bytes, payload: Buffer) -> tuple[int, Sequence[int], Sequence[int]]:
-    """Return the volume, the IDs of its chunks, and the deleted volumes whose tombstones expire."""
+    """Decode a DELETE_VOLUME command into the volume, its chunk IDs, and old deleted volumes that can be forgotten."""
     (volume,) = _VOLUME.unpack_from(header, PREFIX.size)
     chunks, expired = array("Q"), array("Q")
     chunks.frombytes(bytes(payload))
@@ -88,23 +88,29 @@ def parse_delete_volume(header: bytes, payload: Buffer) -> tuple[int, Sequence[i
 
 
 def allocate(allocations: Iterable[tuple[int, int]], complete: bool) -> tuple[bytes, bytes]:
-    """Return the header and payload for (chunk, volume) pairs. Requires `Feature.CHUNK_ALLOCATIONS`."""
+    """Encode the Raft command that allocates chunks to volumes, given as (chunk, volume) pairs, as header and payload.
+
+    `complete` means that the MDS has now sent all allocations of the copyset. Requires `Feature.CHUNK_ALLOCATIONS`.
+    """
     payload = b"".join([_ALLOCATION.pack(chunk, volume) for chunk, volume in allocations])
     return PREFIX.pack(ALLOCATE, VERSION) + bytes([complete]), payload
 
 
 def parse_allocate(header: bytes, payload: Buffer) -> tuple[list[tuple[int, int]], bool]:
-    """Return the (chunk, volume) pairs and the flag `complete`."""
+    """Decode an ALLOCATE command into its (chunk, volume) pairs and whether the MDS has now sent all allocations."""
     return [(chunk, volume) for chunk, volume in _ALLOCATION.iter_unpack(payload)], header[PREFIX.size] != 0
 
 
 def operation(header: bytes) -> int:
-    """Return the command's operation, or 0 for an unknown format, which must not be applied lest replicas diverge."""
+    """Return the operation code in a Raft command's header, or 0 if this version does not know the header's format.
+
+    Such a command must not be applied, because replicas could diverge.
+    """
     return header[0] if len(header) >= PREFIX.size and header[1] == VERSION else 0
 
 
 def unknown_command_error(header: bytes) -> NewerVersion:
-    """Build the error for an unknown command.
+    """Build the error, which asks for an upgrade, for a Raft command that this version does not know.
 
     The cause must be a newer version and not corruption, because the WAL's checksums have verified the entry.
     """

@@ -37,16 +37,16 @@ class ChunkChange(NamedTuple):
 
 
 _DISCARD_COST: Final = 256
-"""The bytes of memory that are accounted for a discard."""
+"""The bytes of memory that a discard, which carries no data, is assumed to occupy while it waits for disk space."""
 
 
 class DeferredWrites:
-    """The deferred changes of one copyset, kept per chunk in log order."""
+    """The committed writes and discards of one copyset that wait in memory for disk space, per chunk in log order."""
 
     def __init__(self) -> None:
         self._changes: dict[int, list[ChunkChange]] = {}
         self.size = 0
-        """The total bytes held in memory."""
+        """The total bytes of memory that the waiting writes occupy."""
 
     def __len__(self) -> int:
         return len(self._changes)
@@ -65,7 +65,7 @@ class DeferredWrites:
         self.size += change.cost
 
     def drop(self, chunk: int, count: int | None = None) -> None:
-        """Remove the first `count` changes of a chunk, or all of them if `count` is None."""
+        """Forget the oldest `count` writes to a chunk that were waiting for disk space, or all if `count` is None."""
         changes = self._changes.get(chunk, [])
         done = changes[:count]
         self.size -= sum(change.cost for change in done)
@@ -74,7 +74,7 @@ class DeferredWrites:
             self._changes.pop(chunk, None)
 
     def dump(self) -> list[tuple[int, ChunkChange]]:
-        """Return all changes as (chunk ID, change) pairs, in the form that `restore` accepts."""
+        """Return all writes that wait for disk space as (chunk ID, change) pairs, for a checkpoint. See `restore`."""
         return [(chunk, change) for chunk, changes in self._changes.items() for change in changes]
 
     def restore(self, dumped: Sequence[tuple[int, ChunkChange]]) -> None:
@@ -84,18 +84,18 @@ class DeferredWrites:
             self.add(chunk, change)
 
     def covers(self, chunk: int, block: int) -> bool:
-        """Return whether a deferred change affects this block."""
+        """Return whether a write or discard that is waiting for disk space affects this block of the chunk."""
         return any(block in change.blocks for change in self._changes.get(chunk, ()))
 
     def overlay(
         self, chunk: int, offset: int, stored: Buffer, bad: Sequence[int], earlier: Sequence[ChunkChange] = ()
     ) -> tuple[bytearray, list[int]]:
-        """Apply a chunk's deferred changes to data that was read at `offset`.
+        """Bring data read from a chunk at `offset` up to date with the writes that are still waiting for disk space.
 
-        `earlier` holds the changes that were deferred when the read began, which may have been dropped since.
+        `earlier` holds the writes that were waiting when the read began, which may have been dropped since.
 
         Returns:
-            The resulting data, and those of the `bad` blocks that no change has overwritten.
+            The resulting data, and those of the unreadable blocks in `bad` that no write has replaced.
         """
         data, unknown = bytearray(stored), set(bad)
         first, end = offset // BLOCK_SIZE, (offset + len(data)) // BLOCK_SIZE
@@ -108,10 +108,12 @@ class DeferredWrites:
         return data, sorted(unknown)
 
     def write_to_file(self, path: Path, group: int, chunk: int) -> bool:
-        """Write a chunk's deferred changes to the file at `path`, which must not be open. The caller syncs it.
+        """Write a chunk's changes that were waiting for disk space to the chunk file at `path`.
+
+        The file must not be open, and the caller syncs it.
 
         Returns:
-            False if there is no space.
+            False if there is still no space.
 
         Raises:
             OSError, DiskFailed: The file cannot be read or written.

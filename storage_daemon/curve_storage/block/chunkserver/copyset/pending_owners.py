@@ -13,25 +13,25 @@ _Key = tuple[int, int]
 
 
 class PendingOwners:
-    """The volume and the number of pending commands for each (Raft group, chunk)."""
+    """Tracks which volume has proposed Raft commands for each chunk that are not applied yet, and how many."""
 
     def __init__(self) -> None:
         self._volumes: Final[dict[_Key, int]] = {}
         self._counts: Final[dict[_Key, int]] = {}
 
     def is_foreign(self, group: int, chunk: int, volume: int) -> bool:
-        """Return whether another volume has a pending command for the chunk."""
+        """Return whether a different volume has proposed a Raft command for the chunk that is not applied yet."""
         return self._volumes.get((group, chunk), volume) != volume
 
     def add(self, group: int, chunks: Iterable[int], volume: int) -> None:
-        """Record a proposed command. None of its chunks may be foreign."""
+        """Record that `volume` has proposed a Raft command for these chunks. No other volume may have one pending."""
         for chunk in chunks:
             key = (group, chunk)
             self._volumes[key] = volume
             self._counts[key] = self._counts.get(key, 0) + 1
 
     def remove(self, group: int, chunks: Iterable[int]) -> None:
-        """Record that a command was applied or has failed."""
+        """Record that a proposed Raft command for these chunks is no longer pending, having been applied or failed."""
         for chunk in chunks:
             key = (group, chunk)
             count = self._counts.pop(key) - 1

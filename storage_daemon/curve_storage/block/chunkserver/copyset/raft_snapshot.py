@@ -66,16 +66,20 @@ _MAX_RUN_BLOCKS = MiB // BLOCK_SIZE
 _BLANK_PAGE = bytes(HEADER_SIZE)
 
 _REPAIR_TIMEOUT = 10.0
-"""Seconds that the sender spends on repairing a bad block. It is limited because the receiver times out when idle."""
+"""Seconds that the sender of a Raft snapshot spends on repairing corrupt blocks of a chunk from its peers.
+
+It is limited because the receiver times out when idle.
+"""
 _CLEANING_TIMEOUT = 5.0
-"""Seconds to wait for the pool's worker to clean the files that an early replacement has freed."""
+"""Seconds that a snapshot receiver on a full disk waits for the chunk files it has freed to become reusable."""
 _POLL_INTERVAL = 0.05
 
 
 class CopysetSource:
-    """The sending side of a Raft snapshot. It implements `consensus.api.SnapshotSource`.
+    """Streams a copyset's Raft snapshot to another replica. It implements `consensus.api.SnapshotSource`.
 
-    It sends "meta", optionally the delta, and one file per chunk under its name on disk.
+    It sends the checkpoint file, then the list of omitted data if the snapshot is incremental, then each chunk under
+    the name of its file.
     """
 
     def __init__(self, copyset: Copyset, meta: CopysetMeta) -> None:
@@ -173,7 +177,10 @@ class CopysetSource:
         yield SnapshotPiece(name, 0, head_from_checksums(self._copyset.group, chunk_id, owner, table, lost))
 
     async def _fetch_individually(self, chunk_id: int, first: int, lost: set[int]) -> tuple[list[int], bytearray]:
-        """Fetch a run of blocks individually, and add those that no peer has to `lost`."""
+        """Fetch 1 MiB of a chunk from peers one block at a time, starting at block `first`. Return checksums and data.
+
+        Blocks that no peer has are added to `lost`.
+        """
         peers, entries, data = self._peers(), [0] * _MAX_RUN_BLOCKS, bytearray(_MAX_RUN_BLOCKS * BLOCK_SIZE)
         for block in range(_MAX_RUN_BLOCKS):
             try:
@@ -199,7 +206,10 @@ class CopysetSource:
                     await peers.repair(self._copyset, chunk_id, [block], wait_for_peers=False)
 
     async def _try_repair(self, chunk_id: int, blocks: list[int]) -> None:
-        """Try to repair blocks without delaying the snapshot for long, since a quorum may depend on the receiver."""
+        """Try to repair a chunk's corrupt blocks from peers before sending them in a Raft snapshot.
+
+        The attempt has a short timeout, because the group's quorum may depend on the receiver.
+        """
         if not self._peer_unavailable:
             try:
                 await asyncio.wait_for(self._repair_blocks(chunk_id, blocks), _REPAIR_TIMEOUT)
@@ -223,7 +233,10 @@ class CopysetSource:
             yield SnapshotPiece(name, DATA_START + offset, data)
 
     def _runs_to_send(self, chunk: ChunkFile, runs: list[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-        """Yield the (first block, count) runs to send, deciding on each as late as possible."""
+        """Yield the (first block, count) runs of a chunk that the snapshot's receiver needs: all, or only changed ones.
+
+        Each run is evaluated just before it is sent, so that it includes the latest writes.
+        """
         for first, count in runs:
             recent, receiver = self._copyset.changes.recent, self._receiver
             if chunk.id not in self._partial_chunks or receiver is None or recent is None or recent is not self._recent:
@@ -256,18 +269,24 @@ class CopysetSink:
         self._head = bytearray(DATA_START)
         """The header page and the checksum table of the chunk that is being received."""
         self._merger: ChunkMerger | None = None
-        """Merges in the old file's blocks if the current chunk is sent only partially."""
+        """Copies the unchanged blocks from the old file if only the changed blocks of the current chunk are sent."""
         self._partial_chunks: frozenset[int] | None = None
         self._replaced_early: dict[int, int] = {}
-        """The chunks that replaced their old files early, each with the log index that was applied at that time."""
+        """The received chunks that have replaced their old files before the snapshot's commit, to free disk space.
+
+        Each maps to the log index that this replica had applied at that time.
+        """
         self._old_files: list[Path] = []
-        """The old files of those chunks. They are recycled once the replacement is durable."""
+        """The former files of the chunks in `_replaced_early`. They are recycled once the replacement is durable."""
         self._skipped: set[int] = set()
-        """The chunks that were missing on this replica and stay missing, because there is no space for them."""
+        """The chunks that had no file on this replica and are not stored now either, because there is no space."""
         self._aborted = False
         self._index = 0
         self._sender_deferred = DeferredWrites()
-        """The sender's deferred writes, from the snapshot's `meta`. The chunk files that arrive do not include them."""
+        """The committed writes for which the sender had no disk space.
+
+        The chunk files that arrive do not include them.
+        """
         self.held = ReceiverState(copyset.applied, frozenset(self._lacking())).encode()
 
     def _lacking(self) -> set[int]:
@@ -330,7 +349,11 @@ class CopysetSink:
             raise disk_failed(error, path) from error
 
     def _load_partial_chunks(self) -> frozenset[int]:
-        """Return the chunks of which only changed blocks are sent. Raise Corruption if the delta is malformed."""
+        """Return the chunks of which an incremental snapshot sends only the changed blocks.
+
+        Raises:
+            Corruption: The sender's list of omitted data is malformed.
+        """
         if self._partial_chunks is None:
             text = bytes(self._small_files[raft_snapshot_delta.FILE])
             self._partial_chunks = (
@@ -339,7 +362,7 @@ class CopysetSink:
         return self._partial_chunks
 
     async def _finish_chunk(self) -> None:
-        """Finish the chunk that was received last, by merging in its unchanged blocks.
+        """Complete the last chunk received in an incremental snapshot with the unchanged blocks from its old file.
 
         Raises:
             Aborted, DiskFailed: The merge failed. It fails again if the sender repeats the next piece.
@@ -349,10 +372,12 @@ class CopysetSink:
             self._merger = None
 
     async def _verify_piece(self, piece: SnapshotPiece) -> Buffer:
-        """Return the piece's data, with blocks that fail their checksum replaced from the old file where that matches.
+        """Return the data of a snapshot piece, with blocks that fail their checksum taken from the local file if
+        possible.
 
-        A block that differs from the table that was sent before it is either corrupt on the sender or was rewritten
-        since. In the second case, the log brings the new contents anyway.
+        A local block is used only if it matches the sender's checksum. A block that differs from the checksum table
+        that was sent before it is either corrupt on the sender or was rewritten since. In the second case, the log
+        brings the new contents anyway.
         """
         start, data = piece.offset - DATA_START, memoryview(piece.data)
         if (start | len(data)) % BLOCK_SIZE:
@@ -393,7 +418,9 @@ class CopysetSink:
             )
 
     async def _take_file(self, path: Path) -> bool:
-        """Get a file for an incoming chunk. Return False if the chunk stays missing for lack of space.
+        """Move a blank file from the pool to `path` for an incoming chunk, freeing old files if the pool is empty.
+
+        Return False if the chunk is skipped: there is no space, and this replica had no file for it before either.
 
         Raises:
             NoSpace: The pool is empty and this snapshot cannot free any file.
@@ -422,7 +449,10 @@ class CopysetSink:
             await asyncio.sleep(_POLL_INTERVAL)
 
     async def _replace_early(self) -> bool:
-        """Free files by replacing old chunks with those already received. Return whether any were replaced."""
+        """Free disk space during a snapshot transfer by replacing old chunk files with those already received.
+
+        Return whether any were replaced.
+        """
         copyset, replaced_before, loop = self._copyset, len(self._replaced_early), asyncio.get_running_loop()
         for name, handle in list(self._handles.items()):
             chunk_id = _parse_chunk_id(name)
@@ -443,10 +473,10 @@ class CopysetSink:
         return len(self._replaced_early) > replaced_before
 
     async def _apply_sender_deferred(self, chunk_id: int, path: Path) -> bool:
-        """Write the sender's deferred changes into a received file. Return False if there is no space.
+        """Write into a received chunk file the committed changes for which the sender had no disk space.
 
-        This must precede an early replacement: the old file may contain these changes, and the snapshot may never
-        complete.
+        Return False if there is no space here either. This must happen before the file replaces the old one ahead of
+        the commit: the old file may contain these changes, and the snapshot may never complete.
         """
         if chunk_id in self._sender_deferred:
             await asyncio.get_running_loop().run_in_executor(self._copyset.context.io, prefetch_head, path)
@@ -455,19 +485,25 @@ class CopysetSink:
         return True
 
     def _recycle_old_files(self) -> None:
-        """Recycle the replaced files. Their directory must have been synced. May raise OSError."""
+        """Return the chunk files that received ones have replaced to the pool. Sync their directory first.
+
+        May raise OSError.
+        """
         while self._old_files:
             self._pool.recycle(self._old_files.pop())
 
     def _can_replace_early(self, chunk_id: int) -> bool:
-        """Return whether a chunk's file can be replaced early.
+        """Return whether a received chunk may replace its old local file before the whole snapshot is committed.
 
-        It cannot if the chunk has local deferred writes, which are older than the received data and would overwrite it.
+        It may not if the chunk has local deferred writes, which are older than the received data and would overwrite
+        it.
         """
         return chunk_id not in self._copyset.deferred and not self._copyset.chunks.lacks_file(chunk_id)
 
     def _overwritten(self) -> set[int]:
-        """Return the chunks that were replaced early and then modified by older entries of the local log."""
+        """Return the chunks that were installed ahead of the snapshot's commit and then overwritten by older log
+        entries.
+        """
         return {
             each for each, applied in self._replaced_early.items() if self._copyset.changes.last.get(each) != applied
         }

@@ -18,7 +18,7 @@ _VERSION = 2
 
 @dataclass(frozen=True, slots=True)
 class ReceiverState:
-    """The receiver's state: the log index that it has applied, and the chunks of which it has no good copy."""
+    """What the receiver of a Raft snapshot already has: its applied log index, and the chunks that it lacks intact."""
 
     index: int
     lacking: frozenset[int]
@@ -28,7 +28,10 @@ class ReceiverState:
 
 
 def decode_receiver_state(data: bytes) -> ReceiverState | None:
-    """Decode the receiver's state. Return None for an unknown format, in which case a full snapshot is sent."""
+    """Decode a Raft snapshot receiver's report of the data that it already has.
+
+    Return None for an unknown format, in which case a full snapshot is sent.
+    """
     try:
         version, index, lacking = msgspec.msgpack.decode(data, type=tuple[int, int, bytes])
     except (msgspec.MsgspecError, ValueError):
@@ -55,7 +58,10 @@ class SnapshotDelta:
 
 
 def decode_delta(data: bytes, *, where: str) -> SnapshotDelta:
-    """Decode the sender's description of the delta. Raise Corruption if it is malformed."""
+    """Decode the list of chunks that an incremental Raft snapshot omits or sends only in part.
+
+    Raise Corruption if it is malformed.
+    """
     try:
         _, unchanged, partial, changes = msgspec.msgpack.decode(data, type=tuple[int, bytes, bytes, bytes])
         return SnapshotDelta(frozenset(_unpack(unchanged)), frozenset(_unpack(partial)), changes)

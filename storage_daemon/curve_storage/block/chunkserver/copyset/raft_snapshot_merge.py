@@ -32,7 +32,7 @@ _MAX_RUN_BLOCKS = MiB // BLOCK_SIZE
 
 
 class ChunkMerger:
-    """Tracks which blocks of a chunk have arrived, and copies the others from the old file.
+    """Completes a chunk of an incremental Raft snapshot by copying the unsent blocks from the receiver's old file.
 
     Args:
         handle: The new file.
@@ -56,12 +56,12 @@ class ChunkMerger:
         self._received = 0
 
     def mark_received(self, offset: int, length: int) -> None:
-        """Record that the given byte range of the file has arrived."""
+        """Record that this byte range of the chunk file has arrived in the snapshot and need not be copied locally."""
         first, end = (offset - DATA_START) // BLOCK_SIZE, -(-(offset + length - DATA_START) // BLOCK_SIZE)
         self._received |= (1 << end) - (1 << first)
 
     def _missing(self) -> list[tuple[int, int]]:
-        """Return the (first block, count) runs of blocks that have a checksum but were not sent."""
+        """Return the (first block, count) runs that hold data but that the incremental snapshot omitted as unchanged."""
         table, runs = memoryview(self._head)[HEADER_SIZE:].cast("I"), list[tuple[int, int]]()
         for block in range(BLOCKS):
             if table[block] and not self._received >> block & 1:
@@ -72,7 +72,9 @@ class ChunkMerger:
         return runs
 
     async def fill(self) -> None:
-        """Copy the unsent blocks from the old file. Call this after all pieces of the chunk have arrived.
+        """Copy the blocks that the snapshot omitted as unchanged from the chunk's old file into its new one.
+
+        Call this after all pieces of the chunk have arrived.
 
         Raises:
             Aborted: A block is missing from the old file or is corrupt.
@@ -103,7 +105,10 @@ class ChunkMerger:
 
 
 def _copy(old_file: ChunkFile, handle: FileHandle, first: int, table: memoryview) -> list[int]:
-    """Copy one block per checksum in `table`, starting at `first`. If any fail to verify, return them instead.
+    """Copy blocks from a chunk's old file to its new one, and return the blocks that fail verification.
+
+    `table` has the expected checksum of each block from `first` on. An empty result means success; otherwise nothing is
+    copied.
 
     Raises:
         DiskFailed: A read or write failed.

@@ -84,9 +84,9 @@ class CopysetContext:
         self.space = space
         self.on_failed = on_failed
         self.with_deferred_writes: set[Copyset] = set()
-        """The copysets that have deferred writes."""
+        """The copysets with committed writes that wait in memory because the disk has no space for them."""
         self.on_deferred: Callable[[Copyset], None] = lambda _: None
-        """Called whenever a copyset defers a write. See `DeferredWriteDrainer`."""
+        """Called whenever a copyset must keep a write in memory for lack of disk space. See `DeferredWriteDrainer`."""
         self.peers: PeerReplicas | None = None
         """The source of blocks from other replicas. It is None until the network has been set up."""
 
@@ -114,7 +114,7 @@ class Copyset:
         self.changes = change_index.ChangeIndex()
         self.deferred = DeferredWrites()
         self.has_deferred_writes = False
-        """Whether this replica has deferred writes."""
+        """Whether this replica has committed writes that wait in memory because the disk has no space for them."""
         self._checkpointing = asyncio.Lock()
         self.load()
 
@@ -179,7 +179,10 @@ class Copyset:
             self._write_or_defer(chunk_id, ChunkChange(volume, sn, offset, len(data), data))
 
     def _write_or_defer(self, chunk_id: int, change: ChunkChange) -> None:
-        """Apply a change to its chunk, or defer it if there is no space or the chunk has deferred changes."""
+        """Apply a write or discard to its chunk file, or keep it in memory if there is no disk space.
+
+        It is also kept if earlier changes to the chunk are still waiting, so that their order is preserved.
+        """
         self.changes.record(chunk_id, self.applied + 1, change.offset, change.length)
         if chunk_id in self.deferred or not self._try_write(chunk_id, change):
             # Copy the data, because it may be a view that keeps a larger buffer alive.
@@ -189,7 +192,9 @@ class Copyset:
             self.context.on_deferred(self)
 
     def retry_deferred(self) -> bool:
-        """Write deferred changes for which there is now space, oldest first. Return whether none remain.
+        """Retry the committed writes that were waiting for disk space, oldest first.
+
+        Return whether all are now written.
 
         Raises:
             DiskFailed: A write failed.
@@ -215,10 +220,10 @@ class Copyset:
         return True
 
     def _try_write(self, chunk_id: int, change: ChunkChange) -> bool:
-        """Apply a change to its chunk file, and return False if there is no space.
+        """Apply a write or discard to its chunk file, and return False if there is no disk space.
 
-        This also fails for a missing chunk that cannot get a file. The change cannot simply be dropped then, because
-        the other replicas may lack it too.
+        This also fails for a chunk that only other replicas hold and that cannot get a file. The change cannot simply
+        be dropped then, because the other replicas may lack it too.
         """
         chunk = self.chunks.for_write(chunk_id, change.volume, change.sn)
         if chunk is None:
@@ -233,17 +238,19 @@ class Copyset:
         return True
 
     def _mark_outdated(self, chunk_id: int, change: ChunkChange) -> None:
-        """Mark the blocks of a deferred change as bad, because the chunk file's contents there are outdated."""
+        """Mark the blocks of a write that waits for disk space as unreadable, because the file still has their old
+        data.
+        """
         chunk = self.chunks.get(chunk_id)
         if chunk is not None:
             chunk.mark_bad(change.blocks)
             self.chunks.mark_dirty(chunk)
 
     def drop_deferred(self, chunk_id: int, changes: Sequence[ChunkChange], peer_index: int) -> None:
-        """Drop deferred changes that every other replica holds. They are fetched back when there is space.
+        """Discard writes for which this disk has no space, because every other replica has proved that it holds them.
 
-        This does nothing unless `changes` are exactly the chunk's deferred changes. `peer_index` is the log index that
-        the other replicas had reached.
+        The data is fetched back when there is space. This does nothing unless `changes` are exactly the chunk's
+        deferred changes. `peer_index` is the log index that the other replicas had reached.
         """
         if self.deferred.changes_of(chunk_id) != tuple(changes):
             # In the meantime more changes were deferred, these were written, or the chunk was deleted.
@@ -270,7 +277,7 @@ class Copyset:
         return owner
 
     def _delete_chunks(self, numbers: Sequence[int]) -> None:
-        """Delete chunks together with their deferred changes."""
+        """Delete the chunks with these IDs, and any writes to them that are still waiting for disk space."""
         if self.has_deferred_writes:
             for chunk_id in numbers:
                 self.deferred.drop(chunk_id)
@@ -403,7 +410,10 @@ class Copyset:
     # ---- Repair
 
     def is_bad(self, chunk: ChunkFile, block: int) -> bool:
-        """Reread a block and return whether it is bad. This blocks, so it is only for repairs. May raise DiskFailed."""
+        """Reread a block from the chunk file and return whether it is corrupt or absent.
+
+        This blocks the event loop, so it is only for repairs. May raise DiskFailed.
+        """
         offset = block * BLOCK_SIZE
         return block in chunk.bad or bool(chunk.verify(offset, chunk.read_blocking(offset, BLOCK_SIZE)))
 
@@ -461,7 +471,7 @@ class Copyset:
         return None
 
     async def checkpoint(self) -> int:
-        """Make the applied state durable, and return its log index.
+        """Sync the copyset's chunk files and metadata to disk, and return the last Raft log index that they include.
 
         Raises:
             StoreReadOnly: The file system is full.
@@ -504,7 +514,10 @@ class Copyset:
             return meta.index
 
     async def repair_meta(self) -> bool:
-        """Rewrite the `meta` file if it is corrupt, and return whether it was. Errors are as for `checkpoint`."""
+        """Rewrite the copyset's checkpoint file if it is corrupt, and return whether it was.
+
+        Errors are as for `checkpoint`.
+        """
         if self.chunks.removed:
             return False
         try:
@@ -523,7 +536,7 @@ class Copyset:
         await asyncio.get_running_loop().run_in_executor(self.context.io, _sync, self.path, handles, changes, encoded)
 
     async def save_chunks(self) -> None:
-        """Sync the dirty chunk files without writing `meta`. The caller must hold `checkpoint_lock`.
+        """Sync the changed chunk files without recording a new checkpoint. The caller must hold `checkpoint_lock`.
 
         Raises:
             DiskFailed, OSError: A write or sync failed.

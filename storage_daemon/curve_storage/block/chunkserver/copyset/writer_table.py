@@ -12,10 +12,15 @@ from itertools import islice
 from typing import Any, Final
 
 DELETED: Final = (1 << 64) - 1
-"""The fence epoch that serves as a deleted volume's tombstone. No writer can reach it, and volume IDs are not reused.
+"""The fencing epoch recorded for a deleted volume (its tombstone), which rejects all further requests.
+
+No writer can reach it, and volume IDs are not reused.
 """
 MAX_TOMBSTONES: Final = 4096
-"""How many tombstones are kept. After this many further deletions, a volume's writers are long gone."""
+"""How many deleted volumes are remembered, so that late requests for them are rejected.
+
+After this many further deletions, a volume's writers are long gone.
+"""
 _MAX_EXPIRED_PER_COMMAND: Final = 64
 MAX_WINDOW: Final = 1 << 18
 """How many unacknowledged requests a writer may have. The service rejects requests beyond that."""
@@ -23,7 +28,10 @@ _PRUNE_FROM: Final = 128
 
 
 class WriteAdmission(Enum):
-    """The decision on a mutation. STALE means that its sequence number is below the writer's low-water mark."""
+    """Whether to apply a client's write, or to skip it as a duplicate or as coming from a fenced writer.
+
+    STALE means that the client has declared all requests up to this sequence number finished, so it is a late retry.
+    """
 
     APPLY = "apply"
     ALREADY_APPLIED = "already_applied"
@@ -32,9 +40,10 @@ class WriteAdmission(Enum):
 
 
 class Writer:
-    """The current writer of a volume.
+    """The client that currently writes a volume, and which of its requests were applied, to detect retries.
 
-    `applied` holds the applied sequence numbers from the low-water mark `low` upwards. Lower numbers are pruned lazily.
+    The client has finished all requests with a sequence number below `low`, its low-water mark. `applied` holds the
+    applied numbers from there upwards. Lower numbers are pruned lazily.
     """
 
     __slots__ = ("applied", "epoch", "generation", "low", "prune_at")
@@ -63,12 +72,12 @@ class WriterTable:
         return self._fences.get(volume, 0)
 
     def fence(self, volume: int, epoch: int) -> None:
-        """Raise the volume's fence to `epoch`, unless it is already at least that high."""
+        """Reject the volume's requests with an attachment epoch below `epoch` from now on. The limit never decreases."""
         if epoch > self._fences.get(volume, 0):
             self._fences[volume] = epoch
 
     def expired_tombstones(self) -> list[int]:
-        """Return a limited number of the oldest deleted volumes whose tombstones are no longer needed."""
+        """Return some of the oldest deleted volumes, which need no longer be remembered to reject late requests."""
         surplus = min(len(self._deleted) - MAX_TOMBSTONES, _MAX_EXPIRED_PER_COMMAND)
         return list(islice(self._deleted, surplus)) if surplus > 0 else []
 
@@ -89,14 +98,18 @@ class WriterTable:
                 del self._deleted[old], self._fences[old]
 
     def is_fenced(self, volume: int, epoch: int, generation: int) -> bool:
-        """Return whether this writer would be rejected now, so that the leader can reject it without proposing."""
+        """Return whether a newer writer of the volume has superseded this one, so that the leader can reject it early."""
         if epoch < self._fences.get(volume, 0):
             return True
         writer = self._writers.get(volume)
         return writer is not None and (epoch, generation) < (writer.epoch, writer.generation)
 
     def admit(self, volume: int, epoch: int, generation: int, seq: int, low: int) -> WriteAdmission:
-        """Decide whether to apply a mutation and, if so, record its sequence number as applied."""
+        """Decide whether a write is new, a duplicate, or from a fenced client. Record a new one as applied.
+
+        (`epoch`, `generation`) identifies the writer and `seq` its request. The writer has finished all requests below
+        `low`.
+        """
         if epoch < self._fences.get(volume, 0):
             return WriteAdmission.FENCED
         writer = self._writers.get(volume)
@@ -120,7 +133,7 @@ class WriterTable:
         return WriteAdmission.APPLY
 
     def dump(self) -> dict[str, Any]:
-        """Return the table in a form that MessagePack can encode and `restore` accepts."""
+        """Return the fencing epochs and applied sequence numbers of all volumes for a checkpoint. See `restore`."""
         return {
             "fences": dict(self._fences),
             "writers": {

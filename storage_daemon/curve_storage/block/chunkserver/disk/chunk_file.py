@@ -128,7 +128,8 @@ class ChunkFile:
         self._bitmap = bytearray(_BITMAP_SIZE)
         self.bad: set[int] = set()
         self.corrupted: set[int] = set()
-        """The bad blocks that were corrupted on this disk, as opposed to never having been stored on it."""
+        """The blocks in `bad` that were stored on this disk and then corrupted, as opposed to never having been stored.
+        """
         self.dirty = False
         # Set when the chunk is deleted or closed. Another object may then represent the same file.
         self.stale = False
@@ -141,7 +142,7 @@ class ChunkFile:
 
     @classmethod
     def open(cls, path: Path, group: int, chunk: int, wait: bool = True) -> ChunkFile:
-        """Open a chunk, and mark every block as bad for which the header and the table disagree.
+        """Open a chunk file, and mark blocks for repair if its bitmap of written blocks and its checksums disagree.
 
         Raises:
             BlockingIOError: `wait` is false and the header or the table is not in the page cache.
@@ -176,7 +177,7 @@ class ChunkFile:
         return found.to_bytes(BLOCKS, "little").translate(_IS_SET)
 
     def _inconsistent_blocks(self) -> list[int]:
-        """Return the blocks for which the bitmap and the table disagree.
+        """Return the blocks that are marked as written but have no checksum, or the reverse. They need repair.
 
         The comparison is done in bulk, because random reads open many chunks in quick succession.
         """
@@ -275,14 +276,17 @@ class ChunkFile:
         self._bitmap[:] = _FULL_BITMAP
 
     def install(self, block: int, entry: int, data: Buffer) -> bool:
-        """Replace a bad block with a good copy, or mark it unwritten if `entry` is 0. Return False if out of space."""
+        """Overwrite a corrupt or absent block with a copy from another replica. Return False if there is no space.
+
+        `entry` is the copy's checksum. If it is 0, the block was never written and reads as zeros from now on.
+        """
         if entry:
             return self.write(block << _SHIFT, data)
         self.discard(block << _SHIFT, BLOCK_SIZE)
         return True
 
     def flush(self) -> None:
-        """Write the header and the table to the page cache, for the caller to sync. Raise OSError on failure."""
+        """Write the chunk's header and checksum table to the page cache, for the caller to sync. May raise OSError."""
         header = _HEADER.pack(MAGIC, VERSION, 0, BLOCKS, self.group, self.id, self.volume, self.sn) + self._bitmap
         page = header + _CRC.pack(crc32c(header)) + _PADDING
         done = os.pwritev(self.fd, [page, self._raw_table], 0)
@@ -292,7 +296,10 @@ class ChunkFile:
     # ---- Reads
 
     def read_cached(self, offset: int, length: int) -> Buffer | None:
-        """Return unverified data from the page cache, or None if the read would block. May raise DiskFailed."""
+        """Read chunk data from the page cache without verifying checksums, or return None if that would block.
+
+        May raise DiskFailed.
+        """
         if length == BLOCK_SIZE and not self.table[offset >> _SHIFT] and not self.bad:
             return ZERO_BLOCK
         buffer = read_buffer(length)
@@ -316,11 +323,15 @@ class ChunkFile:
             raise disk_failed(error, self.path) from error
 
     def read_blocking(self, offset: int, length: int) -> bytearray:
-        """Return unverified data, waiting for the disk if necessary. Safe in a thread. May raise DiskFailed."""
+        """Read chunk data without verifying checksums, waiting for the disk. Safe in a thread. May raise DiskFailed."""
         return read_blocking(self.handle, self.path, DATA_START + offset, length)
 
     def verify(self, offset: int, data: Buffer) -> list[int]:
-        """Verify data that was read at `offset`, zero its unwritten blocks in place, and return its bad blocks."""
+        """Check data read at `offset` against the chunk's checksums, and return the numbers of the blocks that FAIL.
+
+        An empty list means that the data is good, so the result is truthy on failure. Blocks that were never written
+        are zeroed in `data`.
+        """
         block = offset >> _SHIFT
         table, bad = self.table, self.bad
         if len(data) == BLOCK_SIZE:
@@ -345,17 +356,18 @@ class ChunkFile:
         return failed
 
     def entries(self, block: int, count: int) -> bytes:
-        """Return `count` raw table entries from `block` on: 4 bytes each, and 0 for unwritten or bad blocks."""
+        """Return the checksums of `count` blocks from `block` on, 4 bytes each. Unwritten and bad blocks have 0."""
         return bytes(self._raw_table[4 * block : 4 * (block + count)])
 
     def encode_head(self) -> bytes:
-        """Return the header page and the table as `flush` would write them."""
+        """Return the chunk's header page and checksum table as they would be written to the start of its file."""
         return _head(self.group, self.id, self.volume, self.sn, self._bitmap, self._raw_table)
 
     def head_on_disk_differs(self) -> bool:
-        """Return whether the header or the table on disk differs from memory, which means corruption in a clean chunk.
+        """Return whether the chunk's header or checksum table on disk differs from the copy in memory.
 
-        This call blocks and may raise DiskFailed.
+        If the chunk has not changed since the last checkpoint, that means corruption. This call blocks and may raise
+        DiskFailed.
         """
         return bytes(read_blocking(self.handle, self.path, 0, DATA_START)) != self.encode_head()
 
@@ -375,7 +387,10 @@ class ChunkFile:
 
 
 def head_from_checksums(group: int, chunk: int, volume: int, table: Sequence[int], bad: Collection[int] = ()) -> bytes:
-    """Build the header page and the table of a chunk from its checksums, which are 0 for unwritten and bad blocks."""
+    """Build the header page and checksum table of a chunk file from the checksum of each block.
+
+    A checksum of 0 means an unwritten block, or, if the block is in `bad`, one that must be fetched from a peer.
+    """
     written = sum(1 << block for block, entry in enumerate(table) if entry or block in bad)
     return _head(group, chunk, volume, 0, written.to_bytes(_BITMAP_SIZE, "little"), array("I", table).tobytes())
 
@@ -386,7 +401,7 @@ def _head(group: int, chunk: int, volume: int, sn: int, bitmap: Buffer, table: B
 
 
 def prefetch_head(path: Path) -> None:
-    """Read a chunk's header and table into the page cache, ignoring errors. Call this in a thread."""
+    """Read a chunk file's header and checksum table into the page cache, ignoring errors. Call this in a thread."""
     with suppress(OSError):
         handle = FileHandle(path)
         os.pread(handle.fd, DATA_START, 0)

@@ -41,8 +41,8 @@ from curve_storage.units import MiB, format_size
 
 _FORMAT_BATCH = 8
 _INLINE_STAGE_BATCH = 8
+"""How many free chunk files the event loop moves to `ready` itself when the worker has left it empty."""
 # Seconds between attempts to preallocate files while the file system is full.
-"""How many files the event loop stages itself when `ready` is empty."""
 _FORMAT_RETRY_SECONDS = 10.0
 
 
@@ -68,6 +68,7 @@ class PoolStatus:
 
     @property
     def formatting(self) -> bool:
+        """Whether chunk files are still being preallocated."""
         return self.total < self.target and not self.message
 
     @property
@@ -77,7 +78,7 @@ class PoolStatus:
 
     @property
     def full(self) -> bool:
-        """Whether clients may no longer create chunks. Committed writes can still use the reserve."""
+        """Whether so few chunk files are free that clients may not create chunks. Committed writes can use the rest."""
         return self.free <= self.reserve
 
 
@@ -171,7 +172,7 @@ class ChunkPool:
 
     @property
     def used(self) -> int:
-        """The number of files in copysets or in the trash, plus recycled files that are not cleaned yet."""
+        """The number of chunk files in copysets or in the trash, plus recycled files that are not cleaned yet."""
         return self._used + len(self._dirty)
 
     def status(self) -> PoolStatus:
@@ -180,12 +181,12 @@ class ChunkPool:
 
     @property
     def first_batch_ready(self) -> bool:
-        """Whether enough files exist to start serving, or no more can be allocated."""
+        """Whether enough chunk files are preallocated to start serving, or no more can be allocated."""
         return self._total >= min(self._config.first_batch, self._target) or bool(self._message)
 
     @property
     def available(self) -> int:
-        """How many chunks clients may create now. It is negative while followers or the log replay use the reserve."""
+        """How many more chunks clients may create. It is negative while committed writes are using reserved files."""
         return self.free - self._reserve
 
     @property
@@ -199,7 +200,10 @@ class ChunkPool:
     # ---- Taking and recycling files
 
     def take(self, destination: Path) -> None:
-        """Move a blank file to `destination`, or raise NoSpace. The next checkpoint syncs the directory."""
+        """Move a blank, preallocated chunk file to `destination`, or raise NoSpace if the pool is empty.
+
+        The next checkpoint syncs the destination's directory.
+        """
         if self.released:
             self.released.free_name(destination)
         if not self._ready:
@@ -212,9 +216,9 @@ class ChunkPool:
             self._wake.set()
 
     def take_or_allocate(self, destination: Path, share: int = 2) -> None:
-        """Like `take`, but allocate a file beyond `pool.size` if the pool is empty. Use this for committed data.
+        """Move a blank chunk file to `destination`, allocating one beyond `pool.size` if the pool is empty.
 
-        The space comes from the margin that preallocation leaves for checkpoints.
+        Use this for committed data. The space comes from the margin that preallocation leaves for checkpoints.
 
         Raises:
             NoSpace: Less than 1 / `share` of the margin would remain.
@@ -241,10 +245,11 @@ class ChunkPool:
         self._total += 1
 
     def _stage_now(self) -> None:
-        """Stage files on the event loop because the worker has fallen behind.
+        """Move free chunk files to the `ready` directory on the event loop, because the worker thread has fallen
+        behind.
 
         Raises:
-            NoSpace: No file is available. This includes files that the worker is staging, because this call must not
+            NoSpace: No file is available. Files that the worker is moving do not count, because this call must not
                 wait.
         """
         source, queue = ("clean", self._clean) if self._clean else ("new", self._new)
@@ -263,7 +268,10 @@ class ChunkPool:
         return f"{next(self._numbers):08d}"
 
     def _move_to_ready(self, source: str, queue: deque[str], names: list[str]) -> None:
-        """Durably move files to `ready`. On OSError, those that were not moved are put back in `queue`."""
+        """Durably move free chunk files from the directory `source` to `ready`, from which new chunks are taken.
+
+        On OSError, those that were not moved are put back in `queue`.
+        """
         moved: list[str] = []
         try:
             while names:
@@ -303,7 +311,10 @@ class ChunkPool:
         self._wake.set()
 
     def _to_dirty(self, path: Path, name: str) -> bool:
-        """Move a file to `dirty`. If the file system is full, delete it and return False. May raise OSError."""
+        """Move a used chunk file to the `dirty` directory, where it waits to be cleaned for reuse.
+
+        If the file system is full, delete it instead and return False. May raise OSError.
+        """
         try:
             os.rename(path, self._directories["dirty"] / name)
         except OSError as error:
@@ -315,7 +326,10 @@ class ChunkPool:
         return True
 
     def delete_free_file(self) -> None:
-        """Delete one free file, if there is any, to make space. It is reallocated later. May raise OSError."""
+        """Delete one unused chunk file, if there is any, to free disk space.
+
+        It is reallocated later. May raise OSError.
+        """
         for name, queue in (("new", self._new), ("dirty", self._dirty), ("clean", self._clean), ("ready", self._ready)):
             with suppress(IndexError):
                 os.unlink(self._directories[name] / queue.pop())
@@ -345,7 +359,10 @@ class ChunkPool:
             return False
 
     def step(self) -> bool:
-        """Do the most urgent piece of background work, and return False if there is none. May raise OSError."""
+        """Clean, recycle or preallocate some chunk files, whichever is most urgent. Return False if there is no work.
+
+        May raise OSError.
+        """
         return (
             (self.is_recycling and self._stage_one(self._config.ready // 2))
             or self._clean_batch()
@@ -357,9 +374,9 @@ class ChunkPool:
 
     @property
     def is_recycling(self) -> bool:
-        """Whether released files are waiting to be recycled.
+        """Whether the files of deleted chunks are waiting to be cleaned for reuse.
 
-        This can last minutes after a volume is deleted, so `step` stages files first to keep writes going.
+        This can last minutes after a volume is deleted, so `step` gives priority to supplying files for new writes.
         """
         return bool(self._dirty or self.released)
 
@@ -399,7 +416,7 @@ class ChunkPool:
         return True
 
     def _keep_or_delete(self, path: Path) -> bool:
-        """Return whether a dirty file can be reused. Delete it if it is truncated or exceeds the pool's size.
+        """Return whether a used chunk file can be reused. If it is truncated or exceeds the pool's size, delete it.
 
         Raises:
             OSError: The file cannot be examined or deleted.
@@ -411,7 +428,10 @@ class ChunkPool:
         return False
 
     def _format_batch(self, *, first: bool = False) -> bool:
-        """Preallocate one batch of files, up to `first_batch` if `first` is set. Return whether any were created."""
+        """Preallocate a few chunk files, and return whether any were created.
+
+        With `first`, stop at the `pool.first_batch` files that the chunkserver needs to become ready.
+        """
         total = self._total
         goal = min(self._config.first_batch, self._target) if first else self._target
         missing = min(_FORMAT_BATCH, goal - total)
@@ -476,9 +496,9 @@ class ChunkPool:
             os.close(descriptor)
 
     def _stage_one(self, minimum: int) -> bool:
-        """Move one file to `ready` if it has fewer than `minimum`, and return whether one was moved.
+        """Make one more free chunk file ready to be taken if fewer than `minimum` are, and return whether it did.
 
-        A file from `new` is zero-filled first, unless the pool is nearly empty.
+        A file that was never written is zero-filled first, unless the pool is nearly empty.
         """
         if len(self._ready) >= minimum:
             return False

@@ -15,7 +15,7 @@ log = logs.get("disk")
 
 
 class DiskMonitor(DiskHealth):
-    """Tracks whether the disk is preallocating, full or failed. It implements `DiskSpace`.
+    """Tracks whether a chunkserver's disk is still preallocating chunk files, is full, or has failed.
 
     An exhausted chunk pool only prevents new chunks, whereas a full file system prevents all writes.
     """

@@ -20,7 +20,7 @@ CHUNK_PREFIX: Final = "chunk_"
 
 
 class ReleasedFiles:
-    """The files and directories that are waiting to be returned to the pool.
+    """The files of deleted chunks and removed replicas that are waiting to be returned to the chunk file pool.
 
     `recycle` moves one chunk file into the pool (see `ChunkPool.recycle`), and `wake` signals the worker thread.
     """
@@ -40,25 +40,31 @@ class ReleasedFiles:
         return bool(self._files or self._directories)
 
     def release(self, directory: Path, names: Iterable[str]) -> None:
-        """Queue files of a directory that is still in use."""
+        """Queue the named files of deleted chunks for return to the pool. Their directory stays in use."""
         with self._lock:
             self._files.setdefault(directory, {}).update(dict.fromkeys(names))
         self._wake()
 
     def cancel(self, directory: Path) -> None:
-        """Drop a directory's queued files, because the directory is about to be moved or replaced."""
+        """Stop recycling the chunk files queued for a directory, because it is about to be moved or replaced."""
         with self._lock:
             self._files.pop(directory, None)
 
     def free_name(self, path: Path) -> None:
-        """Recycle the file at `path` now if it is queued, so that its name can be reused. May raise OSError."""
+        """Return the deleted chunk's file at `path` to the pool now if it is still queued, so that its name is free.
+
+        May raise OSError.
+        """
         with self._lock:
             names = self._files.get(path.parent)
             if names is not None and path.name in names:
                 self._move(path.parent, names, path.name)
 
     def discard(self, directory: Path) -> None:
-        """Move a directory to the trash, if it exists, and queue all of its contents. May raise OSError."""
+        """Move a replica's directory to the trash, if it exists, and queue its chunk files for return to the pool.
+
+        May raise OSError.
+        """
         self.cancel(directory)
         if directory.parent != self._trash:
             if not directory.exists():
@@ -73,7 +79,10 @@ class ReleasedFiles:
         self._wake()
 
     def recycle_batch(self, limit: int = 32) -> bool:
-        """Recycle a batch of about `limit` files, and return False if the queue was empty. May raise OSError."""
+        """Return about `limit` queued chunk files to the pool, and return False if none were queued.
+
+        May raise OSError.
+        """
         if not self:
             return False
         for _ in range(limit):

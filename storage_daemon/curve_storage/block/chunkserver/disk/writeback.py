@@ -17,9 +17,9 @@ from curve_storage.units import KiB
 PART = 256 * KiB
 _WAIT_AND_WRITE = 1 | 2 | 4  # SYNC_FILE_RANGE_WAIT_BEFORE, _WRITE, _WAIT_AFTER
 _CLEAN_RANGE_SECONDS = 0.0002
-"""A range that takes fewer seconds than this had no dirty pages."""
+"""If writing back a range of the file takes fewer seconds than this, it had no dirty pages and needs no pause."""
 _SLOW_RANGE_SECONDS = 0.02
-"""If a range takes more seconds than this, the disk is slow, and a single sync is more efficient."""
+"""If writing back one range takes more seconds than this, the disk is slow, and a single sync is more efficient."""
 
 _UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.ESPIPE)
 """Errors that mean the kernel, a sandbox or the file system lacks sync_file_range. The sync then does all the work."""

@@ -92,13 +92,15 @@ class Repairer:
         self._sleep = sleep
         self._locks: dict[tuple[int, int], asyncio.Lock] = {}
         self._failure_rank: dict[int, int] = {}
-        """Ranks the members by their latest failure.
+        """Orders the other members by when a fetch from them last failed.
 
         Those that failed recently are tried last, as a timeout costs seconds.
         """
 
     async def repair(self, copyset: Copyset, chunk: int, blocks: Sequence[int], *, wait_for_peers: bool = True) -> None:
-        """Replace the given blocks of the local replica with good copies. See `fetch` for `wait_for_peers`.
+        """Replace corrupt or absent blocks of a local chunk with verified copies from other replicas.
+
+        See `fetch` for `wait_for_peers`.
 
         Raises:
             Corruption: No replica has a good copy.
@@ -133,7 +135,8 @@ class Repairer:
                 await self._repair_run(copyset, chunk, block, 1, wait_for_peers)
             return
         if copyset.chunks.unchanged_since_indexes([chunk]) != [since]:
-            # Newer deferred writes were dropped during the fetch, and the copy may not include them.
+            # During the fetch, this replica discarded newer writes to the chunk for lack of space. The copy may predate
+            # them.
             return
         if copyset.chunks.replacements != replacements:
             # A Raft snapshot replaced files during the fetch, and the copy may be older than they are.

@@ -26,12 +26,12 @@ from curve_storage.telemetry import logs, metrics
 from curve_storage.units import BLOCK_SIZE
 
 META = -1
-"""The pseudo chunk ID under which a copyset's `meta` file is scheduled."""
+"""The pseudo chunk ID that gives the check of a copyset's checkpoint file its place in the scrub schedule."""
 _SLOTS = 1009
-"""The number of slots into which the interval is divided."""
+"""The number of time slots into which the scrub interval is divided. Each chunk is verified in one of them."""
 _POLL_INTERVAL = 1.0
 _RESTART_LOOKBACK = 3600.0
-"""How many seconds before startup the scrub looks back for slots that were missed during a restart."""
+"""Seconds before startup for which the scrub catches up on the chunks that were due while the process was down."""
 _CORRUPTION_HINT = "Monitor this disk, and replace it if this happens again"
 # Seconds before the repair of a chunk is attempted again.
 _REPAIR_RETRY_SECONDS = 60.0
@@ -58,9 +58,9 @@ class Scrubber:
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         small_files: Callable[[], list[str]] = list,
     ) -> None:
-        """Create the scrubber.
+        """Create the scrubber, which starts when `run` is awaited.
 
-        `small_files` verifies the disk's other files, rewrites corrupt ones and returns their names. It may raise
+        `small_files` verifies the disk's identity files, rewrites corrupt ones and returns their names. It may raise
         OSError.
         """
         self._copysets = copysets
@@ -74,12 +74,15 @@ class Scrubber:
         # Also cover the slots that passed while this process was restarting.
         self._started = self._slot(min(_RESTART_LOOKBACK, config.interval / 20))
         self._verified_slot: dict[int, int] = {}
-        """For each Raft group, the slot up to which it has been verified. Group 0 stands for the disk's own files."""
+        """For each Raft group, the last time slot whose chunks have been verified.
+
+        Group 0 stands for the identity files.
+        """
         self._unsaved: set[int] = set()
         """The Raft groups whose corrupt `meta` file could not be rewritten for lack of space."""
 
     async def run(self) -> None:
-        """Scrub until cancelled."""
+        """Verify stored chunks against their checksums on schedule and repair any damage, until cancelled."""
         while True:
             try:
                 slot = self._slot()
@@ -124,7 +127,7 @@ class Scrubber:
             log.error("found a corrupt identity file on the disk and rewrote it", path=path, hint=_CORRUPTION_HINT)
 
     async def scrub_copyset(self, copyset: Copyset) -> None:
-        """Repair a copyset's missing and bad chunks, then verify the chunks that are due.
+        """Fetch a copyset's absent and corrupt data from its peers, then verify the chunks whose scrub is due.
 
         Raises:
             DiskFailed: The disk returned an error.
@@ -150,13 +153,14 @@ class Scrubber:
         await asyncio.sleep(0)
 
     def _slot(self, ago: float = 0.0) -> int:
-        """Return the number of the time slot `ago` seconds before now."""
+        """Return the number of the scrub's time slot, counted from the Unix epoch, that was current `ago` seconds ago."""
         return int((self._clock.wall() - ago) * _SLOTS // self._config.interval)
 
     def _due(self, group: int, chunks: Sequence[int], slot: int) -> list[int]:
-        """Return the chunks whose slot has passed since the group was last scrubbed.
+        """Return the chunks that are due for verification, because their time slot has passed since the last scrub.
 
-        If the clock has been set back, the last scrub is treated as having happened now.
+        `slot` is the current time slot. If the clock has been set back, the last scrub is treated as having happened
+        now.
         """
         since = min(self._verified_slot.get(group, self._started), slot)
         due = []

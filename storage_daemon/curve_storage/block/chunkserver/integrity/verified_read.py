@@ -24,14 +24,15 @@ _MAX_ATTEMPTS: Final = 5
 
 
 def read_cached(copyset: Copyset, chunk_id: int, offset: int, length: int) -> Buffer | None:
-    """Return verified data if it is available without blocking, or None if the caller must use `read`.
+    """Return checksum-verified chunk data from the page cache, or None if the caller must use the slower `read`.
 
     Raises:
         ChunkNotExist: The chunk was never written.
         DiskFailed: The read failed.
     """
     if copyset.has_deferred_writes and chunk_id in copyset.deferred:
-        # A file from a Raft snapshot does not mark the blocks that deferred writes have made outdated.
+        # The chunk has writes that wait for disk space. If its file came from a Raft snapshot, the blocks that they
+        # supersede still pass verification, so only `read` returns current data.
         return None
     try:
         chunk = copyset.chunks.get(chunk_id, False)
@@ -103,7 +104,10 @@ async def read(copyset: Copyset, chunk_id: int, offset: int, length: int, repair
 async def _read_deferred(
     copyset: Copyset, chunk_id: int, offset: int, length: int, repairer: Repairer
 ) -> tuple[Buffer, list[int]]:
-    """Return the data and the bad blocks of a chunk that has deferred writes, whether or not it has a file."""
+    """Read a range of a chunk, including writes that still wait in memory for disk space.
+
+    Return the data and the blocks that need repair. The chunk need not have a local file.
+    """
     data: Buffer | None = None
     bad: list[int] = []
     changes = copyset.deferred.changes_of(chunk_id)
@@ -116,8 +120,8 @@ async def _read_deferred(
             overlaid, unknown = copyset.deferred.overlay(chunk_id, offset, bytes(length), blocks)
             if not unknown:
                 return overlaid, []
-            # Overlay the changes from the start of the read: the peers may not have applied them, and this replica may
-            # drop them during the fetch.
+            # Apply the writes that were waiting when the read began: the peers may not have applied them, and this
+            # replica may drop them during the fetch.
             data = await _read_from_peers(copyset, chunk_id, offset, length, repairer)
             return copyset.deferred.overlay(chunk_id, offset, data, (), changes)
         else:
@@ -126,7 +130,9 @@ async def _read_deferred(
 
 
 async def ensure_durable(copyset: Copyset, request: FetchRequest) -> Copyset:
-    """Take a checkpoint if the peer needs durable data and the chunk has unsynced repairs. Return `copyset`.
+    """Before serving a peer's fetch that asks for durable data, sync any repaired blocks of the chunk to disk.
+
+    This takes a checkpoint if necessary, and returns `copyset`.
 
     Raises:
         StoreReadOnly, DiskFailed: The checkpoint failed.
@@ -137,12 +143,12 @@ async def ensure_durable(copyset: Copyset, request: FetchRequest) -> Copyset:
 
 
 async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where: str) -> tuple[bytes, Buffer]:
-    """Return the checksums and the data with which to answer a peer's fetch of a chunk that has deferred writes.
+    """Return the checksums and data for a peer's fetch of a chunk whose latest writes still wait for disk space.
 
     Unwritten blocks have the checksum 0.
 
     Raises:
-        Unavailable: The peer does not accept deferred data, or the chunk was closed during the read.
+        Unavailable: The peer does not accept data that is not in a chunk file, or the chunk was closed during the read.
         Corruption: Some of the blocks are bad on this replica.
         DiskFailed: The read failed.
     """
@@ -175,7 +181,10 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
 async def _open_or_fetch(
     copyset: Copyset, chunk_id: int, repairer: Repairer, offset: int, length: int
 ) -> ChunkFile | Buffer:
-    """Return the chunk's file. For a missing chunk that cannot get one, return the data from another replica."""
+    """Return the chunk's local file, creating it if only peers hold the chunk.
+
+    If there is no space for a file, return the requested data from another replica instead.
+    """
     chunk = copyset.chunks.get(chunk_id)
     if chunk is not None:
         return chunk
@@ -207,7 +216,10 @@ async def _read_from_peers(copyset: Copyset, chunk_id: int, offset: int, length:
 
 
 async def read_checked(copyset: Copyset, chunk: ChunkFile, offset: int, length: int) -> tuple[Buffer | None, list[int]]:
-    """Read a range and return its data and its bad blocks. The data is None if the chunk was closed meanwhile."""
+    """Read a range of a chunk file, and return the data and the blocks that fail their checksums.
+
+    The data is None if the chunk was closed meanwhile.
+    """
     data = chunk.read_cached(offset, length)
     if data is None:
         loop = asyncio.get_running_loop()

@@ -14,7 +14,7 @@ from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 
 
 class ChunkAdmission:
-    """Counts the chunks whose creation has been admitted but not yet applied."""
+    """Counts the new chunks of accepted but unapplied writes, so that a leader does not promise more than fits."""
 
     def __init__(self, pool: ChunkPool) -> None:
         self._pool = pool
@@ -25,9 +25,9 @@ class ChunkAdmission:
         return len(self._pending)
 
     def admit(self, group: int, chunks: Collection[int], peer_capacity: int) -> bool:
-        """Admit all of `chunks` or none of them, and return whether they were admitted.
+        """Reserve free files for all of the new `chunks` or for none, and return whether there were enough.
 
-        After an admission, the caller must call `release` exactly once, whatever happens to the request.
+        After a success, the caller must call `release` exactly once, whatever happens to the request.
 
         Args:
             chunks: Distinct chunks that do not exist yet.
@@ -44,7 +44,7 @@ class ChunkAdmission:
         return True
 
     def release(self, group: int, chunks: Collection[int]) -> None:
-        """Release admitted chunks after their request was applied, rejected or abandoned.
+        """End the reservation of files for new chunks, after their write was applied, rejected or abandoned.
 
         Applied chunks take their files before the next call to `admit`, so they are never uncounted.
         """

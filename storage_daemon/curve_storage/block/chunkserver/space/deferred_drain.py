@@ -27,16 +27,19 @@ from curve_storage.units import MiB
 
 _INTERVAL = 1.0
 _MAX_PAUSE_SECONDS = 5.0
-"""The maximum seconds for which a copyset is paused."""
+"""The maximum seconds for which a copyset stops applying entries because too many writes wait for disk space."""
 _MAX_CONCURRENT_CHUNKS = 8
 DEFER_BUDGET: Final = 64 * MiB
-"""How many more bytes all copysets together may defer before they are paused."""
+"""How many more bytes of writes may accumulate in memory on a full disk before copysets pause applying entries."""
 
 log = logs.get("deferred_drain")
 
 
 class DeferredWriteDrainer:
-    """The background task that writes deferred changes to disk, or drops those that all peers hold."""
+    """The background task that clears committed writes which wait in memory because the disk was full.
+
+    It writes them once there is space, or discards them if all other replicas hold the data.
+    """
 
     def __init__(
         self,
@@ -59,7 +62,7 @@ class DeferredWriteDrainer:
         self._waiting: set[int] = set()
 
     def on_deferred(self, copyset: Copyset) -> None:
-        """Pause a copyset that has just deferred a write, if the budget is used up."""
+        """Pause applying a copyset's entries if too many bytes of writes now wait in memory for disk space."""
         if (
             copyset.group not in self._paused
             and _deferred_bytes(copyset.context.with_deferred_writes) > self._pause_threshold
@@ -68,7 +71,7 @@ class DeferredWriteDrainer:
             self._pause(copyset.group, True)
 
     def resume_all(self) -> None:
-        """Resume all paused copysets with a new budget."""
+        """Let all paused copysets apply entries again, until another DEFER_BUDGET bytes of writes wait for disk space."""
         self._pause_threshold = DEFER_BUDGET + _deferred_bytes(
             copyset for copyset in self._copysets.by_group.values() if copyset.has_deferred_writes
         )
@@ -77,7 +80,7 @@ class DeferredWriteDrainer:
             self._pause(group, False)
 
     async def run(self) -> None:
-        """Drain deferred writes periodically until cancelled."""
+        """Retry the writes that wait for disk space every second, until cancelled."""
         while True:
             drain = asyncio.ensure_future(self.drain_all())
             try:
@@ -90,7 +93,7 @@ class DeferredWriteDrainer:
             await self._sleep(seconds_to_next_tick(_INTERVAL, self._clock.monotonic()))
 
     async def drain_all(self) -> None:
-        """Make one pass over all copysets that have deferred writes."""
+        """Write out or discard, in every copyset, the committed writes that wait in memory for disk space."""
         waiting = [copyset for copyset in self._copysets.by_group.values() if copyset.has_deferred_writes]
         for copyset in waiting:
             try:
@@ -103,7 +106,12 @@ class DeferredWriteDrainer:
         self._report({copyset.group for copyset in waiting if copyset.has_deferred_writes})
 
     async def drain_copyset(self, copyset: Copyset) -> None:
-        """Drain one copyset. Raise DiskFailed on a disk error, and Unavailable if the replica was removed."""
+        """Write out a copyset's writes that wait for disk space, and discard the rest if all other replicas hold them.
+
+        Raises:
+            DiskFailed: The disk returned an error.
+            Unavailable: The replica was removed.
+        """
         if copyset.retry_deferred():
             return
         chunks, replacements = copyset.deferred.chunks(), copyset.chunks.replacements
@@ -116,10 +124,10 @@ class DeferredWriteDrainer:
             )
 
     async def _drop_if_held_by_peers(self, copyset: Copyset, chunk: int, replacements: int) -> None:
-        """Drop a chunk's deferred changes if all peers hold them.
+        """Discard a chunk's writes that wait for disk space, if all other replicas prove that they hold the data.
 
-        `replacements` is the directory's counter at the time of the last retry. If a Raft snapshot has replaced files
-        since then, their outdated blocks are not marked as bad, so the changes must be kept.
+        `replacements` is the value of `ChunkDirectory.replacements` at the last retry. If a Raft snapshot has replaced
+        files since then, their outdated blocks are not marked as bad, so the writes must be kept.
         """
         changes, applied = copyset.deferred.changes_of(chunk), copyset.applied
         blocks = {block for change in changes for block in change.blocks}

@@ -15,18 +15,18 @@ if TYPE_CHECKING:
     from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 
 _REFRESH_AFTER: Final = 2.0
-"""Seconds after which a cached reply is refreshed."""
+"""Seconds after which a peer is asked again whether it has a file for a chunk."""
 _EXPIRE_AFTER: Final = 6.0
-"""Seconds after which a cached reply expires."""
+"""Seconds for which a peer's confirmation that it has a file for a chunk is trusted."""
 _MAX_ENTRIES: Final = 10_000
 
 FileQuery = Callable[[int, "Copyset", int], Awaitable[bool]]
 
 
 class PeerChunkCache:
-    """A cache of the replies to `query`, which returns whether a member has a file for a chunk.
+    """Remembers which chunks already have a file on a full peer, which can therefore still accept writes to them.
 
-    See `Repairer.has_file`.
+    `query` asks the peer; see `Repairer.has_file`.
     """
 
     def __init__(self, query: FileQuery) -> None:

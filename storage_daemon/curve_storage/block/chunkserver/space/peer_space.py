@@ -32,9 +32,9 @@ _EXISTING_FILES_ONLY: Final = _BACKLOGGED | 1
 _FORMATTING: Final = 1 << 14
 _FILE_COUNT_MASK: Final = _FORMATTING - 1
 PLENTY: Final = 1 << 12
-"""A number of free chunks from which a chunkserver no longer reports the exact count."""
+"""With at least this many free chunk files, a chunkserver no longer reports the exact count to its peers."""
 _MAX_DEFERRED_BYTES: Final = 4 * MiB
-"""The bytes of deferred writes, over all copysets, above which a chunkserver asks leaders to stop writing."""
+"""If more bytes of committed writes than this wait for disk space, a chunkserver asks leaders to stop writing."""
 
 
 class OfflineMembers:
@@ -51,7 +51,7 @@ class OfflineMembers:
         self.notices = notices
         self._copysets = copysets
         self._baselines: dict[int, tuple[int, int]] = {}
-        """For each offline member: its last notice, and how many chunks it shared with this process at that time."""
+        """For each offline member: its last free-space report, and how many chunks it shared with this process then."""
 
     def capacity(self, member_id: int) -> int:
         """Estimate how many new chunks an offline member can still take, up to PLENTY."""
@@ -68,18 +68,20 @@ class OfflineMembers:
         return min(PLENTY, max(0, files - 1 - max(0, chunk_count - self._baselines[member_id][1])))
 
     def prune_online(self) -> None:
-        """Drop the baselines of members that are back online, so that their next outage starts a new count."""
+        """Forget the free-space estimates of members that are back online, so that their next outage starts a new
+        count.
+        """
         for member_id in self._baselines.keys() - self.notices.keys():
             del self._baselines[member_id]
 
 
 class SpaceNotices:
-    """Builds this chunkserver's notice, and checks writes against the notices of its peers.
+    """Reports this chunkserver's free space to its peers, and checks that every replica has space for a write.
 
     Args:
-        notices: The current notice of each peer, by member ID.
-        with_deferred_writes: The local copysets that have deferred writes. While this and `notices` are both empty,
-            `check` can be skipped.
+        notices: The current 16-bit free-space report (the notice) of each peer, by member ID.
+        with_deferred_writes: The local copysets whose writes wait for disk space. While this and `notices` are both
+            empty, `check` can be skipped.
     """
 
     def __init__(
@@ -97,7 +99,7 @@ class SpaceNotices:
         self._offline = offline
 
     def local_notice(self) -> int:
-        """Return the notice that this chunkserver sends to its peers."""
+        """Return the 16-bit summary of this chunkserver's free space that its Raft frames carry to its peers."""
         if self._with_deferred_writes and self._is_backlogged():
             return _BACKLOGGED if self._is_filesystem_full() else _EXISTING_FILES_ONLY
         available = self._pool.available
@@ -109,7 +111,7 @@ class SpaceNotices:
         return sum(copyset.deferred.size for copyset in self._with_deferred_writes) > _MAX_DEFERRED_BYTES
 
     def _is_filesystem_full(self) -> bool:
-        """Return whether writes are deferred even for chunks that have a file, which means the file system is full."""
+        """Return whether writes wait for space even in chunks that already have a file, so the file system is full."""
         return any(
             not copyset.chunks.lacks_file(chunk)
             for copyset in self._with_deferred_writes
@@ -117,7 +119,7 @@ class SpaceNotices:
         )
 
     def check(self, copyset: Copyset, chunks: Iterable[int]) -> None:
-        """Raise StoreReadOnly if any member of the copyset cannot accept a write to one of `chunks`."""
+        """Raise StoreReadOnly if any replica of the copyset is too full to accept a write to one of `chunks`."""
         if self._with_deferred_writes and self._is_backlogged():
             chunks = set(chunks)
             if self._is_filesystem_full() or any(map(copyset.chunks.lacks_file, chunks)):
