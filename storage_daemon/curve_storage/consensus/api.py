@@ -155,7 +155,7 @@ class StateMachine(Protocol):
     """The replicated state of one Raft group, to which the host applies committed commands."""
 
     def durable_index(self) -> int:
-        """Return the last Raft log index whose effects are fully on disk. After a restart, replay begins at the next."""
+        """Return the last Raft log index whose effects are fully on disk. A restart replays the later entries."""
         ...
 
     def apply(self, index: int, term: int, header: bytes, payload: memoryview) -> Any:

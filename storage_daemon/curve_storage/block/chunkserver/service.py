@@ -191,7 +191,7 @@ class ChunkService:
             self._submit(meta.group, meta.volume, touched, header, request.payload, on_done)
 
     async def _after_election(self, request: Request, copyset: Copyset, handler: Callable[[Request], None]) -> None:
-        """Run `handler` once this new leader has applied the commands of earlier terms, which can change chunk owners."""
+        """Run `handler` once this new leader has applied all earlier commands, which can change chunk owners."""
         await self._host.read_barrier(copyset.group)
         if copyset.applied_term != copyset.term:
             raise self._not_leader(copyset.group)
@@ -206,7 +206,7 @@ class ChunkService:
         payload: Buffer,
         on_done: CompletionCallback,
     ) -> None:
-        """Propose a Raft command for `volume`, and refuse other volumes' commands for its chunks until it is applied."""
+        """Propose a Raft command for `volume`, and keep other volumes from its chunks until it is applied."""
         # Once all allocations are known, applying the command checks the chunk's volume, so no tracking is needed.
         if self._groups[group].allocations.complete:
             self._host.submit(group, header, payload, on_done)

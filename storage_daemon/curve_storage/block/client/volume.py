@@ -225,7 +225,7 @@ class BlockVolume:
         self._data.submit()
 
     def _fast_path_target(self, offset: int, length: int) -> tuple[int, int] | None:
-        """Return the (Raft group ID, chunk ID) for a small, aligned request that can be batched, or None if it cannot."""
+        """Return the (Raft group ID, chunk ID) of a request that is small enough to be batched, or else None."""
         if (
             not 0 < length <= MAX_BATCHED_LENGTH
             or (offset | length) & _BLOCK_MASK

@@ -64,9 +64,7 @@ class RaftHostContext(Protocol):
     level: FeatureLevel
 
     def schedule(self) -> None:
-        """Arrange for the Raft engine to process its pending input and send its output when the event loop is next
-        free.
-        """
+        """Have the Raft engine process its pending input and send its output when the event loop is next free."""
         ...
 
     def channel(self, member_id: int) -> Channel | None: ...

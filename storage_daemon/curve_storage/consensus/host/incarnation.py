@@ -29,7 +29,7 @@ def encode(number: int) -> bytes:
 
 
 def decode(data: bytes) -> int:
-    """Return the server's start counter from the bytes of its incarnation file. Raises ValueError if they are damaged."""
+    """Parse the file that counts the server's starts, and return the count. Raises ValueError if damaged."""
     number = int(data.split()[0]) if data.strip() else -1
     if number < 0 or encode(number) != data:
         raise ValueError("the checksum does not match")

@@ -72,7 +72,7 @@ class Peers:
         self._peer_timeout = PEER_TIMEOUT_FRACTION * config.election_timeout
 
     def retain(self, member_ids: Iterable[int], now: float) -> list[Peer]:
-        """Track the liveness of exactly the given members from now on, and return the peers that are no longer tracked."""
+        """Track the liveness of exactly the given members, and return the peers that are no longer tracked."""
         wanted = set(member_ids)
         gone = [peer for member_id, peer in self.known.items() if member_id not in wanted]
         for peer in gone:
@@ -139,8 +139,7 @@ class Peers:
         return now - peer.sent >= self._keepalive_interval / 2
 
     def update_connection(self, peer: Peer, connected: bool, now: float) -> None:
-        """Record whether the connection to a peer is up, and report the peer as probably dead after two ticks without
-        it.
+        """Record whether the connection to a peer is up. After two ticks without it, report the peer as suspect.
 
         Such a report only makes the Raft groups that the peer leads start their elections earlier.
         """

@@ -132,7 +132,7 @@ class Relocator:
         )
 
     def _count_reclaimable_segments(self, blockers: list[Group]) -> int:
-        """Return how many WAL segments become free if the groups `blockers` are relocated and all others checkpointed."""
+        """Return how many WAL segments become free if `blockers` are relocated and other groups checkpointed."""
         engine = self._host.engine
         for at, segment in enumerate(engine.log.segments):
             for group_id, last in segment.last.items():
@@ -144,8 +144,7 @@ class Relocator:
         return len(engine.log.segments)
 
     async def _copy(self, group: Group) -> None:
-        """Copy the entries that a group still needs to the end of the WAL, over many batches, while other writes
-        continue.
+        """Copy the entries that a group still needs to the end of the WAL, in batches between other writes.
 
         Raises:
             Corruption: An entry is unreadable.

@@ -183,7 +183,7 @@ class SnapshotSender:
         return False
 
     async def _transfer(self, group: Group, member_id: int) -> int:
-        """Send one Raft snapshot to a member, and return the log index that the member has reached. Raises CurveError."""
+        """Send one Raft snapshot to a member, and return the log index that it has reached. Raises CurveError."""
         host = self._host
         while group.installing:
             raise Aborted("cannot send a snapshot while this replica is installing one", where=f"group {group.id}")
@@ -356,8 +356,7 @@ class SnapshotSender:
                 self._apply_pins(group_id)
 
     def _apply_pins(self, group_id: int) -> None:
-        """Make the WAL retain a group's entries after the oldest Raft snapshot being sent, for its receiver to catch
-        up.
+        """Make the WAL keep a group's entries after its oldest snapshot in transit, so the receiver can catch up.
 
         Such a pin is not restored once it has been dropped for lack of space: its first entries are gone, so the rest
         is useless.

@@ -220,7 +220,7 @@ class MultiRaftEngine:
             self._dirty.append(group)
 
     def propose(self, group: Group, header: bytes, payload: Buffer, token: Any) -> None:
-        """Queue a command to be appended to the group's Raft log by the next `flush`. Raises NotLeader or Corruption."""
+        """Queue a command for the next `flush` to append to the group's Raft log. Raises NotLeader or Corruption."""
         raft = group.raft
         if raft is None:
             self.raft_of(group.id)
@@ -280,7 +280,7 @@ class MultiRaftEngine:
                 self.mark_dirty(group)
 
     def peer_suspected(self, member_id: int, last_seen: float, now: float) -> None:
-        """Make the groups led by a disconnected peer hold elections sooner, though not before its leader lease expires."""
+        """Make the groups led by a disconnected peer hold elections sooner, but not before its lease expires."""
         for group in self.groups.values():
             raft = group.raft
             if raft is not None and raft.leader == member_id:

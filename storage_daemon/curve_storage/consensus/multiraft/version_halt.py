@@ -87,7 +87,7 @@ class UnreadableStateMachine:
         self._index = 0
 
     def halt(self, log: GroupLog, now: float) -> VersionHalt:
-        """Return the state that stops this replica from applying entries, starting at the first one still in its log."""
+        """Return the state that keeps this replica from applying its log until the server is upgraded."""
         self._index = log.base_index
         return VersionHalt(self._index + 1, self._error.what, now)
 

@@ -25,15 +25,13 @@ class RaftClock:
             self.now = now
 
     def stamp(self) -> int:
-        """Return the current time in nanoseconds, for a leader's message. It is never smaller than an earlier result."""
+        """Return the current time in nanoseconds to put on a leader's message. Results never decrease."""
         stamp = int(self.now * 1e9)
         if stamp > self.last_stamp:
             self.last_stamp = stamp
         return self.last_stamp
 
     def later_stamp(self) -> int:
-        """Return a timestamp in nanoseconds greater than all earlier ones, so that replies to older messages are
-        recognized.
-        """
+        """Return a timestamp in nanoseconds above all earlier ones, to tell replies to older messages apart."""
         self.last_stamp = max(int(self.now * 1e9), self.last_stamp + 1)
         return self.last_stamp

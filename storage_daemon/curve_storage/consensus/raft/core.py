@@ -130,9 +130,7 @@ class Raft:
         return self.log.membership_at(index)
 
     def needs_snapshot(self, index: int, term: int) -> bool:
-        """Return whether this member needs a Raft snapshot that ends at `index` and `term`, because it lacks that
-        entry.
-        """
+        """Return whether this member needs the Raft snapshot at `index` and `term`, because it lacks that entry."""
         return index > self.log.commit and self.log.term(index) != term
 
     # --- time ------------------------------------------------------------------------------------------------------
@@ -408,7 +406,7 @@ class Raft:
     # --- clients -----------------------------------------------------------------------------------------------------
 
     def _require_leader(self, now: float, action: str) -> Leadership:
-        """Return the leader's state, or raise NotLeader("only the leader <action>") if this member is not the leader."""
+        """Return the leader's state, or raise NotLeader("only the leader <action>") on any other member."""
         self.clock.advance(now)
         if self.role is not Role.LEADER:
             raise NotLeader(f"only the leader {action}", leader=str(self.leader or ""), where=self.log.where)

@@ -116,7 +116,7 @@ class Leadership:
 
     @property
     def idle(self) -> bool:
-        """Whether the group may suspend its heartbeats (hibernate), having no recent requests and no lagging members."""
+        """Whether the group may suspend its heartbeats, having no recent requests and no lagging members."""
         after = self.config.hibernate_after
         last = self.log.last
         return (

@@ -58,9 +58,7 @@ class LeaderTransfer:
         return True
 
     def send_timeout_now(self) -> None:
-        """Tell the transfer's target to start an election (TIMEOUT_NOW), once proposals have stopped and it has the
-        whole log.
-        """
+        """Tell the target of a leadership transfer to campaign, once proposals have stopped and it has caught up."""
         progress = self.replication.progress.get(self.to)
         if self.closed and progress is not None and progress.match == self.log.last:
             self.out.send(TIMEOUT_NOW, self.to, self.log.last, self.log.last_term, stamp=int(self.deadline * 1e9))

@@ -90,9 +90,7 @@ class MembershipChange:
         return True
 
     def next_step(self) -> Membership | None:
-        """Return the next configuration to append to the log, or None if the membership change must wait or has
-        finished.
-        """
+        """Return the next configuration to append to the log, or None if the change must wait or has finished."""
         log = self.log
         if log.config_index > log.commit or log.commit < self.replication.term_start:
             return None

@@ -93,8 +93,7 @@ class Outbox:
         return HardState(self.term, self.vote)
 
     def persisted(self, number: int) -> bool:
-        """Handle `Ready` batch `number` reaching the disk, and return whether that made the current term and vote
-        durable.
+        """Note that `Ready` batch `number` is on disk, and return whether that made the term and vote durable.
 
         If so, the messages that were held back for them may now be sent.
         """

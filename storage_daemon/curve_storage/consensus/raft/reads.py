@@ -61,9 +61,7 @@ class LinearizableReads:
     # --- the lease -------------------------------------------------------------------------------------------------
 
     def no_lease_before(self, stamp: int) -> None:
-        """Prevent replies to messages sent at or before `stamp`, a time in nanoseconds, from extending the leader
-        lease.
-        """
+        """Prevent replies to messages sent up to the time `stamp` (nanoseconds) from extending the leader lease."""
         if stamp > self.lease_floor:
             self.lease_floor = stamp
 
@@ -94,9 +92,7 @@ class LinearizableReads:
     # --- read-index --------------------------------------------------------------------------------------------------
 
     def register(self) -> int:
-        """Register a linearizable read and return its ID, which appears in `done` once it may be served, or in
-        `failed`.
-        """
+        """Register a linearizable read and return its ID, which later appears in the list `done` or `failed`."""
         self.last_read_id += 1
         if self.log.commit < self.replication.term_start:
             self.early.append(self.last_read_id)
@@ -114,9 +110,7 @@ class LinearizableReads:
             self.confirm()
 
     def start_early(self) -> None:
-        """Start the reads that had to wait until the new leader committed its first entry and so learned the commit
-        index.
-        """
+        """Start the reads that waited for the new leader to commit its first entry and learn the commit index."""
         early, self.early = self.early, []
         for read_id in early:
             self._await_quorum(read_id)

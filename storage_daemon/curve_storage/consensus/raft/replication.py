@@ -192,9 +192,7 @@ class Replication:
         return quorum_value(self.log.membership, self._stamp_of)
 
     def trimmable(self, index: int) -> int:
-        """Return the highest log index, at most `index`, that every follower has, so that it may be dropped from
-        memory.
-        """
+        """Return the highest index, at most `index`, that all followers have. Entries up to it may leave memory."""
         for progress in self.progress.values():
             if progress.match < index:
                 index = progress.match

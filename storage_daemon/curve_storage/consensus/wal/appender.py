@@ -106,7 +106,7 @@ class LogAppender:
         self.appended_bytes = 0
 
     def _put(self, log: GroupLog, kind: int, *, term: int = 0, index: int = 0, header: bytes = b"") -> bool:
-        """Append a WAL record other than a log entry, such as a vote, for a group. Returns False if there is no space."""
+        """Append a group's WAL record other than a log entry, such as a vote. Returns False if the WAL is full."""
         if len(header) > MAX_HEADER:
             raise InvalidArgument(f"a log record of {len(header)} bytes is too large", where=f"group {log.group}")
         if not self._reserve_space(record_length(len(header), 0)):

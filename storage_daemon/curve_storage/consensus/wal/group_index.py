@@ -138,7 +138,7 @@ class GroupLog:
         return self.runs[bisect_right(self.runs, (index, 1 << 62)) - 1][1]
 
     def reached(self, index: int, term: int) -> bool:
-        """Return whether the log has the entry with this index and term, or has already been compacted past that index."""
+        """Return whether the log has the entry with this index and term, or has been compacted past that index."""
         return index < self.base_index or (index <= self.last_index and self.term_at(index) == term)
 
     def move(self, moves: list[tuple[int, int, int]]) -> None:
@@ -152,8 +152,7 @@ class GroupLog:
                 self._positions[at] = after
 
     def take_copies(self, first: int, previous_term: int, copies: list[tuple[int, int, int]]) -> None:
-        """During WAL recovery, replace the positions of the entries from index `first` on with those of relocated
-        copies.
+        """During WAL recovery, point the entries from index `first` onwards at their relocated copies.
 
         Copies can also restore entries whose original segment has been reclaimed.
 
@@ -246,7 +245,7 @@ class GroupLog:
         )
 
     def installed(self, index: int, term: int, membership: Membership) -> RestoredState:
-        """Return the state from which to start a Raft core whose log is replaced by the snapshot at `index` and `term`."""
+        """Return the initial state of a Raft core whose log is replaced by the snapshot at `index` and `term`."""
         return RestoredState(self.term, self.vote, index, term, index, [], [(index, membership)], index)
 
     def segment_of(self, index: int) -> int:

@@ -83,8 +83,7 @@ class SegmentPool:
         self._reserve: DiskFile | None = None
 
     def keep_reserve(self) -> None:
-        """Set one preallocated segment file aside for emergencies in which the WAL is full
-        (`prepare(beyond_limit=True)`).
+        """Set one preallocated segment file aside, for `prepare(beyond_limit=True)` to use when the WAL is full.
 
         The reserve counts towards `max_size`, unless that allows only the minimum of three segments. Other versions see
         it as an ordinary free file.
@@ -177,7 +176,7 @@ class SegmentPool:
                 self._free.append(file)
 
     def recycle(self, file: DiskFile) -> None:
-        """Erase a WAL segment file for reuse, or delete it if there are more files than the limit. Raises DiskFailed."""
+        """Erase a WAL segment file for reuse, or delete it if there are too many files. Raises DiskFailed."""
         match = _NAME.match(file.name)
         with self._lock:
             surplus = match is not None and self.files > self.max_files + self._lacks_reserve

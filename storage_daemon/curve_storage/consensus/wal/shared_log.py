@@ -295,7 +295,7 @@ class SharedLog(RelocatingAppender):
         return True
 
     def seal_end(self) -> None:
-        """Write an empty batch at shutdown, as proof for recovery that all earlier data was synced. Raises DiskFailed."""
+        """Write an empty batch at shutdown, to prove to recovery that earlier data was synced. Raises DiskFailed."""
         self._idle_position = (self._current.sequence, self._current.tail)
         if self.seal_idle() and (batch := self.take_batch()) is not None:
             batch.write()

@@ -148,7 +148,7 @@ class ChangeIndex:
         return {chunk for chunk in chunks if last.get(chunk, 0) <= after}
 
     def encode(self, group: int, index: int, term: int) -> bytes:
-        """Serialize the record of when each chunk last changed, for the checkpoint at this group, log index and term."""
+        """Serialize when each chunk last changed, for the checkpoint at this group, log index and term."""
         body = {
             "version": _VERSION,
             "of": [group, index, term],

@@ -78,7 +78,7 @@ def encode(meta: CopysetMeta) -> bytes:
 
 
 def decode(data: bytes, *, where: str) -> CopysetMeta:
-    """Parse a copyset's checkpoint file. Raise Corruption if it is corrupt, and NewerVersion if its format is unknown."""
+    """Parse a copyset's checkpoint file. Raise Corruption if it is corrupt, or NewerVersion for a newer format."""
     body = unseal(MAGIC, data, where=where)
     try:
         state = msgspec.msgpack.decode(body, strict=False)

@@ -71,7 +71,7 @@ class OpenFiles:
         return len(self._queue)
 
     def groups_with_bad_blocks(self) -> set[int]:
-        """Return the IDs of the Raft groups with an open chunk whose corrupt or missing blocks need repair from a peer."""
+        """Return the Raft groups with an open chunk whose corrupt or missing blocks need repair from a peer."""
         return {directory.group for directory, chunk in self._queue if chunk.bad and not chunk.stale}
 
     def add(self, directory: ChunkDirectory, chunk: ChunkFile) -> None:
@@ -366,7 +366,7 @@ class ChunkDirectory:
         self.mark_dirty(chunk)
 
     def on_checkpoint(self) -> None:
-        """Note that a checkpoint has made the blocks fetched from peers durable, except in chunks changed again since."""
+        """Note that a checkpoint has made blocks fetched from peers durable, except in chunks changed since."""
         self.fetched &= {chunk.id for chunk in self._dirty}
 
     def delete(self, chunks: Iterable[int]) -> None:

@@ -372,8 +372,7 @@ class CopysetSink:
             self._merger = None
 
     async def _verify_piece(self, piece: SnapshotPiece) -> Buffer:
-        """Return the data of a snapshot piece, with blocks that fail their checksum taken from the local file if
-        possible.
+        """Return a snapshot piece's data, with blocks that fail their checksum taken from the local file.
 
         A local block is used only if it matches the sender's checksum. A block that differs from the checksum table
         that was sent before it is either corrupt on the sender or was rewritten since. In the second case, the log
@@ -501,9 +500,7 @@ class CopysetSink:
         return chunk_id not in self._copyset.deferred and not self._copyset.chunks.lacks_file(chunk_id)
 
     def _overwritten(self) -> set[int]:
-        """Return the chunks that were installed ahead of the snapshot's commit and then overwritten by older log
-        entries.
-        """
+        """Return the chunks installed ahead of the snapshot's commit that older log entries then overwrote."""
         return {
             each for each, applied in self._replaced_early.items() if self._copyset.changes.last.get(each) != applied
         }

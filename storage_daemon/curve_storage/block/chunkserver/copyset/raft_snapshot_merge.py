@@ -61,7 +61,7 @@ class ChunkMerger:
         self._received |= (1 << end) - (1 << first)
 
     def _missing(self) -> list[tuple[int, int]]:
-        """Return the (first block, count) runs that hold data but that the incremental snapshot omitted as unchanged."""
+        """Return the (first block, count) runs of data that the incremental snapshot omitted as unchanged."""
         table, runs = memoryview(self._head)[HEADER_SIZE:].cast("I"), list[tuple[int, int]]()
         for block in range(BLOCKS):
             if table[block] and not self._received >> block & 1:

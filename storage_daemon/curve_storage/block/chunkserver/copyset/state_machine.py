@@ -238,9 +238,7 @@ class Copyset:
         return True
 
     def _mark_outdated(self, chunk_id: int, change: ChunkChange) -> None:
-        """Mark the blocks of a write that waits for disk space as unreadable, because the file still has their old
-        data.
-        """
+        """Mark the blocks of a write that waits for disk space as unreadable, since the file has stale data."""
         chunk = self.chunks.get(chunk_id)
         if chunk is not None:
             chunk.mark_bad(change.blocks)

@@ -72,7 +72,7 @@ class WriterTable:
         return self._fences.get(volume, 0)
 
     def fence(self, volume: int, epoch: int) -> None:
-        """Reject the volume's requests with an attachment epoch below `epoch` from now on. The limit never decreases."""
+        """Reject the volume's requests with an attachment epoch below `epoch` from now on."""
         if epoch > self._fences.get(volume, 0):
             self._fences[volume] = epoch
 
@@ -98,7 +98,7 @@ class WriterTable:
                 del self._deleted[old], self._fences[old]
 
     def is_fenced(self, volume: int, epoch: int, generation: int) -> bool:
-        """Return whether a newer writer of the volume has superseded this one, so that the leader can reject it early."""
+        """Return whether a newer writer of the volume has superseded this one, whose requests must be rejected."""
         if epoch < self._fences.get(volume, 0):
             return True
         writer = self._writers.get(volume)

@@ -245,8 +245,7 @@ class ChunkPool:
         self._total += 1
 
     def _stage_now(self) -> None:
-        """Move free chunk files to the `ready` directory on the event loop, because the worker thread has fallen
-        behind.
+        """Move free chunk files to the `ready` directory now, because the worker thread has fallen behind.
 
         Raises:
             NoSpace: No file is available. Files that the worker is moving do not count, because this call must not

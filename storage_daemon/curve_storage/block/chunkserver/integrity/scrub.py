@@ -153,7 +153,7 @@ class Scrubber:
         await asyncio.sleep(0)
 
     def _slot(self, ago: float = 0.0) -> int:
-        """Return the number of the scrub's time slot, counted from the Unix epoch, that was current `ago` seconds ago."""
+        """Return the number of the slot in the scrub's schedule that was current `ago` seconds ago."""
         return int((self._clock.wall() - ago) * _SLOTS // self._config.interval)
 
     def _due(self, group: int, chunks: Sequence[int], slot: int) -> list[int]:

@@ -71,7 +71,7 @@ class DeferredWriteDrainer:
             self._pause(copyset.group, True)
 
     def resume_all(self) -> None:
-        """Let all paused copysets apply entries again, until another DEFER_BUDGET bytes of writes wait for disk space."""
+        """Let paused copysets apply entries again, until DEFER_BUDGET more bytes of writes wait for disk space."""
         self._pause_threshold = DEFER_BUDGET + _deferred_bytes(
             copyset for copyset in self._copysets.by_group.values() if copyset.has_deferred_writes
         )

@@ -68,9 +68,7 @@ class OfflineMembers:
         return min(PLENTY, max(0, files - 1 - max(0, chunk_count - self._baselines[member_id][1])))
 
     def prune_online(self) -> None:
-        """Forget the free-space estimates of members that are back online, so that their next outage starts a new
-        count.
-        """
+        """Forget the free-space estimates of members that are back online, so that the next outage starts afresh."""
         for member_id in self._baselines.keys() - self.notices.keys():
             del self._baselines[member_id]
 
