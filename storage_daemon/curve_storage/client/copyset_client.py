@@ -38,10 +38,10 @@ ATTEMPT_TIMEOUT = 5.0
 """Seconds to wait for the reply to a first attempt. The timeout doubles with each retry, up to the maximum below."""
 MAX_ATTEMPT_TIMEOUT = 20.0
 SLOW_AFTER: Final = 0.5
-"""Seconds after which the watchdog checks whether a request's leader has changed."""
+"""Seconds without a reply after which the client checks whether a request's copyset has a new leader."""
 WATCH_INTERVAL = 0.25
 STALLED_AFTER: Final = 1.0
-"""Seconds after which an unanswered request is reported to the stall monitor."""
+"""Seconds without a reply after which a request counts as stalled I/O and is logged as such."""
 MAX_REDIRECTS: Final = 3
 """How many consecutive redirects are followed before the client searches for the leader itself."""
 MAX_CORRUPTION_ATTEMPTS: Final = 5
@@ -161,7 +161,7 @@ class CopysetClient:
         self._router.reachability.pools[self._pool] = None
 
     def start(self) -> None:
-        """Start the watchdog."""
+        """Start the background task that redirects slow requests to a new leader and reports stalled ones."""
         self._watchdog = asyncio.get_running_loop().create_task(self._watch_forever())
 
     @property
@@ -169,7 +169,7 @@ class CopysetClient:
         return len(self._pending)
 
     def next_key(self) -> int:
-        """Return a new key that identifies a request to the stall monitor."""
+        """Return a new number under which a waiting request can be reported to the `StallMonitor`."""
         self._keys += 1
         return self._keys
 
@@ -199,7 +199,7 @@ class CopysetClient:
         await self._pool.close()
 
     async def pause(self, key: int, delay: float, deadline: float | None, reason: str, error: CurveError) -> None:
-        """Sleep for `delay` seconds before a retry, reporting `reason` to the stall monitor under `key`.
+        """Sleep for `delay` seconds before retrying a request, and record `reason` as what the request `key` waits for.
 
         Raises:
             DeadlineExceeded: The deadline would pass before the retry.
@@ -256,7 +256,9 @@ class CopysetClient:
     def send_once(
         self, pending: PendingRequest, kind: int, meta: bytes, payload: Sequence[Buffer], on_done: AttemptCallback
     ) -> None:
-        """Send one attempt to the member that `choose_target` selected, and pass the outcome to `on_done`.
+        """Send a request once, without retries, to the member that `choose_target` selected.
+
+        `on_done` gets the outcome.
 
         If the attempt fails, the caller retries the request with `call`.
         """
@@ -357,8 +359,8 @@ class CopysetClient:
                 if generation == self._session.generation:
                     self.fail_all(error)
                     raise error
-                # The request was sent before this session was reopened, and the session's own new generation fenced it.
-                # Retry.
+                # The request was sent before this session was reopened, so it was fenced only by the session's own new
+                # generation and can be retried.
             case RetryDecision.REDIRECT:
                 await self._follow_redirect(pending, error)
             case RetryDecision.SEARCH:
@@ -373,7 +375,7 @@ class CopysetClient:
                 self._recheck_leader(pending)
                 await self._authenticate(pending, generation, error)
             case RetryDecision.WAIT:
-                # Only a leader returns these two errors.
+                # Only a leader reports a lack of space, so after those errors there is no need to look for another one.
                 if not isinstance(error, (NoSpace, StoreReadOnly)):
                     self._recheck_leader(pending)
                 await self._wait(pending, error, str(error))

@@ -12,7 +12,7 @@ from curve_storage.proto import metadata_pb2 as pb
 from curve_storage.rpc.mds_client import MdsClient
 
 _PAIRS_PER_REQUEST = 2000
-"""How many key-value pairs are uploaded in one request."""
+"""How many etcd key-value pairs of a backup are uploaded to the MDS in one request during a restore."""
 _LOAD_TIMEOUT = 600.0
 _MAX_ATTEMPTS = 5
 _POLL_INTERVAL = 0.5
@@ -31,9 +31,9 @@ async def fetch(mds: MdsClient, file: IO[bytes]) -> None:
 async def load(
     mds: MdsClient, pairs: Mapping[str, bytes], *, force: bool = False, skip_unreachable: bool = False
 ) -> None:
-    """Replace the records in etcd with `pairs` and start a restore, which the MDS then completes on its own.
+    """Upload a backup's etcd key-value `pairs` to the MDS and start a restore, which the MDS completes on its own.
 
-    Pass no pairs if etcd itself has already been restored from the backup.
+    The pairs replace the cluster's records in etcd. Pass none if etcd itself has already been restored from the backup.
 
     Raises:
         FailedPrecondition, Corruption, InvalidArgument: The restore was rejected, and nothing was changed.

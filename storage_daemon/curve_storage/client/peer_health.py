@@ -9,7 +9,7 @@ from curve_storage.clock import Clock
 TIMEOUTS_BEFORE_AVOIDING: Final = 3
 """How many timeouts without a reply in between cause a server to be avoided."""
 TIMEOUT_SPACING: Final = 0.2
-"""Timeouts that occur within this many seconds count as one."""
+"""Timeouts of requests to one server within this many seconds count as a single timeout."""
 AVOID_AFTER_TIMEOUT_SECONDS: Final = 5.0
 """Seconds for which a server is avoided after repeated timeouts."""
 AVOID_AFTER_REFUSAL_SECONDS: Final = 1.0

@@ -29,7 +29,7 @@ This is longer than an election, so a leader that other members still name after
 MIN_REPORT_INTERVAL: Final = 2.0
 """The minimum seconds between leadership transfer requests for one copyset."""
 REMINDER_INTERVAL: Final = 60.0
-"""Seconds between repeated reports while a member stays unreachable."""
+"""Seconds between a client's repeated reports to a copyset that it cannot reach one of the members."""
 _TIMEOUT: Final = 1.0
 
 _log = logs.get("client")
@@ -94,7 +94,7 @@ class ReachabilityReporter:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _remind(self, copyset: CopysetView, probe: ProbeMembers) -> None:
-        """Repeat the report until all members are reachable or no volume is open."""
+        """Tell a copyset every minute which members this client can reach, until it reaches all or closes."""
         try:
             all_reachable = False
             while not all_reachable:
@@ -109,7 +109,7 @@ class ReachabilityReporter:
             del self._reminders[copyset.group]
 
     async def _report(self, copyset: CopysetView, reached: Collection[int], pool: ChannelPool) -> None:
-        """Send a REACH message to each reachable member."""
+        """Tell each member in `reached` that these are the copyset's only members that this client can reach."""
         meta = msgspec.msgpack.encode({"group": copyset.group, "client": self._client, "reached": sorted(reached)})
         addresses = [copyset.members[member] for member in reached if member in copyset.members]
         results = await asyncio.gather(

@@ -10,9 +10,9 @@ from curve_storage.errors import CurveError
 
 
 class RetryDecision(Enum):
-    # Another member of the copyset is the leader: resend the request there.
     """What the client does after a failed attempt."""
 
+    # Another member of the copyset is the leader: resend the request there.
     REDIRECT = "redirect"
     # The member is unresponsive or does not host the copyset: search for the leader.
     SEARCH = "search"

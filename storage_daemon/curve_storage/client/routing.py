@@ -196,7 +196,12 @@ class Router:
         return {member_id for task, member_id in members.items() if task.result() is not None}
 
     def _adopt_leader(self, route: Route, replies: Iterable[LeaderReply | None]) -> bool:
-        """Adopt the leader with the highest term. Return whether any reply was as recent as the cached term."""
+        """Set the route's leader from the members' replies, trusting the highest Raft term.
+
+        Return whether one was set.
+
+        Replies with an older term than the cached one are ignored.
+        """
         adopted = False
         for reply in replies:
             if reply is None or reply.leader not in route.members or reply.term < route.term:

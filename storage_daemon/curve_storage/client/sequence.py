@@ -18,14 +18,14 @@ from curve_storage.errors import CurveError, NoSpace, NotLeader, Overloaded, Sto
 
 _NO_SPACE: Final = (NoSpace, StoreReadOnly)
 _NOT_PROPOSED: Final = (NotLeader, Overloaded)
-"""Errors that, like lack of space, are returned before the command is proposed to Raft.
+"""Errors that guarantee that a write was not applied, because they are returned before it is proposed to Raft.
 
-After any other error, the mutation may still be applied.
+The same holds for a lack of space. After any other error, the write may still be applied.
 """
 
 
 class RetryNumbering:
-    """Chooses the sequence number for each retry of one mutation."""
+    """Chooses the sequence number for each retry of one write, so that the write is applied at most once."""
 
     __slots__ = ("_first", "_may_be_applied", "_seq", "_sequence")
 
@@ -35,7 +35,7 @@ class RetryNumbering:
         self._may_be_applied = False
 
     def next_after(self, error: CurveError) -> int:
-        """Record a failed attempt and return the number for the next one.
+        """Record that an attempt at a write failed with `error`, and return the sequence number for its retry.
 
         The number changes only if the attempt was rejected for lack of space and no earlier attempt can have been
         applied.
@@ -49,7 +49,7 @@ class RetryNumbering:
 
 
 class SequenceAllocator:
-    """Allocates one writer's sequence numbers for one copyset, and tracks which of them are pending."""
+    """Numbers a client's writes to one copyset, so that retries can be detected, and tracks the unfinished ones."""
 
     __slots__ = ("_next", "_pending", "_renumbered")
 
@@ -61,28 +61,31 @@ class SequenceAllocator:
         self._renumbered: dict[int, int] = {}
 
     def begin(self) -> int:
-        """Allocate the next number and mark it as pending."""
+        """Return the sequence number for a new write, and record that write as unfinished."""
         seq = self._next
         self._next = seq + 1
         self._pending[seq] = None
         return seq
 
     def end(self, seq: int) -> None:
-        """Mark a mutation as acknowledged or abandoned.
+        """Record that the write with sequence number `seq` is finished, because it was acknowledged or abandoned.
 
-        Once a later mutation carries a low-water mark above its number, the copyset no longer applies it.
+        Once a later write carries a low-water mark (`low`) above this number, the copyset no longer applies it.
         """
         del self._pending[self._renumbered.pop(seq, seq)]
 
     def renumber(self, first: int) -> int:
-        """Give a new number to the mutation whose original number is `first`. Pass the original number to `end`."""
+        """Give a new sequence number to a write that was rejected for lack of space, and return it.
+
+        `first` is the write's original number, which must still be passed to `end`.
+        """
         del self._pending[self._renumbered.get(first, first)]
         self._renumbered[first] = seq = self.begin()
         return seq
 
     @property
     def low(self) -> int:
-        """The low-water mark: the lowest pending number, or the next number if none is pending."""
+        """The low-water mark: the lowest sequence number of an unfinished write, or else the next number."""
         for seq in self._pending:
             return seq
         return self._next

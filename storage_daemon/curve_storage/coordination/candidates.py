@@ -15,20 +15,20 @@ from curve_storage.coordination.watch import watch
 from curve_storage.errors import CurveError
 
 POLL_SECONDS = 2.5
-"""Seconds to wait for another task's listing before reading the candidates directly."""
+"""Seconds to wait for another task to list the election's candidates before reading them from etcd directly."""
 _RETRY_DELAY_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class CandidateListing:
-    """The candidates' keys at one revision, with the leader's first."""
+    """The etcd keys of an election's candidates at one revision, oldest first. The first is the leader's."""
 
     keys: list[KeyValue]
     revision: int
 
 
 class CandidateReader:
-    """Reads the candidates' keys from etcd and passes each listing to the tasks waiting for one."""
+    """Reads an election's candidates from etcd, and shares each result with all tasks that are waiting for one."""
 
     def __init__(self, client: EtcdClient, prefix: bytes) -> None:
         self._client = client
@@ -46,9 +46,9 @@ class CandidateReader:
         return listing
 
     async def next(self) -> CandidateListing:
-        """Return the next listing that any task reads, or read one after `POLL_SECONDS`.
+        """Return the next list of candidates that any task reads from etcd, or read one after `POLL_SECONDS`.
 
-        It may have an earlier revision than a previous listing. Errors of `read` are propagated.
+        It may have an earlier revision than a previous list. Errors of `read` are propagated.
         """
         if self._next is None:
             self._next = asyncio.get_running_loop().create_future()
@@ -56,7 +56,7 @@ class CandidateReader:
         return done.pop().result() if done else await self.read()
 
     async def follow(self) -> None:
-        """List the candidates after every change, until cancelled."""
+        """Watch the election's keys in etcd and read the candidates again after every change, until cancelled."""
         while True:
             with suppress(CurveError):
                 start = (await self.read()).revision + 1

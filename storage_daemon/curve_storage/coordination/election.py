@@ -30,7 +30,7 @@ from curve_storage.telemetry import logs, metrics
 
 _RETRY_DELAY_SECONDS = 0.25
 MAX_DOUBT_TTLS = 2
-"""For how many lease durations a candidate stays in doubt before it gives up.
+"""For how many lease durations a candidate keeps trying to renew an etcd lease that may have expired.
 
 This delays other candidates only if its renewals still reach etcd.
 """
@@ -59,11 +59,11 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class EtcdElection:
-    """One process's participation in a leader election.
+    """One process's participation in a leader election that is based on etcd leases.
 
     `ttl` is the lease duration, and `margin` is how long before the lease expires the leader stops acting, both in
-    seconds. When a period of doubt ends successfully, `on_resumed` is called with its length before any other work
-    continues.
+    seconds. If a late renewal shows that the lease never expired, `on_resumed` is called with the seconds for which the
+    leader had stopped, before any other work continues.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class EtcdElection:
         return self._leading and self._clock.monotonic() < self._deadline
 
     async def wait_while_in_doubt(self) -> None:
-        """Wait while the leader is in doubt. Afterwards this process either leads or has lost its leadership."""
+        """Wait while this leader does not know whether its etcd lease has expired. It then either leads or has lost."""
         while self._leading and not self.is_leader():
             self._lease_changed.clear()
             await self._lease_changed.wait()
@@ -132,7 +132,10 @@ class EtcdElection:
         return self._own_key
 
     def commit_key(self, slot: int) -> bytes:
-        """Return the key of a `FencedStore` commit slot, which is attached to this candidate's lease."""
+        """Return the etcd key in which `FencedStore` records the last transaction of `slot`, to recognize retries.
+
+        The key is attached to this candidate's lease.
+        """
         return self._key + b".commit/%016x/%d" % (self.lease_id, slot)
 
     @property
@@ -201,7 +204,7 @@ class EtcdElection:
         )
         if result.succeeded:
             self._revision = result.revision
-        # An earlier attempt of this same transaction has taken effect.
+        # The key exists already, so an earlier attempt of this same transaction has taken effect.
         else:
             own_entry = result.found[0]
             assert own_entry is not None
@@ -217,7 +220,7 @@ class EtcdElection:
         if own_entry is None or own_entry.create_revision != self._revision or self._lost.is_set():
             return False
         self._leading = True
-        # The replies took longer than the lease.
+        # If the replies from etcd took longer than the lease lasts, this process must not start leading.
         if not self.is_leader():
             self._leading = False
             return False
@@ -262,7 +265,7 @@ class EtcdElection:
                 self._checking = asyncio.get_running_loop().create_task(self._check(lease))
 
     def _on_renewal_task_done(self, task: asyncio.Task[None]) -> None:
-        """Give up leadership if the renewal task has crashed, since nothing else would end the period of doubt."""
+        """Give up leadership if the task that renews the etcd lease has crashed, so that callers do not hang."""
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error(
                 "the task that renews the etcd election lease failed; giving up leadership",
@@ -275,9 +278,12 @@ class EtcdElection:
         return self._lost.is_set() or self._clock.monotonic() >= self._deadline + MAX_DOUBT_TTLS * lease.ttl
 
     def _extend(self, deadline: float) -> bool:
-        """Extend the lease to `deadline`, and return whether this ends a leader's period of doubt."""
+        """Record that the etcd lease is valid until `deadline`, and return whether a suspended leader thereby resumes.
+
+        A leader is suspended (in doubt) from its previous deadline until a renewal shows that its lease never expired.
+        """
         now = self._clock.monotonic()
-        # A reply that is already out of date must not prolong the period of doubt.
+        # A reply that is already out of date must not postpone the moment at which this candidate gives up.
         if deadline <= now:
             return False
         doubted, self._deadline = now - self._deadline, max(self._deadline, deadline)

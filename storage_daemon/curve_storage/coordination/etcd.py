@@ -64,7 +64,7 @@ _failures = metrics.counter("curve_etcd_failures_total", "Requests to an etcd me
 
 
 class Stubs:
-    """The gRPC channel and stubs for one etcd member. `stamp` identifies the TLS files that it uses."""
+    """The gRPC channel and stubs for one etcd member. `stamp` is the version of the TLS files it was created with."""
 
     def __init__(self, address: str, channel: aio.Channel, stamp: object) -> None:
         self.address = address
@@ -122,7 +122,7 @@ class EtcdClient:
     # ---- reads
 
     async def get(self, key: bytes, *, deadline: float | None = None) -> KeyValue | None:
-        """Read one key with a linearizable read, or return None if it does not exist."""
+        """Return the current value of one etcd key, using a linearizable read, or None if the key does not exist."""
         request = rpc.RangeRequest(key=self._prefix + key)
         reply = await self.call(lambda stubs: stubs.kv.Range, request, deadline=deadline)
         return self._key_value(reply.kvs[0]) if reply.kvs else None
@@ -215,7 +215,7 @@ class EtcdClient:
         repeatable: bool = False,
         deadline: float | None = None,
     ) -> TxnResult:
-        """Apply the puts and deletes if all compares hold; otherwise read the keys in `otherwise_get`.
+        """Run an etcd transaction: apply the puts and deletes if all compares hold, or else read `otherwise_get`.
 
         Args:
             lease: The lease to attach to all puts.

@@ -27,7 +27,10 @@ MAX_COMMIT_OPERATIONS = MAX_TXN_OPERATIONS - 1
 
 
 class FencedStore:
-    """Commits transactions while `election` is the leader. Up to 64 run concurrently, and further ones wait."""
+    """Commits etcd transactions only while this process is the elected leader, so that a deposed one cannot write.
+
+    Up to 64 run concurrently, and further ones wait.
+    """
 
     def __init__(self, client: EtcdClient, election: EtcdElection, *, deadline: float = 5.0) -> None:
         self._client = client
@@ -39,7 +42,7 @@ class FencedStore:
         self._slot_semaphore = asyncio.Semaphore(_SLOTS)
         self._count = 0
         self._newest = (0, 0)
-        """The revision and slot of this term's newest acknowledged commit. The revision is 0 if there is none."""
+        """The etcd revision of this leader's newest acknowledged commit, or 0, and the slot whose key recorded it."""
 
     async def commit(
         self,
@@ -49,7 +52,9 @@ class FencedStore:
         delete_prefixes: Sequence[bytes] = (),
         compares: Sequence[Compare] = (),
     ) -> int:
-        """Apply up to 127 operations atomically and return the revision. A prefix deletion counts as one.
+        """Atomically apply up to 127 puts and deletes to etcd if this process still leads, and return the new revision.
+
+        A prefix deletion counts as one operation.
 
         Raises:
             NotLeader: This process is not the leader, and nothing was written.

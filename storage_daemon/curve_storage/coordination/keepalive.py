@@ -22,7 +22,10 @@ class KeepAliveStream:
         self._stream: Any = None
 
     async def renew(self, stub: Any, request: Any, *, timeout: float, metadata: Any) -> Any:
-        """Send one renewal through a member's lease `stub`. Raises Unavailable or the stream's gRPC error."""
+        """Send one etcd lease renewal over the keep-alive stream of the member's `stub`, and return the reply.
+
+        Raises Unavailable or the stream's gRPC error.
+        """
         try:
             async with asyncio.timeout(timeout), self._lock:
                 if self._stream is None or self._stub is not stub:

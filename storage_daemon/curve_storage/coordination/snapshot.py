@@ -35,14 +35,17 @@ _LEAF_ELEMENT = struct.Struct("<IIII")
 _BUCKET = struct.Struct("<QQ")
 _BRANCH, _LEAF = 1, 2
 _REVISION_KEY_SIZE = 17
-"""The size of a key in the `key` bucket, in bytes. The key of a tombstone is one byte longer."""
+"""The size in bytes of a revision key in etcd's bbolt database. The key of a deletion is one byte longer."""
 _MAX_TREE_DEPTH = 32
 
 File = bytes | mmap
 
 
 async def take(client: EtcdClient) -> AsyncGenerator[bytes]:
-    """Yield a snapshot in pieces, from a member that has a quorum and all committed data. Raises Unavailable."""
+    """Stream a snapshot of etcd's database in pieces, from a member that has a quorum and all committed data.
+
+    Raises Unavailable.
+    """
     await client.get(b"snapshot")
     stubs = client.member(client.current)
     call = stubs.maintenance.Snapshot(rpc.SnapshotRequest(), timeout=_TIMEOUT_SECONDS, metadata=METADATA)
@@ -59,9 +62,9 @@ async def take(client: EtcdClient) -> AsyncGenerator[bytes]:
 
 
 def read(file: File, prefix: bytes, *, where: str, checksum: bool = True) -> dict[bytes, bytes]:
-    """Return the keys that start with `prefix`, with their latest values. Raises Corruption.
+    """Parse an etcd snapshot file, and return its keys that start with `prefix` with their latest values.
 
-    Pass `checksum=False` for a member's own `db` file, which has no trailing checksum.
+    Pass `checksum=False` for a member's own `db` file, which has no trailing checksum. Raises Corruption.
     """
     try:
         return _pairs(file, prefix, checksum)
@@ -97,7 +100,7 @@ def _verify(file: File) -> None:
 
 
 def _newest_meta(file: File) -> tuple[int, int]:
-    """Return the page size and root page from the newer of the two meta pages that is intact."""
+    """Return the page size and root page of a bbolt database, from the newer of its two meta pages that is intact."""
     size = _META.unpack_from(file, _PAGE.size)[2]
     metas = []
     for start in (_PAGE.size, size + _PAGE.size):
@@ -120,7 +123,7 @@ def _fnv(data: bytes) -> int:
 
 
 def _walk(file: File, size: int, start: int, depth: int = 0) -> Iterator[tuple[bytes, bytes]]:
-    """Yield, in order, the key-value pairs of the tree whose root page is at offset `start`."""
+    """Yield, in order, the key-value pairs of the bbolt B+ tree whose root page is at byte offset `start`."""
     _, flags, count, _ = _PAGE.unpack_from(file, start)
     if flags not in (_BRANCH, _LEAF) or depth > _MAX_TREE_DEPTH:
         raise ValueError("the database pages are damaged")

@@ -296,7 +296,7 @@ class Playground:
             terminate(orphans, timeout=1.0)
 
     def _clean_dead_mounts(self, layout: PlaygroundLayout) -> None:
-        """Remove FUSE mounts and loop devices that no process can serve any more.
+        """Remove FUSE mounts and loop devices that a crash has left without a process to serve them.
 
         If any process still has /dev/fuse open, they are kept: live data processes continue to serve, and pass their
         file descriptors to the new keeper.

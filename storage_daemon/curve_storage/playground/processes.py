@@ -1,8 +1,8 @@
 """Start daemons that outlive the `curve` command, and identify them again later.
 
 A process belongs to the playground if both its PID and its start time match the recorded ones, since PIDs are reused.
-It also belongs to it if its environment contains the playground's mark. The mark finds processes that were started just
-before a crash, and the data processes that the volume host starts.
+It also belongs to it if its environment contains the playground's mark, a random ID in $CURVE_PLAYGROUND_ID. The mark
+finds processes that were started just before a crash, and the data processes that the volume host starts.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ class ProcessIdentity:
 
 @dataclass(frozen=True)
 class ProcessUsage:
-    # The state letter in /proc/PID/stat, such as R, S, D, T or Z.
     """The state and resource usage of a process."""
 
+    # The state letter in /proc/PID/stat, such as R, S, D, T or Z.
     state: str
     cpu_seconds: float
     # The resident set size in bytes.
@@ -128,7 +128,7 @@ def spawn(argv: list[str], log: Path, environment: dict[str, str], namespace: st
 
 
 def find_marked(mark: str, *, variable: str = MARK) -> list[ProcessIdentity]:
-    """Return all other running processes whose environment contains the mark."""
+    """Return all other running processes whose environment `variable` is `mark`, the random ID of one playground."""
     wanted = f"{variable}={mark}".encode()
     found: list[ProcessIdentity] = []
     for entry in os.listdir("/proc"):

@@ -1,4 +1,4 @@
-"""The state file of a playground: its mark, its size, its ports and its processes."""
+"""The state file of a playground: its random ID, its size, its ports and its processes."""
 
 from __future__ import annotations
 

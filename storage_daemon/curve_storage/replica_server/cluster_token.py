@@ -6,17 +6,17 @@ from curve_storage.clock import Clock
 from curve_storage.wire.token import CLUSTER_SCOPE, Keyring
 
 _VALIDITY_SECONDS = 86400.0
-"""Seconds for which a token is valid. This is generous, because a peer may not have a new MDS's time yet."""
+"""Seconds for which a server's token is valid. This is generous, because a peer's clock may differ from the MDS's."""
 _RENEW_AFTER_SECONDS = 600.0
-"""Seconds after which a new token is signed."""
+"""The age in seconds at which a server signs itself a new token for authenticating to its peers."""
 _MAX_SKEW_SECONDS = 60.0
 """Seconds by which the clock may be set back before a new token is signed."""
 
 
 class ClusterToken:
-    """A callable that returns the current cluster token, renewing it when it ages or the active key changes.
+    """A callable that returns the signed token with which this server authenticates to other servers.
 
-    It returns the same bytes object until then.
+    The token is renewed when it ages or the active signing key changes. Until then, the same bytes object is returned.
     """
 
     def __init__(self, keyring: Keyring, clock: Clock) -> None:

@@ -14,7 +14,7 @@ from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageTy
 
 _MAX_WRITE_SIZE: Final = MAX_PAYLOAD[MessageType.CHUNK_WRITE]
 MIN_SEGMENT_SIZE: Final = 2 * (_MAX_WRITE_SIZE + DEFAULT_MAX_META)
-"""The smallest allowed segment in bytes. The largest write must fit into half a segment, or it never succeeds."""
+"""The smallest allowed WAL segment in bytes. The largest write must fit into half of one, or it never succeeds."""
 
 
 class LogConfig(ConfigModel):

@@ -37,7 +37,7 @@ _MIN_TRASH_TIMESTAMP = 1_000_000
 """Trash entries with a smaller Unix timestamp were already being deleted, so no retention applies to them."""
 _ATTEMPTS = 8
 _RETRY_DELAY_SECONDS = 0.25
-"""Seconds between attempts, because the space of a deleted file is not freed immediately."""
+"""Seconds between attempts at a startup step on a full disk. A deleted file's space is not freed immediately."""
 
 log = logs.get("copysets")
 
@@ -64,7 +64,7 @@ class StateMachineFactory(Protocol[MachineT]):
         ...
 
     def discard(self, path: Path) -> None:
-        """Free the space of a directory, which may be incomplete or absent. Raises OSError."""
+        """Delete a replica's directory, which may be incomplete or absent, and free its space. Raises OSError."""
         ...
 
 
@@ -79,7 +79,8 @@ class Copysets(Generic[MachineT]):
         self.by_group: dict[int, MachineT] = {}
         self.damaged: dict[int, str] = {}
         self.sealed: set[int] = set()
-        """The groups whose files were written by a newer version."""
+        """The IDs of the Raft groups whose files a newer version wrote. They are left untouched and serve no requests.
+        """
         self._removing: set[int] = set()
         self._trashed_at: dict[str, float] = {}
         """When this process first saw each trash entry, in monotonic seconds."""
@@ -240,10 +241,11 @@ class Copysets(Generic[MachineT]):
         return self.trash / f"{name}.{stamp}"
 
     def empty_trash(self, now: float, *, urgent: bool) -> int:
-        """Delete expired trash entries, or all of them if `urgent`, and return how many were deleted.
+        """Delete the removed replicas whose retention period has passed, or all if `urgent`, and return how many.
 
-        Retention is measured in monotonic seconds (`now`) from when this process first saw the entry, because the wall
-        clock may be wrong and deletion is irreversible. Entries that are not named like a removed replica are kept.
+        Retention is measured in monotonic seconds (`now`) from when this process first saw the entry in the trash,
+        because the wall clock may be wrong and deletion is irreversible. Entries that are not named like a removed
+        replica are kept.
         """
         emptied = 0
         entries = sorted(self.trash.iterdir())

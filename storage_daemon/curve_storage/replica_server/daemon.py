@@ -125,7 +125,10 @@ class ReplicaDaemon:
             self.cluster_clock.update(self.mark.now_ms / 1000)
 
     async def connect(self) -> None:
-        """Bind the data port, which rejects all requests as unavailable for now. Raises CurveError."""
+        """Start listening on the data port, which rejects requests as unavailable until startup is further along.
+
+        Raises CurveError if the address or the keyring cannot be used.
+        """
         config = self.config
         keyring = Keyring.load(config.keyring) if config.keyring is not None else None
         self.server = Server(
@@ -160,7 +163,7 @@ class ReplicaDaemon:
             self.start(self._register_again())
 
     def create_host(self, on_fatal: Callable[[CurveError], None]) -> RaftHost:
-        """Create the Raft host.
+        """Create the component that runs this server's Raft groups. `on_fatal` is called if it fails irrecoverably.
 
         Do not await between this call and `serve`, so that requests find either no handlers or all of them.
         """
@@ -188,7 +191,7 @@ class ReplicaDaemon:
         return self.host
 
     def serve(self) -> None:
-        """Register the last of the request handlers that do not need the write-ahead log."""
+        """Register the handler with which a new MDS leader requests an immediate heartbeat from this server."""
         self.server.handle(MessageType.REPORT, self._report, scope="cluster")
 
     async def replay(self, copysets: Copysets[Any]) -> None:
@@ -218,7 +221,7 @@ class ReplicaDaemon:
         self.start(self.heartbeat.run_housekeeping())
 
     def started(self, copysets: Copysets[Any]) -> None:
-        """Mark startup as complete."""
+        """Mark the server's startup as complete, so that it can report ready, and log how many replicas it serves."""
         self.status = ""
         log.info(
             "serving", address=self.address, chunkserver=self.identity.chunkserver_id,
@@ -237,7 +240,11 @@ class ReplicaDaemon:
         self.closing.callback(metrics.registry().unregister, gauges)
 
     async def _record_election_timeout(self, former_ms: int) -> None:
-        """Schedule the election timeout to be stored, waiting first until leases from a longer one have expired."""
+        """Have the Raft election timeout stored on disk, so that the next start knows how long old leases last.
+
+        If the timeout has been shortened from `former_ms`, first wait until leases based on the longer one have
+        expired.
+        """
         if self.config.election_timeout_ms < former_ms:
             await asyncio.sleep(former_ms / 1000)
         self.mark.election_timeout_ms = self.config.election_timeout_ms
@@ -250,7 +257,10 @@ class ReplicaDaemon:
         )  # fmt: skip
 
     def _report(self, request: Request) -> None:
-        """Handle a new MDS's request for a report. Before heartbeats have started, register again instead."""
+        """Handle a new MDS leader's request for a heartbeat.
+
+        If heartbeats have not started yet, register again instead.
+        """
         if self.heartbeat is not None:
             self.heartbeat.report()
         else:
@@ -299,7 +309,10 @@ class ReplicaDaemon:
                 self._on_failed(error)
 
     def report_disk_failure(self, error: CurveError) -> None:
-        """Report `error` before the process exits, if the disk caused it. Blocks for at most half a second."""
+        """Report a fatal `error` to the MDS and record it on disk before the process exits, if the disk caused it.
+
+        This blocks for at most half a second.
+        """
         if self._failure_reporter is not None and is_disk_fault(error):
             self._failure_reporter.report(error, self.identity, self.address, self.mds)
 

@@ -23,7 +23,10 @@ log = logs.get("inventory")
 
 
 class InventoryService(Generic[MachineT]):
-    """The INVENTORY handler. `take` collects the inventory of one replica and may raise CurveError."""
+    """Answers the requests with which an MDS restored from a backup asks what a copyset contains.
+
+    `take` collects that inventory from one replica and may raise CurveError.
+    """
 
     def __init__(
         self,

@@ -22,7 +22,7 @@ from curve_storage.wire.messages import MessageType, split_group
 from curve_storage.wire.server import Request, Server
 
 REPORT_TTL_SECONDS = 150.0
-"""Seconds for which a client's report is valid. Clients repeat it every minute."""
+"""Seconds for which a client's report of the replicas that it can reach is valid. Clients repeat it every minute."""
 _MAX_CLIENTS = 256
 _RELAY_TIMEOUT = 2.0
 _MIN_TRANSFER_INTERVAL_SECONDS = 2.0
@@ -34,7 +34,7 @@ log = logs.get("handover")
 
 
 class ReachMeta(msgspec.Struct):
-    """The metadata of a REACH request.
+    """A client's report of which members of a copyset it can reach, sent when it cannot reach the leader.
 
     Attributes:
         client: A name that identifies the client across its reports.
@@ -49,7 +49,7 @@ class ReachMeta(msgspec.Struct):
 
 
 class ReachabilityReports:
-    """The recent reachability reports of clients for one copyset. Times are in monotonic seconds."""
+    """Remembers which members of one copyset each client can reach. Times are in monotonic seconds."""
 
     def __init__(self) -> None:
         self._reports: dict[str, tuple[frozenset[int], float]] = {}
@@ -61,7 +61,7 @@ class ReachabilityReports:
         self._reports[client] = frozenset(reached), now + REPORT_TTL_SECONDS
 
     def expire(self, now: float) -> bool:
-        """Drop expired reports, and return whether any remain."""
+        """Drop clients' outdated reports of which members they can reach, and return whether any reports remain."""
         self._reports = {client: reports for client, reports in self._reports.items() if reports[1] > now}
         return bool(self._reports)
 
@@ -70,7 +70,7 @@ class ReachabilityReports:
         return frozenset(m for m in members if any(m not in reached for reached, _ in self._reports.values()))
 
     def choose_successor(self, leader: int, voters: Collection[int], match: Mapping[int, int]) -> int:
-        """Return the voter that the most clients reach, or 0 if it is no better than the leader.
+        """Return the voter that should become leader because more clients can reach it, or 0 if there is none.
 
         Ties go to the voter with the highest match index.
         """
@@ -83,7 +83,7 @@ class ReachabilityReports:
 
 
 class LeaderHandover:
-    """Handles REACH requests, and transfers leadership when another member is more reachable."""
+    """Moves a copyset's leadership to another member when clients report that they cannot reach the leader."""
 
     def __init__(self, host: ConsensusHost, channels: ChannelPool, addresses: AddressResolver, clock: Clock) -> None:
         self._host = host
@@ -101,7 +101,10 @@ class LeaderHandover:
         await self._tasks.cancel_and_wait()
 
     def reach(self, request: Request) -> None:
-        """Handle a REACH request. Raises NotFound if this server has no replica of the copyset."""
+        """Record a client's report of the members that it can reach. Transfer leadership, or relay it to the leader.
+
+        Raises NotFound if this server has no replica of the copyset.
+        """
         meta = msgspec.msgpack.decode(request.meta, type=ReachMeta)
         status = self._host.status(meta.group)
         self._record_report(meta, status)

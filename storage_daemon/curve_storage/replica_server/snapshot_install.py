@@ -33,12 +33,15 @@ class _OpenFile(Protocol):
 
 
 def make_ready(target: Path, received: Sequence[_OpenFile], files: Mapping[str, bytes]) -> None:
-    """Make `<group>.incoming` durable and commit it by renaming it to `<group>.ready`. Raises OSError.
+    """Make a received Raft snapshot durable, and commit it by renaming `<group>.incoming` to `<group>.ready`.
 
     Args:
         target: The replica's directory.
         received: The open data files of the snapshot, which are synced.
         files: Small files to add to the snapshot, by name.
+
+    Raises:
+        OSError: A write, sync or rename failed.
     """
     incoming = target.with_name(target.name + INCOMING)
     for file in received:
@@ -50,7 +53,10 @@ def make_ready(target: Path, received: Sequence[_OpenFile], files: Mapping[str, 
 
 
 def complete(target: Path) -> Path | None:
-    """Replace `<group>` with `<group>.ready`, and return the old replica's path, if any. This is idempotent."""
+    """Replace the replica's directory `target` with the committed Raft snapshot `<target>.ready`, if there is one.
+
+    Return the path to which the old replica was moved, if any. This is idempotent.
+    """
     ready = target.with_name(target.name + READY)
     old = target.with_name(target.name + OLD)
     if ready.exists():
@@ -63,9 +69,9 @@ def complete(target: Path) -> Path | None:
 
 
 async def retry_until_space(target: Path, step: Callable[[], Awaitable[_T]]) -> _T:
-    """Run an idempotent installation step, retrying indefinitely while the disk is full. Raises OSError.
+    """Run an idempotent step of a Raft snapshot's installation, retrying indefinitely while the disk is full.
 
-    The installation cannot be undone after `make_ready`, and even a rename may need space.
+    The installation cannot be undone after `make_ready`, and even a rename may need space. Raises any other OSError.
     """
     logged = False
     while True:

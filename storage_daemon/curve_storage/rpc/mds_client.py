@@ -105,7 +105,7 @@ class _FailoverChannel:
         self._credentials: ChannelCredentials | None = None
         self._closed = False
         self.unreached: set[str] = set()
-        """The addresses that did not reply to their last attempt."""
+        """The addresses of the MDS instances that did not reply to this client's last call to them."""
         self._probes: dict[str, asyncio.Task[None]] = {}
 
     def unary_unary(

@@ -52,7 +52,10 @@ def seal(magic: bytes, body: bytes) -> bytes:
 
 
 def unseal(magic: bytes, data: bytes, *, where: str) -> bytes:
-    """Verify a sealed file and return its body. Raises Corruption, with `where` as the location."""
+    """Verify the magic value, length and checksum that `seal` put in front of a file's body, and return the body.
+
+    Raises Corruption, with `where` as the location.
+    """
     if len(data) < _SEAL.size:
         raise Corruption("the file is too short", where=where, todo="The replica must be rebuilt")
     found, length, checksum = _SEAL.unpack_from(data)

@@ -24,7 +24,10 @@ def encode(body: dict[str, Any]) -> bytes:
 
 
 def decode(data: bytes) -> dict[str, Any]:
-    """Return the document without its checksum. Raise ValueError unless `data` is exactly what `encode` produced."""
+    """Parse a JSON document that `encode` wrote, verify its checksum, and return it without the checksum field.
+
+    Raises ValueError unless `data` is exactly what `encode` produced.
+    """
     body = json.loads(data)
     if not isinstance(body, dict) or CHECKSUM not in body:
         raise ValueError("not a JSON object with a checksum")
@@ -40,14 +43,17 @@ def mirror_path(path: Path) -> Path:
 
 
 def save(path: Path, body: dict[str, Any], write: Callable[[Path, bytes], None]) -> None:
-    """Write `body` to both files with `write`, which must replace one file atomically and durably."""
+    """Write `body` as checksummed JSON to `path` and to its second copy, `<path>.copy`.
+
+    `write` must replace one file atomically and durably.
+    """
     data = encode(body)
     write(path, data)
     write(mirror_path(path), data)
 
 
 def load(path: Path, write: Callable[[Path, bytes], None]) -> tuple[dict[str, Any], list[str]]:
-    """Read the document, and rewrite a corrupt, missing or outdated file from the intact one.
+    """Read a JSON document that is stored twice, and rewrite a corrupt, missing or outdated copy from the intact one.
 
     Returns:
         The document, and one message for each file that was repaired.

@@ -49,7 +49,9 @@ class HttpEndpoint:
         self._server: asyncio.Server | None = None
         self._open_connections = 0
         self._slots: dict[str, float] = {}
-        """The time slot of each client address's latest response, least recently seen first. It may be in the future.
+        """For rate limiting, when each client address was last given a response, least recently seen first.
+
+        The time is in the future if that response is still being delayed.
         """
         self._page = b""
         self._page_rendered_at = float("-inf")
@@ -101,7 +103,7 @@ class HttpEndpoint:
             writer.close()
 
     def _reserve_slot(self, writer: asyncio.StreamWriter) -> float:
-        """Reserve the client's next time slot, and return the seconds until that slot begins."""
+        """Apply the per-client rate limit to an HTTP request, and return the seconds to delay its response."""
         address, now = str((writer.get_extra_info("peername") or ("",))[0]), time.monotonic()
         slot = max(self._slots.pop(address, 0.0) + _MIN_RESPONSE_INTERVAL, now - 1)
         self._slots[address] = min(slot, now + _TIMEOUT)

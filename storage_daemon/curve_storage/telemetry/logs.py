@@ -40,7 +40,10 @@ class RateLimiter:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._seen: dict[tuple[object, object], tuple[float, int]] = {}
-        """For each (source, event): when its burst allowance is full again, and the lines dropped since the last one.
+        """The rate-limiting state of each kind of log line, by (source, event).
+
+        It consists of the time at which a full burst is allowed again, and the number of lines dropped since the last
+        one.
         """
 
     def __call__(self, _logger: WrappedLogger, method: str, event: EventDict) -> EventDict:

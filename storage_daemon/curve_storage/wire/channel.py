@@ -44,9 +44,10 @@ class Reply:
 
 
 class ReplyCallback:
-    """A replacement for a future that calls `on_complete(reply, error)` without a further event loop iteration.
+    """Receives a call's outcome like a future, but runs `on_complete(reply, error)` immediately instead of later.
 
-    The callback runs exactly once, when the reply arrives or the call fails, which may be before the call returns.
+    This saves an iteration of the event loop. The callback runs exactly once, when the reply arrives or the call fails,
+    which may be before the call returns.
     """
 
     __slots__ = ("_done", "_on_complete")
@@ -229,7 +230,10 @@ class _Connector:
     # ---- connecting
 
     def _begin_connecting(self) -> CurveError | None:
-        """Start connecting unless already doing so. If the channel is closed or backing off, return the error."""
+        """Start connecting to the server unless already doing so, and return None.
+
+        If the channel is closed or is backing off after a failure, return the error with which to fail calls instead.
+        """
         if self._closed:
             return Unavailable("the channel is closed", where=self.address)
         if self._connecting is not None:

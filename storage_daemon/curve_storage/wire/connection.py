@@ -79,7 +79,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         raise NotImplementedError
 
     def may_allocate(self, kind: int) -> bool:
-        """Return whether a meta section larger than the default limit may be received now."""
+        """Return whether this peer may send a frame with unusually large metadata, which needs extra memory."""
         return True
 
     def deliver(self, kind: int, flags: int, status: int, request_id: int, meta: Buffer, payload: memoryview) -> None:
@@ -341,7 +341,9 @@ class FrameConnection(asyncio.BufferedProtocol):
         meta: Buffer,
         payload: Buffer | Sequence[Buffer],
     ) -> int:
-        """Queue one frame and return its size in bytes. The payload must not change until it has been sent.
+        """Queue one frame for sending and return its size in bytes.
+
+        The payload must not change until it has been sent.
 
         Raises InvalidArgument if the frame exceeds the size limits of its type.
         """

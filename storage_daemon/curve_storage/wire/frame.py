@@ -65,7 +65,10 @@ def declare(message_type: int, *, meta: int = DEFAULT_MAX_META, payload: int = 0
 def head(
     message_type: int, flags: int, status: int, request_id: int, meta: Buffer, payload_length: int
 ) -> tuple[bytes, bytes]:
-    """Return the header as (prefix, CRC). The two are not joined, because the sender joins small pieces anyway."""
+    """Encode a frame's header, and return its fields and its checksum as two byte strings.
+
+    They are not joined, because the sender joins small pieces anyway.
+    """
     prefix = PREFIX.pack(MAGIC, VERSION, flags, message_type, status, request_id, len(meta), payload_length)
     crc = crc32c(prefix)
     if meta:

@@ -46,7 +46,10 @@ class PartitionInventory(msgspec.Struct, array_like=True):
 
 
 class Allocations(msgspec.Struct):
-    """The allocated chunk IDs and their volume IDs, as u64 arrays. If `complete`, no other chunk can be written."""
+    """The chunks that the MDS has allocated in a copyset, and the volume of each, as two parallel u64 arrays.
+
+    If `complete`, the list has every allocation, and no other chunk can be written.
+    """
 
     chunks: bytes
     volumes: bytes
@@ -54,7 +57,7 @@ class Allocations(msgspec.Struct):
 
 
 class Inventory(msgspec.Struct):
-    """The leader's reply to an `InventoryRequest`.
+    """What a copyset contains, as its leader reports it to an MDS that was restored from a backup.
 
     Attributes:
         chunks: The chunk IDs, as an array of u64.

@@ -17,7 +17,7 @@ OTHER_SERVICES: Final = 64
 
 
 class MessageType(IntEnum):
-    """The request types. The comment on each gives its meta, its payload and its reply."""
+    """The types of data-plane requests. The comment on each describes its parameters (meta), payload and reply."""
 
     # msgpack {token, client}. It must precede every request except PING.
     HELLO = 1
@@ -88,7 +88,7 @@ MAX_PAYLOAD: dict[int, int] = {
 
 
 class ChunkMeta(NamedTuple):
-    """The meta section of a request for one chunk.
+    """The parameters of a request that reads, writes or discards a range of one chunk.
 
     Attributes:
         group: The copyset's Raft group ID (see `group_id`).
@@ -119,12 +119,15 @@ CHUNK: Final = Struct("<QQQQIIIIQQ")
 
 
 def unpack_chunk(meta: bytes | bytearray | memoryview) -> ChunkMeta:
-    """Decode a CHUNK meta. Raises struct.error, which the server reports as InvalidArgument, for a wrong size."""
+    """Decode the parameters of a request for one chunk.
+
+    Raises struct.error, which the server reports as InvalidArgument, if `meta` has the wrong size.
+    """
     return ChunkMeta._make(CHUNK.unpack(meta))
 
 
 class VectorMeta(NamedTuple):
-    """The fields of `ChunkMeta` that all extents of a vectored request share."""
+    """The parameters that all reads or writes in one batched request share. See `ChunkMeta` for their meaning."""
 
     group: int
     volume: int
@@ -135,7 +138,7 @@ class VectorMeta(NamedTuple):
 
 
 Extent = tuple[int, int, int, int]
-"""One range of a vectored request: (chunk, seq, offset, length). `seq` is 0 for reads."""
+"""One read or write of a batched request: (chunk ID, sequence number or 0 for a read, offset, length)."""
 
 VECTOR: Final = Struct("<QQQIIQ")
 EXTENT: Final = Struct("<QQII")
@@ -143,7 +146,10 @@ MAX_EXTENTS: Final = 256
 
 
 def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, list[Extent]]:
-    """Decode the meta of a vectored request. Raises struct.error unless it has 1 to MAX_EXTENTS extents."""
+    """Decode a batched request into its shared parameters and its individual reads or writes (extents).
+
+    Raises struct.error unless it has 1 to MAX_EXTENTS extents.
+    """
     head = VectorMeta._make(VECTOR.unpack_from(meta))
     extents: list[Extent] = list(EXTENT.iter_unpack(memoryview(meta)[VECTOR.size :]))
     if not 0 < len(extents) <= MAX_EXTENTS:

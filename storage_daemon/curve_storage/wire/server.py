@@ -382,12 +382,15 @@ class Server:
         self.violations = 0
         self.routes: dict[int, _Route] = {}
         self.not_ready = ""
-        """Why some handlers are not registered yet; their requests fail with a retryable error. Empty once all are."""
+        """Why the server is still starting, or an empty string once all request handlers are registered.
+
+        Until then, requests without a handler fail with a retryable error that has this text.
+        """
         self.limits: dict[int, tuple[int, int]] = dict(KNOWN_LIMITS)
         self.receiving = False
-        """Whether frames that arrived together are being dispatched."""
+        """Whether the server is in the middle of handling the frames from one read of a socket."""
         self.after_frames: Callable[[], None] | None = None
-        """Called after the last of the frames that arrived together has been dispatched."""
+        """Called after all frames from one read of a socket have been handled, so that their work can be batched."""
         self._logged = 0.0
         self._unlogged = 0
         self._tls = tls

@@ -35,7 +35,10 @@ _SCOPE = re.compile(r"([a-z]+):(0*[1-9][0-9]{0,19})", re.ASCII)
 
 
 def scope(kind: str, number: int) -> str:
-    """Return the scope for one object. `kind` is a lower-case word, and `number` is an ID of at least 1."""
+    """Return the token scope "<kind>:<number>", which limits a token to one object, such as "volume:7".
+
+    `kind` is a lower-case word, and `number` is an ID of at least 1.
+    """
     return f"{kind}:{number}"
 
 
@@ -152,7 +155,10 @@ class Keyring:
         return body + hmac.digest(self.keys[self.active], body, sha256)
 
     def read_claims(self, token: bytes) -> TokenClaims:
-        """Return what a token granted, even if it has expired. Otherwise raises like `TokenVerifier.verify`."""
+        """Verify a token's signature and return what it grants, even if it has expired.
+
+        Raises the other errors of `TokenVerifier.verify`.
+        """
         return TokenVerifier(self, self._clock).verify(token, ignore_expiry=True)
 
     def key(self, kid: str) -> bytes | None:

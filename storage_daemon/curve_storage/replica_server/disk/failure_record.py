@@ -30,14 +30,17 @@ from curve_storage.telemetry import logs
 
 FILE = "failure.json"
 REPORT_TIMEOUT_SECONDS = 0.5
-"""Seconds allowed for writing the file and reporting to the MDS together."""
+"""Total seconds that an exiting server spends on recording its disk's failure and reporting it to the MDS."""
 _MAX_MESSAGE_LENGTH = 500
 
 log = logs.get("failure_record")
 
 
 class DiskFailureReporter:
-    """Records and reports a fatal disk error. Failures are told apart by their time on the cluster's `clock`."""
+    """Reports a fatal disk error to the MDS before the server exits, and stores it in a file for the next start.
+
+    Failures are told apart by their time on the cluster's `clock`.
+    """
 
     def __init__(self, path: Path, clock: Clock, tls: TlsFiles | None) -> None:
         """Load the disk's previous failure into `failure`, which stays empty if there is none or it is unreadable."""
@@ -54,7 +57,7 @@ class DiskFailureReporter:
             log.warning("ignoring the unreadable record of this disk's previous failure", error=str(error))
 
     def report(self, error: CurveError, identity: DiskIdentity, address: str, mds: MdsClient) -> bool:
-        """Record and report the failure, blocking the caller, and return whether the MDS received it.
+        """Store a fatal disk error in a file and send it to the MDS, blocking. Return whether the MDS received it.
 
         Nothing is written to a disk without an identity, because it must stay empty.
         """
@@ -89,7 +92,7 @@ class DiskFailureReporter:
             log.warning("failed to record the disk failure on the disk", error=str(error))
 
     def _report(self, request: mds_pb2.HeartbeatRequest, addresses: dict[str, None]) -> bool:
-        """Send the report to all MDS instances concurrently, and return whether the leader accepted it."""
+        """Send the heartbeat that reports a disk failure to every MDS, and return whether the leader accepted it."""
         calls = [
             mds_pb2_grpc.HeartbeatStub(blocking_channel(address, self._tls)).Report.future(
                 request, timeout=REPORT_TIMEOUT_SECONDS

@@ -18,7 +18,10 @@ log = logs.get("disk")
 
 
 class DiskHealth:
-    """The state of one disk. `on_failed` is called once, with the error after which it is no longer trusted."""
+    """Tracks whether a server's disk is healthy, full or failed.
+
+    `on_failed` is called once, with the error after which the disk is no longer trusted.
+    """
 
     def __init__(self, directory: Path, on_failed: Callable[[CurveError], None]) -> None:
         self._directory = directory
@@ -27,14 +30,14 @@ class DiskHealth:
         self.failure: CurveError | None = None
 
     def exhausted(self, reason: str) -> StoreReadOnly:
-        """Make the store read-only because the disk has no space even for small files, and return the error."""
+        """Start refusing writes because the disk has no space even for small files. Return the error to raise."""
         if not self._exhausted:
             log.error("the file system is full; the store is now read-only", reason=reason)
         self._exhausted = reason
         return self.store_read_only()
 
     def probe_free_space(self) -> None:
-        """If the store is read-only, write a probe file, and make the store writable again if that succeeds."""
+        """If writes are refused because the disk was full, write a test file, and allow them again on success."""
         if not self._exhausted:
             return
         probe = self._directory / PROBE

@@ -41,7 +41,7 @@ class DiskIdentity:
         return self.chunkserver_id != 0
 
     def registered_as(self, chunkserver_id: int, secret: str, cluster_id: str, *, where: str) -> DiskIdentity:
-        """Return this identity with the values that the MDS assigned.
+        """Return this disk's identity with the ID, secret and cluster ID that the MDS assigned at registration.
 
         Raises FailedPrecondition if the disk is already registered with another cluster or under another ID.
         """
@@ -67,7 +67,7 @@ def save(directory: Path, identity: DiskIdentity) -> None:
 
 
 def peek(directory: Path) -> DiskIdentity:
-    """Read the identity without writing to the disk, or return an empty one if neither file is readable.
+    """Read the disk's UUID and ID without writing to it, or return an empty identity if neither copy is readable.
 
     This identifies a disk that has failed so badly that it cannot even be locked.
     """
@@ -137,7 +137,10 @@ def _new(directory: Path) -> DiskIdentity:
 
 
 def check(directory: Path, identity: DiskIdentity) -> list[str]:
-    """Rewrite the identity files that differ from `identity`, and return their paths. Raises OSError."""
+    """Verify both copies of the disk's identity file, rewrite any that differs from `identity`, and return those paths.
+
+    Raises OSError.
+    """
     expected = mirrored_file.encode({"version": VERSION, **asdict(identity)})
     repaired = []
     for path in (directory / FILE, mirrored_file.mirror_path(directory / FILE)):

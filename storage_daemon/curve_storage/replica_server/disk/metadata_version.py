@@ -1,8 +1,9 @@
-"""Store on this disk the newest version mark of the MDS's metadata that the server has received.
+"""Store on this disk the newest version of the MDS's metadata that the server has seen, to detect a rollback.
 
-The mark reveals an MDS that runs on older metadata (see `curve_storage.mds.topology.metadata_version`). The file also
-holds two values that the next start needs: the MDS's last known time, because no MDS may be available then, and the
-election timeout, because leases based on it may still be running.
+The version is a `MetadataMark`: the cluster ID, an MDS leader term and a stamp. It reveals an MDS that runs on older
+metadata (see `curve_storage.mds.topology.metadata_version`). The file also holds two values that the next start needs:
+the MDS's last known time, because no MDS may be available then, and the election timeout, because leases based on it
+may still be running.
 """
 
 from __future__ import annotations
@@ -19,31 +20,39 @@ from curve_storage.telemetry import logs
 
 FILE = "metadata.json"
 _TIME_UPDATE_INTERVAL_MS = 600_000
-"""Milliseconds between updates of the stored time. Tokens are valid for longer than this."""
+"""Milliseconds between updates of the MDS's time as stored on disk. Tokens are valid for longer than this."""
 
 log = logs.get("metadata_version")
 
 
 class MetadataVersionFile:
-    """The content of the metadata version file, which is written on the executor `io`."""
+    """Remembers the newest MDS metadata version that this server has seen, so that an etcd rollback is detected.
+
+    The file also keeps the MDS's last known time and the election timeout for the next start. It is written in a thread
+    of the executor `io`.
+    """
 
     def __init__(self, path: Path, io: Executor) -> None:
-        """Load the file. A damaged one counts as empty, since other servers have the mark too. Raises OSError."""
+        """Load the last MDS metadata version that this server has seen from `path`. Raises OSError.
+
+        A damaged file counts as empty, since other servers remember the version too.
+        """
         self._path = path
         self._io = io
         self.stored = mds_pb2.MetadataMark()
         self.now_ms = 0
         """The MDS's last stored Unix time in milliseconds, or 0 if it is unknown."""
         self.kept_ms = 0
-        """A timestamp of this disk's content, which reveals a rollback (see `mds.topology.disk_rollback`).
+        """A timestamp in milliseconds that dates this disk's content, so that the MDS notices a disk restored from a
+        copy.
 
-        It starts as `now_ms` and advances with it, but never goes back.
+        It starts as `now_ms` and advances with it, but never goes back. See `mds.topology.disk_rollback`.
         """
         self.pending_registrations = 0
-        """The number of unanswered registrations that carry `kept_ms`, which must not change until they are answered.
+        """The number of registrations that the MDS has not answered yet. Until it has, `kept_ms` must not change.
 
-        A newer value in heartbeats would hide a rollback of this disk, or would make a healthy disk look rolled back if
-        its registration arrived late.
+        Each of them carries that timestamp. A newer value in heartbeats would hide a rollback of this disk, or would
+        make a healthy disk look rolled back if its registration arrived late.
         """
         self.election_timeout_ms = 0
         """The election timeout to store. Initially it is that of the previous process, or 0 if that is unknown."""
@@ -61,13 +70,19 @@ class MetadataVersionFile:
         self._kept_timeout_ms = self.election_timeout_ms
 
     def needs_update(self, received: mds_pb2.MetadataMark, now_ms: int = 0) -> bool:
-        """Return whether the file is out of date and not being written. An older MDS sends no mark at all."""
+        """Return whether to rewrite the file, given the metadata version and the time in the MDS's heartbeat reply.
+
+        The result is False while a write is in progress, and for an older MDS, which sends no version.
+        """
         late = bool(now_ms) and not self.pending_registrations and abs(now_ms - self.now_ms) >= _TIME_UPDATE_INTERVAL_MS
         late = late or self.election_timeout_ms != self._kept_timeout_ms
         return bool(received.term) and (received != self.stored or late) and not self._writing
 
     async def store(self, received: mds_pb2.MetadataMark, now_ms: int = 0) -> None:
-        """Durably store the mark, unless the file system is full. Raises DiskFailed."""
+        """Durably store the metadata version and the time received from the MDS, unless the file system is full.
+
+        Raises DiskFailed.
+        """
         self._writing = True
         now_ms = self.now_ms if self.pending_registrations or not now_ms else now_ms
         kept_ms = self.kept_ms + max(0, now_ms - self.now_ms)

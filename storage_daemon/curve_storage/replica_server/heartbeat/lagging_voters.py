@@ -16,7 +16,7 @@ LAG_TIMEOUT_SECONDS: Final = 15.0
 
 
 class LaggingVoters:
-    """Tracks for how long each lagging voter's match index has stayed the same."""
+    """Finds the Raft voters that have stopped storing entries, by timing how long their match index stays the same."""
 
     def __init__(self) -> None:
         self._since: dict[int, dict[tuple[int, int], float]] = {}

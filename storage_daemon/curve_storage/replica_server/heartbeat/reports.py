@@ -54,9 +54,10 @@ def damaged(group: int) -> mds_pb2.CopysetReport:
 
 
 def signature(status: GroupStatus, unreached: Collection[int] = (), behind: tuple[int, ...] = ()) -> tuple[object, ...]:
-    """Return the reported values whose change calls for a new report: all but the applied index.
+    """Return the parts of a replica's status whose change must be reported to the MDS in the next heartbeat.
 
-    This must be cheap, because it may run for every copyset at every heartbeat.
+    These are all reported values but the applied index. This must be cheap, because it may run for every copyset at
+    every heartbeat.
     """
     membership = status.membership
     return (
@@ -66,11 +67,14 @@ def signature(status: GroupStatus, unreached: Collection[int] = (), behind: tupl
 
 
 DAMAGED: tuple[object, ...] = ("damaged",)
-"""The signature of a replica that cannot be loaded."""
+"""The value that takes the place of `signature` for a replica that is too damaged to be loaded."""
 
 
 def initial_membership(order: mds_pb2.CopysetOrder) -> Membership:
-    """Return the membership for a CREATE order. A server that is not in it joins the copyset as a learner."""
+    """Return the initial Raft membership of a replica that the MDS has ordered this server to create.
+
+    A server that is not among its voters joins the copyset as a learner.
+    """
     voters = tuple(sorted(order.members))
     return Membership(voters=voters, epoch=max(1, order.epoch))
 

@@ -42,7 +42,7 @@ log = logs.get("heartbeat")
 
 
 class HeartbeatSender:
-    """The heartbeat loop of one server."""
+    """Periodically reports a server's disk and replicas to the MDS, and executes the orders in the replies."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class HeartbeatSender:
         full_every: int,
         level: FeatureLevel | None = None,
     ) -> None:
-        """Create the sender. It updates `level` and `clock` from the replies of the MDS."""
+        """Create the heartbeat sender, which updates the feature `level` and the `clock` from the MDS's replies."""
         self._mds = mds
         self._identity = identity
         self._address = address
@@ -255,7 +255,10 @@ class HeartbeatSender:
             self._host.change_members(group, voters)
 
     def _remove(self, group: int, epoch: int) -> None:
-        """Remove a replica that has left its group, unless it knows a newer epoch or is leading as a voter."""
+        """Execute the MDS's order to delete a replica that was removed from its group at membership epoch `epoch`.
+
+        The order is ignored if the replica knows a newer membership, or is still a voter and the leader.
+        """
         if group in self._copysets.by_group:
             status = self._host.status(group)
             newer = epoch and epoch < status.membership.epoch
@@ -279,7 +282,7 @@ class HeartbeatSender:
             log.warning("failed to remove a replica", group=group, error=str(error))
 
     async def run_housekeeping(self, interval: float = 1.0) -> None:
-        """Run the store's housekeeping every `interval` seconds until cancelled."""
+        """Check the disk's free space and empty its trash every `interval` seconds, until cancelled."""
         while True:
             await asyncio.sleep(seconds_to_next_tick(interval, self._clock.monotonic()))
             try:
