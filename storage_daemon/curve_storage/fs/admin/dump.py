@@ -218,6 +218,7 @@ async def _check_source(source: ObjectStore | None) -> None:
 
 
 def _iter_objects(partition: Partition) -> Iterator[tuple[int, str]]:
+    """Yield the inode number and the object name of every object that the dumped files refer to."""
     for ino, _, record in consistency.iter_slices(partition):
         assert record.objects is not None
         yield from ((ino, name) for name in record.objects.names(ino, record.length))
@@ -226,7 +227,10 @@ def _iter_objects(partition: Partition) -> Iterator[tuple[int, str]]:
 async def _copy(
     objects: Iterator[tuple[int, str]], source: ObjectStore, target: ObjectStore, incomplete: set[int]
 ) -> None:
-    """Copy objects from a shared iterator, and add the inodes of missing objects to `incomplete`."""
+    """Copy objects from `source` to `target`, and add the inodes of missing objects to `incomplete`.
+
+    Several tasks run this concurrently on the same iterator of (inode number, object name) pairs.
+    """
     for ino, name in objects:
         try:
             data = await source.get(name, 0, OBJECT_SIZE)
@@ -237,7 +241,10 @@ async def _copy(
 
 
 def _iter_pages(partition: Partition) -> Iterator[list[dump_format.Pair]]:
-    """Yield the pages to import. The partition's state comes last, because it completes the import."""
+    """Yield the dump's keys and values in pages for `ImportPage` commands.
+
+    The partition's state comes last, because it completes the import.
+    """
     page: list[dump_format.Pair] = []
     size = 0
     for kind in sorted(dump_import.IMPORTED_KINDS, key=lambda kind: kind == keys.STATE):

@@ -20,9 +20,13 @@ from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
 
 _LAST_GENERATION: Final = 0xFFFF_FFFF
+"""The highest possible generation of a mount's data process. Presenting it fences all real ones."""
 _STORE_TIMEOUT: Final = 30.0
 _LOST_NODE_STORE_TIMEOUT: Final = 3.0
-"""Short, because the object server may have been on the lost node, and the node's pods wait for the eviction."""
+"""Seconds to wait for the object server when a lost node's mount is evicted.
+
+This is short, because the object server may have been on the lost node, and the node's pods wait for the eviction.
+"""
 
 log = logs.get("files")
 
@@ -47,7 +51,10 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
 
 
 async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float) -> str:
-    """Make the object server, if there is one, refuse the mount. Return the reason for a failure, or ""."""
+    """Make the object server, if the file system uses one, refuse all further requests of a mount.
+
+    Returns the reason if that did not succeed within `seconds`, and otherwise an empty string.
+    """
     try:
         async with asyncio.timeout(seconds), admin_access(cluster, name) as (grant, _):
             if server_of(grant.filesystem.store) is not None:
@@ -60,10 +67,11 @@ async def _fence_objects(cluster: Cluster, name: str, mount: int, seconds: float
 
 
 async def evict(cluster: Cluster, name: str, mount: int, token: bytes, timeout: float) -> None:
-    """End a mount's session on its behalf, by acting as its last possible data process. Safe to repeat.
+    """End the metaserver session of a mount whose node has been fenced. Safe to repeat.
 
-    The mount's locks and leases are released immediately, and its later commands and journals are rejected. `token` is
-    the mount's token from the FenceNode call, and `timeout` is in seconds. Raises CurveError.
+    The request poses as the mount's newest possible data process, which shuts out the real one. The mount's locks and
+    leases are released immediately, and its later commands and journals are rejected. `token` is the mount's token from
+    the FenceNode call, and `timeout` is in seconds. Raises CurveError.
     """
 
     async def request_access() -> pb.Access:

@@ -30,6 +30,7 @@ from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectSt
 MAX_FINDINGS: Final = 1000
 _MAX_CONCURRENT_READS: Final = 8
 MAX_REPAIR_SAMPLES: Final = 16
+"""The number of mismatching objects after which `repair_marker` concludes that it has the wrong store."""
 _LISTED_PREFIX: Final = bytes(8) + b"object/"
 """The key prefix, in the temporary database, of listed objects that no slice has referred to yet."""
 
@@ -81,9 +82,10 @@ async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> FsckRe
 
 
 async def repair_marker(cluster: Cluster, name: str) -> bool:
-    """Write a missing marker object again, after verifying that the store has this file system's data.
+    """Recreate the marker object, which shows to which file system an object store prefix belongs.
 
-    Returns False if the marker is intact. Raises FailedPrecondition if the store is a different one, or CurveError.
+    It first verifies that the store has this file system's data. Returns False if the marker is intact. Raises
+    FailedPrecondition if the store is a different one, or CurveError.
     """
     async with admin_access(cluster, name) as (grant, metadata):
         store, filesystem = grant.store(cluster), grant.filesystem
@@ -143,7 +145,11 @@ class _ObjectCheck:
         return report
 
     async def has_matching_data(self, filesystem: int) -> bool:
-        """Return whether one of the first objects that exist matches its checksums, or no file has any object."""
+        """Return whether the object store holds this file system's data, judging by a sample of its objects.
+
+        One object that matches the checksums in the metadata is enough. The result is also True if no file has any
+        object.
+        """
         slices, mismatches = 0, 0
         for partition_ino in self._metadata.partition_inos:
             for ino, _, file_slice in consistency.iter_slices(
@@ -166,7 +172,7 @@ class _ObjectCheck:
             self._found.append(problem)
 
     def _claim(self, name: str) -> int | None:
-        """Mark an object as referenced, and return its size, or None if it was not listed."""
+        """Count an object as referenced by a slice, and return its size, or None if the store did not list it."""
         found = self._kv_store.get(_key(name))
         if found is None:
             return None
@@ -203,7 +209,10 @@ class _ObjectCheck:
         return "" if expected.startswith(checksums_of(data)) else "is corrupt"
 
     async def _slice_exists(self, ino: int, seq: int, file_slice: Slice) -> bool:
-        """Return whether a slice still exists. If not, its objects were legitimately deleted during the check."""
+        """Return whether a slice from the exported metadata is still part of the live file.
+
+        If not, its objects were legitimately deleted during the check.
+        """
         query = GetSlices(ino, file_slice.offset // CHUNK_SIZE, max(0, seq - 1))
         return (seq, file_slice) in (await self._metadata.query(ino, query, expected=(errno.ESTALE,))).slices
 

@@ -75,7 +75,7 @@ async def check_store(store: ObjectStore, filesystem: pb.Filesystem) -> None:
 
 
 async def has_objects_without_marker(store: ObjectStore) -> bool:
-    """Return whether the file system's prefix contains objects although its marker is missing."""
+    """Return whether the store has objects under the file system's prefix but lacks the identifying marker object."""
     try:
         await store.get(MARKER_NAME, 0, 1)
     except NotFound:
@@ -236,7 +236,10 @@ async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> Q
 
 
 async def backlog(cluster: Cluster, name: str) -> DeletionBacklog:
-    """Return the amount and age of the garbage that the store has refused to delete. Raises CurveError."""
+    """Return the amount and age of the unreferenced objects that the object store has refused to delete.
+
+    Raises CurveError.
+    """
     total = DeletionBacklog()
     async with admin_access(cluster, name) as (_, metadata):
         for partition_ino in metadata.partition_inos:

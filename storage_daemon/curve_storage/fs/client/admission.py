@@ -32,11 +32,11 @@ _WRITE_OVERHEAD: Final = 32
 
 
 class _Account:
-    """How much may still be staged in one quota directory.
+    """How many more bytes of writes a mount may buffer on the node's disk for one quota directory.
 
     Attributes:
         ino: An inode of the quota directory's partition, by which requests are routed.
-        quota_bytes: The part of the reservation that no staged write needs yet.
+        quota_bytes: The part of the quota reservation that no staged write needs yet.
         disk_bytes: The bytes that may be staged before the staging files are measured again.
         active: Whether a write has used the reservation since the last renewal.
     """
@@ -70,9 +70,10 @@ class StagingAdmission:
         self._synchronous_until = float("-inf")
 
     async def admit(self, file: OpenFile, inode: Inode, offset: int, length: int) -> bool:
-        """Return whether the write may be staged. If so, the caller must stage it before it waits for anything else.
+        """Return whether a write may be staged on the node's disk, and reserve quota and disk space for it if so.
 
-        Raises CurveError if the mount has ended.
+        After True, the caller must stage the write before it awaits anything else. After False, it must commit the
+        write synchronously. Raises CurveError if the mount has ended.
         """
         # The first write to an unlinked file charges all of it, which a reservation for the write would not cover.
         if self._now() < self._synchronous_until or not (inode.links or inode.open_unlinked):
@@ -97,7 +98,10 @@ class StagingAdmission:
         self._synchronous_until = self._now() + _FULL_COOLDOWN_SECONDS
 
     async def renew(self) -> None:
-        """Renew the reservations that are in use and release the others. Raises CurveError."""
+        """Renew the mount's quota reservations that writes have used recently, and release the others.
+
+        Raises CurveError.
+        """
         for quota_dir, account in list(self._accounts.items()):
             async with account.requesting:
                 if account.valid_until > float("-inf"):
@@ -128,6 +132,10 @@ class StagingAdmission:
         return True
 
     async def _reserve(self, account: _Account, quota_dir: int, wanted: int) -> None:
+        """Ask the metaserver to reserve quota for the writes staged in a quota directory, plus `wanted` bytes.
+
+        If the metaserver has recalled the reservation, start to flush those writes instead.
+        """
         # The metaserver may take back the unused part of the reservation.
         account.quota_bytes = 0
         for file in list(self._files.values()):

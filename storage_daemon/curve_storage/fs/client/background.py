@@ -34,13 +34,20 @@ class BackgroundTasks:
     """Runs the periodic tasks of one mount until its file system is stopped."""
 
     def __init__(self, filesystem: Filesystem, late_limit: float = DEFAULT_LATE_WRITE_LIMIT) -> None:
-        """Create the tasks. After `late_limit` seconds without contact, the mount's unsynced writes are set aside."""
+        """Prepare the tasks without starting them.
+
+        If the mount is out of contact with the metaservers for more than `late_limit` seconds, its unsynced writes are
+        not applied, but saved on the node for an administrator to export.
+        """
         self._limit = int(late_limit * 1000)
         self._filesystem = filesystem
         self._metadata = filesystem.metadata
 
     async def register_session(self) -> None:
-        """Register this data process with every partition, which fences all earlier ones. Raises CurveError."""
+        """Register this data process with every partition, which fences the mount's earlier data processes.
+
+        Raises CurveError.
+        """
         for partition_ino in self._metadata.partition_inos:
             await self._metadata.execute(partition_ino, RenewSession(limit=self._limit))
 
@@ -71,7 +78,12 @@ class BackgroundTasks:
                 filesystem.start_flush(file)
 
     async def _renew(self) -> None:
-        """Renew the session, and keep and charge the open files that have been unlinked, perhaps by another mount."""
+        """Renew the mount's session with every partition, and report the open files that have been unlinked.
+
+        Those files, which another mount may have unlinked, are then safe from garbage collection and count towards the
+        quota. If a partition replies that the mount was out of contact for too long, its staged writes there are given
+        up.
+        """
         inos = sorted(self._filesystem.handles.by_inode)
         for _, group in itertools.groupby(inos, lambda ino: ino >> INO_BITS):
             await self._retain_unlinked(list(group))
@@ -81,7 +93,10 @@ class BackgroundTasks:
                 await self._metadata.execute(partition_ino, RenewSession(resume=True))
 
     async def _set_aside(self, partition: int) -> None:
-        """Drop and keep for export the staged writes in a partition that has declared this mount overdue."""
+        """Give up the staged writes in a partition that has found this mount out of contact for too long.
+
+        The writes are not applied. Their staging files are saved on the node for an administrator to export.
+        """
         for ino in [ino for ino in self._filesystem.files if ino >> INO_BITS == partition]:
             with self._filesystem.using(ino) as file:
                 async with file.flushing:

@@ -97,7 +97,10 @@ def _truncate_unreadable(directory: Path) -> set[str]:
 async def recover_staged_writes(
     directory: Path, metadata: MetadataClient, objects: SliceStore, exclude: Container[str] = ()
 ) -> None:
-    """Commit or reject each staging file, then remove it. Call this after the journals have been sent."""
+    """Commit or reject each staging file that a lost mount has left in `directory`, then remove it.
+
+    Call this after the mount's journals have been sent. Files whose names are in `exclude` are treated as missing.
+    """
     numbers: defaultdict[int, list[int]] = defaultdict(list)
     for name in os.listdir(directory) if directory.exists() else ():
         if name not in exclude and (found := _NAME.fullmatch(name)):
@@ -119,7 +122,7 @@ class _FileRecovery:
     async def recover(self, directory: Path, numbers: list[int]) -> None:
         staging_files = [self._open_verified(directory, number) for number in numbers]
         after: dict[int, BaseVersion] = {}
-        """By the tag of each stage that was stored: the content then."""
+        """The file version that each committed staging file has produced, by its `BaseVersion.tag`."""
         for staging_file in staging_files:
             try:
                 base_version, kept_writes = staging_file.base_version, self._metadata.kept_writes
@@ -168,7 +171,10 @@ class _FileRecovery:
         return staging_file
 
     async def _commit(self, staging_file: StagingFile, base_version: BaseVersion) -> BaseVersion:
-        """Commit a staging file on top of `base_version`, and return the file's resulting version."""
+        """Upload and commit a staging file's writes if the file still has `base_version`, and return its new version.
+
+        Raises _RejectedError if the writes cannot be applied.
+        """
         if not base_version.is_known:
             raise _RejectedError(
                 "earlier writes are missing, or the file version on which the writes are based is unknown"

@@ -138,7 +138,10 @@ class Filesystem:
 
     @property
     def settled(self) -> bool:
-        """Whether all inherited staging files, which an earlier process may already have committed, are resolved."""
+        """Whether all staging files that an earlier data process left have now been committed or dropped.
+
+        That process may already have sent their commits, so until then the metaservers must keep its cached replies.
+        """
         while self._inherited and self._inherited[-1].resolved:
             self._inherited.pop()
         return not self._inherited
@@ -168,7 +171,7 @@ class Filesystem:
         return self.local_view((await self.metadata.execute(ino, command, request_id)).inode)
 
     async def flush_and_execute(self, request_id: int, command: r.SetAttributes | r.Allocate) -> Inode:
-        """Flush a file, then change its attributes or allocate a range of it."""
+        """Commit a file's staged writes, then run a command that changes its attributes or allocates a range of it."""
         with self.using(command.ino) as file:
             inode = await file.flush_and_execute(request_id, command)
         if isinstance(command, r.SetAttributes) and command.size is not None:
@@ -242,9 +245,10 @@ class Filesystem:
     async def write(
         self, request_id: int, ino: int, offset: int, data: memoryview, flags: int, handle: int = 0
     ) -> None:
-        """Stage a write, or commit it if its flags or `StagingAdmission` require that.
+        """Append a write to a staging file on the node's disk, or upload and commit it before returning.
 
-        `handle` is 0 for the writeback of a mapping, which does not fail because of earlier writes.
+        A write is committed synchronously if its open flags (O_APPEND, O_DSYNC, O_DIRECT) or `StagingAdmission` require
+        that. `handle` is 0 for the writeback of a memory mapping, which does not fail because of earlier writes.
         """
         self.handles.clear_reported(ino, handle)
         with self.using(ino) as file:
@@ -375,7 +379,10 @@ class Filesystem:
         raise OSError(error_number, os.strerror(error_number))
 
     async def _check_journal(self, ino: int, *, synced: bool) -> None:
-        """Record EIO if journaled changes of the file were rejected. If `synced`, first wait until they are durable."""
+        """If the metaserver has rejected journaled changes of a file, record EIO for its fsync and close to report.
+
+        With `synced`, first wait until all write-behind journals have been sent.
+        """
         try:
             if synced:
                 await self.metadata.sync(ino)
@@ -389,6 +396,7 @@ class Filesystem:
             self.handles.clear_reported(ino, handle)
 
     def _fail_write_once(self, handle: int) -> None:
+        """Raise the error of a handle whose earlier writes were dropped, but only from its first write afterwards."""
         if (error_number := self.handles.errors.get(handle)) and handle not in self.handles.failed_write:
             self.handles.failed_write.add(handle)
             raise OSError(error_number, os.strerror(error_number))
@@ -422,7 +430,7 @@ class Filesystem:
         await self.uncharge_if_closed(ino)
 
     async def charge_if_open(self, unlinked: list[int]) -> None:
-        """Keep the files that have just lost their last name in the quota, if they are open here."""
+        """Make the files that have just lost their last name count towards the quota if this mount has them open."""
         for ino in unlinked:
             if ino in self.handles.by_inode:
                 await self.metadata.execute(ino, r.OpenUnlinked(ino))
@@ -443,10 +451,10 @@ class Filesystem:
                 )
 
     async def invalidate_before_growth(self, inode: Inode) -> None:
-        """Drop the cached pages of an open file that has grown elsewhere. Call it before the kernel gets `inode`.
+        """Drop the kernel's cached pages of an open file that another mount has extended.
 
-        The kernel raises the size first and drops its pages afterwards. In between, other readers would get the zero
-        padding of the old last page as content.
+        Call it before the kernel gets the attributes in `inode`. The kernel raises the size first and drops its pages
+        afterwards. In between, other readers would get the zero padding of the old last page as content.
         """
         file = self.files.get(inode.ino)
         if file is None:
@@ -456,12 +464,19 @@ class Filesystem:
         file.kernel_size = inode.size
 
     def _grow_in_kernel(self, inode: Inode) -> None:
-        """Drop the pages and set the size. Dropping makes the kernel discard the reply that carries the new size."""
+        """Make the kernel drop a file's cached pages, and then notify it of the file's larger size.
+
+        The notification is needed because dropping the pages makes the kernel discard the reply that carries the new
+        size.
+        """
         self.kernel.invalidate_pages(inode.ino)
         self.kernel.extend_size(inode.ino, inode.size)
 
     def announce_version(self, inode: Inode) -> bool:
-        """Record that the kernel gets `inode`, and return whether it brings another mount's change of an open file."""
+        """Record the content version that the kernel is about to get in `inode`, and return whether it is new to it.
+
+        True means that another mount has changed a file that is open here.
+        """
         file = self.files.get(inode.ino)
         if file is None or file.announced_version == inode.version:
             return False
@@ -472,17 +487,21 @@ class Filesystem:
         return any(not handle & _UNCACHED for handle in self.handles.by_inode.get(ino, ()))
 
     def discard_pages(self, ino: int) -> None:
-        """Drop cached pages that hold refused data. It does not wait, because a write in progress has locked some."""
+        """Make the kernel drop a file's cached pages, because they contain data of a write that failed.
+
+        This happens in the background, because a write in progress has locked some of the pages.
+        """
         self._cached_versions.pop(ino, None)
         if (file := self.files.get(ino)) is not None:
             file.page_versions.clear()
         self.start(self._drop_pages(ino))
 
     async def invalidate_after_write(self, ino: int, handle: int, end: int) -> None:
-        """Drop the cached pages that a write through this handle has bypassed. Call it before replying to the write.
+        """Drop the kernel's cached pages of a file after a write through a handle that bypasses the page cache.
 
-        The kernel pads the last page of a file with zeros. The reply raises the file size, so readers would get that
-        padding as content. Writes through other handles keep a page locked, so invalidating there would deadlock.
+        Call it before replying to the write, which ends at the file offset `end`. The kernel pads the last page of a
+        file with zeros. The reply raises the file size, so readers would get that padding as content. Writes through
+        other handles keep a page locked, so invalidating there would deadlock.
         """
         if handle & _UNCACHED:
             self._cached_versions.pop(ino, None)
@@ -492,7 +511,7 @@ class Filesystem:
             file.kernel_size = max(file.kernel_size, end)
 
     async def expire_names(self, names: list[tuple[int, bytes]]) -> None:
-        """Make the kernel look these names up again before it uses them."""
+        """Make the kernel look up these (parent inode, name) entries again before it uses them."""
         await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self.kernel.expire_names, names)
 
     async def refresh_after_lock(self, inode: Inode | None) -> None:
@@ -514,13 +533,16 @@ class Filesystem:
         self.start(flush())
 
     async def flush_all(self) -> None:
-        """Flush every file. Failures are recorded for fsync and close, not raised."""
+        """Commit the staged writes of every file. A failure is not raised here, but reported by fsync or close."""
         for ino in [ino for ino, file in self.files.items() if file.staging_files]:
             with self.using(ino) as file:
                 await self._flush_quietly(file)
 
     async def _flush_quietly(self, file: OpenFile, up_to: staging.StagingFile | None = None) -> None:
-        """Flush without raising. A failure has been recorded for fsync and close, unless the mount has ended."""
+        """Commit a file's staged writes and ignore a failure.
+
+        The failure has been recorded for fsync and close to report, unless the mount has ended.
+        """
         with suppress(OSError, CurveError):
             await file.flush(up_to)
 

@@ -70,12 +70,15 @@ class HandleTable:
             self._append(_FAILED, handle, ino, error_number)
 
     def mark_reported(self, ino: int, handle: int) -> None:
-        """Record that fsync returns a handle's error, if it has one. The handle keeps it until `clear_reported`."""
+        """Note that fsync is returning this handle's write error, if it has one, to the application.
+
+        The handle keeps the error until `clear_reported`.
+        """
         if handle in self.errors and handle not in self.reported:
             self._append(_REPORTED, handle, ino, 0)
 
     def clear_reported(self, ino: int, handle: int) -> None:
-        """Forget a handle's error if fsync has reported it to the application."""
+        """Clear a handle's write error, provided that fsync has already reported it to the application."""
         if handle in self.reported:
             self._append(_FAILED, handle, ino, 0)
 

@@ -16,26 +16,32 @@ from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.telemetry import logs
 
 ORIGIN: Final = "origin.json"
-"""The file that names the file system and the mount point."""
+"""The name of the file that records the file system and mount point from which the kept writes came."""
 
 _log = logs.get("files")
 
 
 class KeptWriteStore:
-    """One mount's kept writes. The directory must be named after the mount, because journal checksums cover that."""
+    """The directory in which one mount's rejected journals and staging files are saved for an administrator.
+
+    It must be named after the mount, because the checksums of journals cover that name.
+    """
 
     def __init__(self, directory: Path, filesystem: str, mount_point: str) -> None:
         self._directory = directory
         self._origin = json.dumps({"filesystem": filesystem, "path": mount_point})
 
     def has(self, path: Path) -> bool:
-        """Return whether this journal or staging file has been kept. Raises OSError."""
+        """Return whether this journal or staging file has already been saved for export. Raises OSError."""
         with suppress(FileNotFoundError):
             return any(path.samefile(each) for each in self._candidates(path))
         return False
 
     def keep(self, path: Path) -> None:
-        """Keep a journal or staging file. A failure is only logged, because a full disk must not block the mount."""
+        """Hard-link a rejected journal or staging file into this directory, so that an administrator can export it.
+
+        A failure is only logged, because a full disk must not block the mount.
+        """
         try:
             if not path.exists() or not path.stat().st_size or self.has(path):
                 return
@@ -60,7 +66,10 @@ class KeptWriteStore:
             _log.error("failed to keep rejected writes for export; they are lost", path=str(path), reason=str(error))
 
     def keep_all(self, mount_directory: Path) -> None:
-        """Keep all journals and staging files in a mount's state directory."""
+        """Save all of a mount's journals and staging files for export, because their writes will never be applied.
+
+        They are hard-linked from `mount_directory` into this store, so they outlive the mount's state directory.
+        """
         for part in ("journals", "staged"):
             # Sorting by length first puts the staging files of each inode in numerical order.
             for path in sorted(

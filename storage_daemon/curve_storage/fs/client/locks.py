@@ -104,7 +104,7 @@ class LockManager:
         return False
 
     async def unlock(self, ino: int, lock: FileLock) -> None:
-        """Flush the file and unlock a range."""
+        """Commit the file's staged writes, so that the next lock holder sees them, and then unlock a range."""
         if self._handles.has_locked(ino, lock.owner):
             await self._flush(ino)
             await self._metadata.execute(ino, SetLock(ino, lock, release=True))

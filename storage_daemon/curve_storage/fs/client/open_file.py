@@ -50,7 +50,7 @@ _MAX_EXTENTS: Final = 8192
 _MAX_CONCURRENT_UPLOADS: Final = 4
 """Writes wait while this many full staging files of one file are uploading."""
 _MAX_CHUNKS_PER_COMMAND: Final = 8
-"""Limits the data in one command to about this many chunks, because their checksums take space."""
+"""Limits the file data that one command commits to about this many chunks, because its checksums take space."""
 
 
 class OpenFile:
@@ -115,7 +115,10 @@ class OpenFile:
         return replace(inode, size=size, stored_bytes=stored, mtime=time, ctime=max(inode.ctime, time))
 
     def growth(self, offset: int = 0, length: int = 0) -> int:
-        """Return the most bytes of quota that the staged writes, and this further one, can take when committed."""
+        """Return an upper bound on the bytes of quota that the file's staged writes will use when committed.
+
+        `offset` and `length` describe one more write to include.
+        """
         inode = self.content.update_inode(None)
         size, stored = max(inode.size, offset + length), inode.stored_bytes + length
         for staging_file in self.staging_files:
@@ -154,7 +157,11 @@ class OpenFile:
         )
 
     def _rebase_next(self, stored: StagingFile, commands: int) -> None:
-        """Base the next staging file on the version just committed, unless another mount has written meanwhile."""
+        """Record the file version that committing `stored` has produced as the base version of the next staging file.
+
+        `commands` is the number of commands in that commit. Nothing is recorded if another mount has written meanwhile,
+        so crash recovery would reject the next staging file.
+        """
         inode = self.content.inode
         for staging_file in self.staging_files[1:2]:
             if (
@@ -166,7 +173,10 @@ class OpenFile:
                 staging_file.set_base_version(staging_file.base_version.with_inode(inode))
 
     def seal(self) -> StagingFile | None:
-        """If the current staging file is full, start its upload and return it, to be passed to `flush`."""
+        """If the current staging file is full, close it to further writes, start its upload and return it.
+
+        Pass the result to `flush` to commit it. Returns None if the staging file is not full.
+        """
         staging_file = self._current
         if staging_file is None or self.fullness < 1:
             return None
@@ -248,7 +258,11 @@ class OpenFile:
         raise _application_error(failure)
 
     async def drop(self, failure: Exception) -> None:
-        """Drop the staged writes and record a write error. After ETIME they are kept for export. Hold `flushing`."""
+        """Discard the file's staged writes because of `failure`, and record an error for fsync and close to report.
+
+        If they were rejected because the mount had been out of contact for too long (ETIME), the staging files are
+        first saved for an administrator to export. The caller must hold the `flushing` lock.
+        """
         # Record the error before anything is dropped, so that a crash cannot lose both the data and the error.
         with suppress(CurveError):
             await self.set_write_error(errno_of(failure))
@@ -264,7 +278,10 @@ class OpenFile:
             self._discard()
 
     async def set_write_error(self, error_number: int) -> None:
-        """Record at the metaserver that writes were dropped with this errno, or with 0 that fsync has reported it."""
+        """Store in the inode, at the metaserver, the errno with which writes to this file were dropped.
+
+        An fsync on any mount then reports it. Pass 0 to clear it once it has been reported.
+        """
         # The file may have been deleted, or its lock may have been revoked.
         with suppress(OSError):
             reply = await self._metadata.execute(self.ino, SetWriteError(self.ino, error_number))
@@ -295,7 +312,10 @@ class OpenFile:
         self.staging_files.remove(staging_file)
 
     def _try_journal(self, staging_file: StagingFile, ranges: list[tuple[int, int]]) -> bool:
-        """Try to put a small staging file into a lease's journal, and return whether that worked. See `small_files`."""
+        """Try to append a small staging file's data to the write-behind journal instead of uploading it now.
+
+        Returns whether that worked. See `write_behind.small_files`.
+        """
         if (
             staging_file.size > MAX_JOURNALED_DATA
             or staging_file in self._uploads
@@ -338,7 +358,7 @@ class OpenFile:
         await self._objects.delete((self.ino, file_slice) for file_slice in slices)
 
     async def _create_slice(self, offset: int, length: int, read: ReadRange) -> Slice:
-        """Return a slice for a range: inline if it is at the start of the file, otherwise uploaded."""
+        """Upload a range of the file and return its slice. Data within the first INLINE_LIMIT bytes is stored inline."""
         if offset + length <= INLINE_LIMIT:
             return Slice(offset, length, data=read(offset, length))
         return await self._objects.write(self.ino, offset, length, read)
@@ -413,9 +433,10 @@ class OpenFile:
         return reply.inode
 
     def _record_change(self, inode: Inode | None, *, by_the_kernel: bool) -> Inode:
-        """Record the result of a change, and return the local view of the inode.
+        """Take note of the inode that a change by this mount has produced, and return it adjusted for staged writes.
 
-        `by_the_kernel` means that the change created a new version and that the kernel's cached pages include it.
+        `by_the_kernel` means that the change created a new content version and that the kernel's cached pages include
+        it.
         """
         assert inode is not None
         if by_the_kernel:

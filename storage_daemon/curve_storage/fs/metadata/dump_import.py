@@ -25,7 +25,10 @@ The other kinds describe the mounts and garbage objects of the dumped file syste
 
 
 def import_page(partition: Partition, request: ImportPage) -> int:
-    """Import one page and return 0 or an errno. The sender has already checked the dump with `consistency`."""
+    """Store one page of a dump's keys and values in a new partition, and return 0 or an errno.
+
+    The sender has already checked the dump with `consistency`.
+    """
     attempt, begun = request.attempt.to_bytes(8), partition.get(keys.IMPORT)
     if begun != attempt and (begun is not None or partition.exists):
         return errno.EEXIST
@@ -42,5 +45,8 @@ def import_page(partition: Partition, request: ImportPage) -> int:
 
 
 def _without_leases(state: bytes) -> bytes:
-    """Remove leases and reservations from a state. Keep the lease counter, because inodes still have lease IDs."""
+    """Return an encoded partition state without its leases and quota reservations.
+
+    The lease counter is kept, because the dump's inodes still contain lease IDs.
+    """
     return encode(msgspec.structs.replace(decode_state(state), leases={}, reservations=[]))

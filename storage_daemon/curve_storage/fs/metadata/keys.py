@@ -54,12 +54,12 @@ def prefix(filesystem: int, partition: int) -> bytes:
 
 
 def key(kind: bytes, *numbers: int) -> bytes:
-    """Build a key, without the partition prefix, from its letter and numeric arguments."""
+    """Build a key, without the partition prefix, from the letter for its kind and numbers such as the inode number."""
     return kind + _NUMBERS[len(numbers)].pack(*numbers)
 
 
 def unpack(found: bytes, count: int) -> tuple[int, ...]:
-    """Return the first `count` numeric arguments of a key that has no partition prefix."""
+    """Return the first `count` 64-bit numbers after the kind letter of a key that has no partition prefix."""
     return _NUMBERS[count].unpack_from(found, 1)
 
 

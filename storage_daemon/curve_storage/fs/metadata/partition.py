@@ -119,7 +119,11 @@ class Partition:
         self.state = state or PartitionState()
 
     def tick(self, wall: int) -> None:
-        """Advance the clock to the leader's wall time in milliseconds, and expire leases and reservations."""
+        """Advance the partition's logical clock, and remove the leases and quota reservations that have expired.
+
+        The clock advances by as much as the leader's wall time `wall`, in milliseconds, has since the last command, but
+        by at most MAX_TICK_MS.
+        """
         self.state.clock += max(0, min(wall - self.state.wall, MAX_TICK_MS))
         self.state.wall = wall
         oldest = self.state.clock - LEASE_TTL * 1000
@@ -151,7 +155,7 @@ class Partition:
     # ---- Inodes
 
     def find(self, ino: int) -> Inode | None:
-        """Return an inode, or None if it does not exist. Raises LeaseConflictError if it is leased."""
+        """Return an inode, or None if it does not exist. Raises LeaseConflictError if a mount's lease blocks access."""
         inode = self._inodes.get(ino)
         if inode is None and (inode := self.peek(ino)) is not None:
             if inode.lease != self.lease:
@@ -175,16 +179,20 @@ class Partition:
             raise LeaseConflictError(inode.lease, lease, inode.ino)
 
     def leases_in(self, quota_dir: int) -> dict[int, InodeLease]:
-        """Return the live leases in a quota directory, or with 0 those in the whole file system."""
+        """Return the live leases in a quota directory, or those in the whole file system if `quota_dir` is 0."""
         return {number: each for number, each in self.state.leases.items() if quota_dir in (0, each.quota_dir)}
 
     def require_no_leases(self, quota_dir: int) -> None:
-        """Raise LeaseConflictError if there is a live lease in the quota directory, or with 0 anywhere."""
+        """Raise LeaseConflictError if a mount holds a lease in the quota directory, or anywhere if `quota_dir` is 0."""
         for number, lease in self.leases_in(quota_dir).items():
             raise LeaseConflictError(number, lease)
 
     def allocate_ino(self, chosen: int) -> int:
-        """Allocate an inode number. `chosen` is `CreateInode.ino`, which is used only under a lease."""
+        """Return the next unused inode number of the partition.
+
+        `chosen` is ignored here. It is the number that a mount has assigned under a lease, which `LeasedPartition`
+        returns instead.
+        """
         self.state.ino_counter += 1
         if self.state.ino_counter >> INO_BITS:
             fail(errno.ENOSPC)
@@ -223,18 +231,21 @@ class Partition:
         return bool(inode.quota_dir) and self.get(keys.key(keys.QUOTA_DIR, inode.quota_dir)) is None
 
     def reservations_in(self, quota_dir: int) -> list[Reservation]:
-        """Return the reservations that count against a quota directory, or with 0 against the file system."""
+        """Return the quota reservations in a quota directory, or those in the whole file system if `quota_dir` is 0."""
         return [each for each in self.state.reservations if quota_dir in (0, each.quota_dir)]
 
     def reservation(self, session: int, quota_dir: int) -> Reservation | None:
-        """Return the reservation of a session in exactly this quota directory."""
+        """Return the quota that a mount has reserved in exactly this quota directory, or None."""
         for each in self.state.reservations:
             if each.session == session and each.quota_dir == quota_dir:
                 return each
         return None
 
     def unpromised_bytes(self, ino: int) -> int:
-        """Return a quota directory's free bytes minus lease shares and reservations, or MAX_INT64 without a quota."""
+        """Return the free bytes of a quota directory that are not set aside for any mount's lease or reservation.
+
+        Returns MAX_INT64 if no byte quota applies.
+        """
         free, quota_dir = MAX_INT64, self.get_quota_dir(ino)
         if ino and (quota_dir is None or quota_dir.has_too_much_deleted):
             return 0
@@ -288,7 +299,10 @@ class Partition:
             raise LeaseConflictError(0, InodeLease(0, quota_dir), quota_dir)
 
     def _count_deleted(self, inode: Inode, size: int | None) -> None:
-        """Count an inode with `size` bytes among the deleted ones of its quota directory, or with None not at all."""
+        """Update the totals of unlinked inodes that await garbage collection in the inode's quota directory.
+
+        The inode counts there with `size` bytes from now on, or not at all if `size` is None.
+        """
         before, inode.deleted_bytes = inode.deleted_bytes, size
         if size != before and (quota_dir := self.get_quota_dir(inode.quota_dir)) is not None:
             quota_dir.deleted.bytes += (size or 0) - (before or 0)
@@ -296,7 +310,7 @@ class Partition:
             self.store_quota_dir(quota_dir)
 
     def has_too_much_deleted(self, ino: int) -> bool:
-        """Return whether this quota directory cannot grow until its deleted files have been collected."""
+        """Return whether so many deleted files await garbage collection in a quota directory that it may not grow."""
         quota_dir = self.get_quota_dir(ino)
         return quota_dir is not None and quota_dir.has_too_much_deleted
 

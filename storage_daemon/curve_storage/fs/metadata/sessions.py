@@ -50,7 +50,10 @@ class MountSession(msgspec.Struct, array_like=True):
     limit: int = 0
     """Milliseconds without contact after which the mount is overdue; 0 means never."""
     overdue: bool = False
-    """Whether the mount's staged writes are too old. They fail with ETIME until the mount has set them aside."""
+    """Whether the mount was out of contact for longer than `limit`.
+
+    Its writes fail with ETIME until it reports that it has given up its staged writes, which are too old to apply.
+    """
     last_late_lease: int = 0
     """The journals of leases with IDs up to this one are too old, and are always rejected."""
 

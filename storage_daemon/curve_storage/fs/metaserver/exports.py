@@ -18,7 +18,7 @@ _PAGE_BYTES: Final = 128 * KiB
 
 
 class ExportViews:
-    """The open export views of one replica."""
+    """The open point-in-time views of one replica's database, from which `curve fs dump` and `fsck` read."""
 
     def __init__(self, kv_store: KvStore) -> None:
         self._kv_store = kv_store

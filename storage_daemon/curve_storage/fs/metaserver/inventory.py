@@ -14,7 +14,10 @@ _END = b"\xff" * 9
 
 
 async def take_inventory(machine: MetadataStateMachine, request: InventoryRequest) -> Inventory:
-    """Return the inventory of one replica. Raises StoreReadOnly, DiskFailed or Corruption."""
+    """Return the partitions of one replica, with the mounts that use them.
+
+    Raises StoreReadOnly, DiskFailed or Corruption.
+    """
     machine.write_deferred()
     return Inventory(partitions=list_partitions(machine.kv_store))
 

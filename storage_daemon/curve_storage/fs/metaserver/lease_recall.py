@@ -18,14 +18,17 @@ RecallCallback = Callable[[int | None], None]
 
 
 class LeaseRecalls:
-    """Matches recalls with the long polls of lease holders."""
+    """Delivers requests to release a lease (recalls) to the mounts that hold the leases and long-poll for them."""
 
     def __init__(self) -> None:
         self._watching: dict[LeaseKey, tuple[RecallCallback, asyncio.TimerHandle]] = {}
         self._pending: dict[LeaseKey, int] = {}
 
     def recall(self, key: LeaseKey, ino: int) -> None:
-        """Notify the holder if it is polling, or else keep the recall briefly for its next poll."""
+        """Ask the mount that holds a lease to release it, because another client needs the inode `ino`.
+
+        If the mount is not long-polling at the moment, the request is kept briefly for its next poll.
+        """
         if key in self._watching:
             self._notify(key, ino)
         elif key not in self._pending:
@@ -33,7 +36,10 @@ class LeaseRecalls:
             asyncio.get_running_loop().call_later(POLL_TIMEOUT, self._pending.pop, key, None)
 
     def watch(self, key: LeaseKey, notify: RecallCallback) -> None:
-        """Register a holder's poll, and end its previous one. `notify` is called exactly once."""
+        """Register a mount's long poll for requests to release its lease, and end its previous poll.
+
+        `notify` is called exactly once.
+        """
         self._notify(key, None)
         if key in self._pending:
             notify(self._pending[key])

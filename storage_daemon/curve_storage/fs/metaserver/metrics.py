@@ -22,7 +22,10 @@ _GAUGES = {
 
 
 class DeletionBacklogCollector(Collector):
-    """Reports the partitions that this metaserver leads, so that a sum over all metaservers counts each one once."""
+    """Exports Prometheus gauges for the objects that the object store has refused to delete.
+
+    It reports only the partitions that this metaserver leads, so that a sum over all metaservers counts each one once.
+    """
 
     def __init__(self, host: ConsensusHost, replicas: Mapping[int, MetadataStateMachine]) -> None:
         self._host = host

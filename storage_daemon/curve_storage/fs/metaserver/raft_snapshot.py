@@ -60,7 +60,7 @@ class DumpSnapshotSource:
         self._count = 0
 
     async def count(self) -> None:
-        """Count the pairs. Call it before `pieces`, because the dump's header contains their number."""
+        """Count the snapshot's key-value pairs. Call it before `pieces`, because the dump's header contains the count."""
         try:
             while pairs := self._take():
                 self._count += len(pairs)
@@ -115,7 +115,10 @@ class DumpSnapshotSink:
         self._kv_store = KvStore(self._path / DATABASE, cache, create=True)
 
     async def piece(self, piece: SnapshotPiece) -> None:
-        """Store the next piece. After a failure all further pieces are refused, so that the transfer restarts."""
+        """Write the next piece of the Raft snapshot to the new database.
+
+        After a failure all further pieces are refused, so that the transfer restarts.
+        """
         if self._aborted or (piece.name, piece.offset) != (_NAME, self._offset):
             raise FailedPrecondition(
                 f"Raft snapshot piece {piece.name} at offset {piece.offset} is out of order", where=str(self._path)

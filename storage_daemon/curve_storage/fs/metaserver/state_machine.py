@@ -128,7 +128,10 @@ class MetadataStateMachine:
         return outcome.result
 
     def write_deferred(self) -> None:
-        """Write any deferred changes to the database. Raises StoreReadOnly while the disk is full, or DiskFailed."""
+        """Write the changes that were buffered in memory while the disk was full to the database.
+
+        Raises StoreReadOnly if the disk is still full, or DiskFailed.
+        """
         self.kv_store.make_writable()
         if self._deferred is not None:
             self._deferred.flush()

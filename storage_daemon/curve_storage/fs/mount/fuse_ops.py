@@ -104,7 +104,10 @@ class FilesystemOperations(Operations):
         return self._cache.cache_attributes(inode.ino, since) if self._sizes.attribute_timeout(inode) else 0.0
 
     def _entry(self, parent: int, name: bytes, inode: Inode, since: int) -> bytes:
-        """Encode an entry. `since` is the cache's epoch at the start of the request."""
+        """Encode the FUSE reply for a name and its inode, with the timeouts for which the kernel may cache them.
+
+        `since` is the value of `KernelCache.epoch` at the start of the request.
+        """
         name_timeout = self._cache.cache_name(parent, name, inode, since)
         return replies.entry(inode, name_timeout, self._attribute_timeout(inode, since))
 
@@ -126,7 +129,11 @@ class FilesystemOperations(Operations):
             raise _error(errno.ESTALE)
 
     async def _check_path(self, request: Request, ino: int) -> None:
-        """Like `_check_opened`, for a change by path. The retry of a thread without a pid could not be recognized."""
+        """Raise ESTALE if the kernel has reached the inode that it wants to change through a name that is now stale.
+
+        The kernel then resolves the path again and retries. Retries are not checked. Nor are threads with PID 0,
+        because their retries could not be recognized.
+        """
         if not request.pid or self._sizes.consume_retry(request.pid, ino) or request.resent:
             return
         if await self._is_stale(ino, self._cache.names_of(ino)):

@@ -42,9 +42,9 @@ class _CachedName:
 
 
 class KernelCache:
-    """Decides the timeouts of replies and remembers what they contained.
+    """Tracks the names and attributes that the kernel has cached, and decides for how long it may cache them.
 
-    A request reads `epoch` before it queries the metaserver and passes it in as `since`. If a lock was granted in
+    A request reads `epoch` before it queries the metaserver and passes it in as `since`. If a file lock was granted in
     between, the reply may be older than the lock, and the kernel may not cache it.
     """
 
@@ -61,7 +61,7 @@ class KernelCache:
         self._expiring = asyncio.Lock()
 
     def cache_attributes(self, ino: int, since: int) -> float:
-        """Record that the kernel receives these attributes, and return their timeout in seconds."""
+        """Record that the kernel is sent an inode's attributes, and return the seconds for which it may cache them."""
         if since != self.epoch or not self.timeouts.attributes:
             return 0.0
         now = self._now()
@@ -72,7 +72,7 @@ class KernelCache:
         return self.timeouts.attributes
 
     def cache_name(self, parent: int, name: bytes, inode: Inode, since: int) -> float:
-        """Record that the kernel receives this name, and return its timeout in seconds."""
+        """Record that the kernel is sent a directory entry, and return the seconds for which it may cache it."""
         now = self._now()
         if since != self.epoch or not self.timeouts.entry or now < self._uncached_until:
             return 0.0
@@ -89,14 +89,14 @@ class KernelCache:
         self._names_of.setdefault(name.ino, set()).add(key)
 
     def forget(self, key: tuple[int, bytes]) -> None:
-        """Record that the kernel drops this name, given as its directory and its last component."""
+        """Stop tracking a directory entry, given as (parent inode, name), because the kernel no longer caches it."""
         if (name := self._names.pop(key, None)) is not None:
             self._names_of[name.ino].remove(key)
             if not self._names_of[name.ino]:
                 del self._names_of[name.ino]
 
     def on_rename_started(self, source: tuple[int, bytes], target: tuple[int, bytes]) -> None:
-        """Record the start of a rename, so that a lock that is granted during it expires both names."""
+        """Track both names of a rename in progress as cached, so that a file lock granted meanwhile expires both."""
         for known, other in ((source, target), (target, source)):
             if known in self._names and other not in self._names:
                 self._add(other, self._names[known])
@@ -112,7 +112,11 @@ class KernelCache:
             self._add(source, replaced)
 
     def names_of(self, ino: int, current: Inode | None = None) -> list[tuple[int, bytes]]:
-        """Return the cached names of an inode, except those that were resolved when it was already `current`."""
+        """Return the (parent inode, name) entries through which the kernel's cache currently leads to an inode.
+
+        If the up-to-date inode is passed as `current`, entries are left out if the inode has not changed since their
+        lookup.
+        """
         now, found = self._now(), []
         for key in sorted(self._names_of.get(ino, ())):
             name = self._names[key]
@@ -121,7 +125,11 @@ class KernelCache:
         return found
 
     async def expire(self, *, can_expire_names: bool) -> None:
-        """Return when the kernel no longer uses any name or attribute that it had cached before the call."""
+        """Invalidate all names and attributes that the kernel has cached, and wait until it has stopped using them.
+
+        If the kernel cannot expire names on request (`can_expire_names` is false), this waits for their timeouts
+        instead.
+        """
         self.epoch += 1
         inos, self._attributes = self._attributes, OrderedDict()
         for ino in inos:

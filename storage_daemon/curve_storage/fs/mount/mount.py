@@ -91,9 +91,10 @@ class FilesystemMount:
         return self._metadata.calls.fatal_error
 
     def limit_late_writes(self, limit: float, kept_writes: KeptWriteStore) -> None:
-        """Set the seconds without contact after which unsynced writes are rejected, and where they are kept.
+        """Configure what happens to unsynced writes if the mount loses contact with the metaservers.
 
-        Call it before `take_over` or `recover_after_crash`.
+        After `limit` seconds without contact they are no longer applied, but saved in `kept_writes` for export. Call
+        this before `take_over` or `recover_after_crash`.
         """
         self._late_limit, self._metadata.kept_writes = limit, kept_writes
 

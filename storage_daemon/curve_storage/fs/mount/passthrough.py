@@ -39,7 +39,7 @@ PassthroughPolicy = Literal["never", "unwritable", "always"]
 MIN_FILE_SIZE: Final = MiB
 """The minimum file size in bytes. Reading a smaller file is faster than registering a backing file."""
 BUSY_TIMEOUT: Final = 2.0
-"""Seconds that an O_RDWR open waits for passthrough to end before it fails with ETXTBSY."""
+"""Seconds that an O_RDWR open waits for a file's passthrough readers to close it before it fails with ETXTBSY."""
 _PASSTHROUGH: Final = int(abi.Init.PASSTHROUGH)
 _POLL_INTERVAL: Final = 2.0
 _UNSUPPORTED_ERRNOS: Final = (errno.EPERM, errno.ELOOP, errno.ENOTTY, errno.EOPNOTSUPP)
@@ -92,9 +92,11 @@ class PassthroughManager:
         return ino in self._passed
 
     async def on_open(self, ino: int, handle: int, flags: int, *, granted: int) -> bytes | None:
-        """Return the passthrough reply for a newly recorded handle, or None for an ordinary open.
+        """Return the FUSE open reply that makes the kernel read this file from the disk cache, or None if it should
+        not.
 
-        `granted` holds the flags that FUSE_INIT has negotiated. If this method raises, it has released the handle.
+        `handle` must already be recorded as open. `granted` holds the flags that FUSE_INIT has negotiated. If this
+        method raises, it has released the handle.
         """
         try:
             while (passed := self._passed.get(ino)) is not None and flags & os.O_ACCMODE == os.O_RDWR:
@@ -109,7 +111,8 @@ class PassthroughManager:
             return abi.OPEN_OUT.pack(handle, open_flags, passed.backing)
         except Exception as error:
             failure = error
-        # The kernel drops no pages for a failed open, so this handle says nothing about their version.
+        # The kernel drops no cached pages when an open fails, so do not record that they have the version that this
+        # open saw.
         self._files.files[ino].page_versions.pop(handle, None)
         await self._files.release(ino, handle)
         self.on_release(ino)
@@ -156,7 +159,7 @@ class PassthroughManager:
             passed.waiting.discard(handle)
 
     async def refresh(self, ino: int) -> None:
-        """Update a passthrough file's backing file to the newest version that this mount knows."""
+        """Update the cached copy that the kernel reads directly, if the file has one, to the newest known version."""
         if (passed := self._passed.get(ino)) is not None:
             with self._files.using(ino) as file:
                 if passed.updater is None:

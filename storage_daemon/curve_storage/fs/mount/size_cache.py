@@ -27,7 +27,7 @@ _ANY: Final = 0
 
 
 class KernelSizeCache:
-    """The file sizes that the kernel has cached, and the threads whose request has failed with ESTALE."""
+    """Tracks the file sizes that the kernel has cached, and which threads were sent ESTALE to make it refresh them."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -55,7 +55,10 @@ class KernelSizeCache:
         return self._sizes[ino][1] if ino in self._sizes else None
 
     def on_refused(self, thread: int, ino: int = _ANY) -> None:
-        """Record that a thread's request fails with ESTALE. Pass `ino` if the file is known."""
+        """Record that a thread's request is failed with ESTALE, so that the kernel's retry is recognized and accepted.
+
+        Pass `ino` if the file is known.
+        """
         if not thread:
             now = self._clock.monotonic()
             self._uncached_until = {each: end for each, end in self._uncached_until.items() if end > now} | {
@@ -74,7 +77,10 @@ class KernelSizeCache:
         return max(self._uncached_until.get(ino, 0.0), self._uncached_until.get(_ANY, 0.0)) > self._clock.monotonic()
 
     def consume_retry(self, thread: int, ino: int) -> bool:
-        """Return whether a request may be the retry after an ESTALE, and forget that ESTALE for the thread."""
+        """Return whether a thread's request may be the kernel's retry of one that was failed with ESTALE.
+
+        The thread's next request no longer counts as a retry.
+        """
         if not thread:
             return self._is_uncached(ino)
         again = thread in self._refused

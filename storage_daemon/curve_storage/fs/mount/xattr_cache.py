@@ -28,7 +28,10 @@ class NegativeXattrCache:
         self._changed = float("-inf")
 
     def on_listing(self, inodes: Iterable[Inode], requested_at: float) -> None:
-        """Record the inodes of a listing that was requested at the monotonic time `requested_at`."""
+        """Remember which inodes of a directory listing have no extended attributes.
+
+        `requested_at` is the monotonic time at which the listing was requested from the metaserver.
+        """
         while self._pages and self._pages[0][0] < requested_at - MAX_CACHE_SECONDS:
             time, inos = self._pages.popleft()
             for ino in inos:
@@ -43,10 +46,10 @@ class NegativeXattrCache:
         self._pages.append((requested_at, inos))
 
     def on_inode(self, inode: Inode) -> None:
-        """Invalidate the entry of an inode that has extended attributes, and distrust listings in flight.
+        """If an inode has extended attributes, forget any earlier finding that it has none.
 
-        With an ACL, the group bits of the mode are the ACL's mask. If the kernel got that mode but no ACL, it would
-        grant the owning group too much.
+        Listings that are still in flight are then not cached either. With an ACL, the group bits of the mode are the
+        ACL's mask. If the kernel got that mode but no ACL, it would grant the owning group too much.
         """
         if inode.xattr_list_size:
             self.forget(inode.ino)
@@ -63,7 +66,7 @@ class NegativeXattrCache:
 
     @contextmanager
     def changing(self, ino: int) -> Iterator[None]:
-        """Suspend caching while this mount sets an attribute, because a concurrent listing may not include it."""
+        """Suspend caching while this mount sets an extended attribute, which a concurrent listing may not show yet."""
         self.forget(ino)
         self._changing += 1
         try:

@@ -64,7 +64,7 @@ log = logs.get("objectserver")
 
 @dataclass(frozen=True)
 class _ActiveTerm:
-    """The open volume and object store of one period in which this server is the holder."""
+    """The open volume and object store of one period (a term) in which this server is the active one."""
 
     volume: BlockVolume
     objects: VolumeObjectStore
@@ -72,12 +72,12 @@ class _ActiveTerm:
 
     @property
     def is_over(self) -> bool:
-        """Whether the term has ended, because this server was fenced or its store failed."""
+        """Whether this server's period as the active one has ended, because it was fenced or its store failed."""
         return self.volume.fenced or self.objects.broken is not None
 
 
 class FailoverBackend:
-    """Implements `service.StorageBackend` on a shared volume, acting as its holder or as a standby.
+    """Implements `service.StorageBackend` on a shared volume, as its active server (the holder) or as a standby.
 
     Args:
         channels: Creates a pool of connections that present a cluster token.
@@ -115,11 +115,14 @@ class FailoverBackend:
         self._attachment = pb.Volume()
         """The volume as the last poll of the MDS returned it."""
         self._working_holder = ""
-        """The name of another server that answered the last probe as the holder."""
+        """The name of another server that answered the last probe as the active one, or an empty string."""
         self._unreachable: list[int] = []
-        """Offsets at which this holder's I/O is stalled and which it cannot read."""
+        """While this server is the active one, the volume offsets at which its I/O is stalled and test reads fail."""
         self._damage: Corruption | None = None
-        """Why the store did not open. This server then keeps the volume, because another would fail in the same way."""
+        """The corruption that kept the store from opening, or None.
+
+        This server then keeps the volume, because another would fail in the same way.
+        """
         self._reopen_at = 0.0
         metrics.gauge("curve_objectserver_index_damaged", "1 while the store does not open").set_function(
             lambda: self._damage is not None
@@ -128,7 +131,7 @@ class FailoverBackend:
         self._relayed = metrics.counter("curve_objectserver_relayed_total", "Requests forwarded to the holder")
 
     def start(self) -> None:
-        """Start following the cluster's time and monitoring the holder."""
+        """Start the background tasks that poll the MDS for its time and check the health of the active server."""
         loop = asyncio.get_running_loop()
         self._monitors = [loop.create_task(_repeat(step)) for step in (self._poll_mds, self._check_holder)]
 
@@ -137,7 +140,7 @@ class FailoverBackend:
         return "the monitoring of the volume has stopped" if any(task.done() for task in self._monitors) else None
 
     def readiness_problem(self) -> str | None:
-        """Return why this server can neither serve requests nor direct them to the holder, or None."""
+        """Return why this server can neither serve requests nor direct them to the active server, or None."""
         if self._current_term() is not None:
             return f"volume {self._volume.path} is unreachable from this server" if self._unreachable else None
         if self._damage is not None:
@@ -155,7 +158,7 @@ class FailoverBackend:
 
     @property
     def is_active(self) -> bool:
-        """Whether this server is the holder or is taking the volume over, as far as it knows."""
+        """Whether this server has the volume attached or is taking it over, as far as it knows."""
         return self._taking or self._current_term() is not None
 
     def space(self) -> tuple[int, int] | None:
@@ -164,10 +167,10 @@ class FailoverBackend:
 
     @asynccontextmanager
     async def store_for(self, object_request: ObjectRequest) -> AsyncIterator[ObjectStore]:
-        """Yield the object store for one request: this server's own, or a relay to the holder.
+        """Yield the object store for one request: this server's own, or one that forwards to the active server.
 
         Raises:
-            NotLeader: This server cannot serve the request. The error names the holder if it is known.
+            NotLeader: This server cannot serve the request. The error names the active server if it is known.
         """
         # The intended server's address may have been reused, even by a server of another store.
         if object_request.holder not in ("", self.name):
@@ -197,7 +200,7 @@ class FailoverBackend:
             raise
 
     async def _route(self, object_request: ObjectRequest) -> _ActiveTerm | str:
-        """Return this server's active term, or the name of the holder to which the request must be forwarded."""
+        """Decide who serves a request: return this server's open store, or the name of the active server to forward to."""
         relay = object_request.relay and not object_request.holder
         if relay and self._working_holder and not object_request.suspect_holder and self._current_term() is None:
             return self._working_holder
@@ -209,9 +212,9 @@ class FailoverBackend:
             raise
 
     async def handle_peer_request(self, kind: int, name: str) -> bytes:
-        """Handle PROBE, RELIEVE or SUPERSEDED from another server (see `objectstore.protocol`).
+        """Handle a PROBE, RELIEVE or SUPERSEDED request from another object server (see `objectstore.protocol`).
 
-        Returns the encoded offsets that this server cannot reach, and raises NotLeader to refuse.
+        Returns the encoded offsets of the volume that this server cannot reach, and raises NotLeader to refuse.
         """
         if kind == protocol.RELIEVE and name != self.name:
             await self._ensure_active(relieve=name)
@@ -240,7 +243,11 @@ class FailoverBackend:
         return reply.volume
 
     async def _check_holder(self) -> None:
-        """Run one monitoring step: a holder tests its stalled I/O, and a standby replaces a holder that is cut off."""
+        """Check once whether the active server can reach the volume.
+
+        The active server tests the offsets at which its own I/O is stalled. A standby asks it for the result, and takes
+        the volume over if the active server is cut off and the standby is not.
+        """
         other = self._attachment.attached_node
         if (term := self._current_term()) is not None:
             self._working_holder, self._holder_stalled_since = "", None
@@ -270,7 +277,7 @@ class FailoverBackend:
             self._working_holder, self._holder_stalled_since = "", None
 
     async def _should_replace_holder(self, holder: str, volume_id: int, unreachable: list[int]) -> bool:
-        """Return whether this standby reaches the offsets that the holder still cannot reach."""
+        """Return whether this standby can read the volume offsets that the active server still cannot reach."""
         if not await can_reach(self._cluster, volume_id, [0, *unreachable]):
             return False
         # An outage that affected both servers may have just ended, so give the holder time to notice.
@@ -278,7 +285,10 @@ class FailoverBackend:
         return bool(await self._probe(holder))
 
     async def _probe(self, holder: str) -> list[int] | None:
-        """Return the offsets that the holder cannot reach, or None if it does not answer as the holder."""
+        """Ask the active server which offsets of the volume it cannot reach.
+
+        Returns None if it does not answer, or is no longer the active server.
+        """
         channel = self._peers.channel(protocol.address_of(holder))
         try:
             reply = await channel.call(protocol.PROBE, holder.encode(), timeout=PROBE_TIMEOUT)
@@ -320,7 +330,10 @@ class FailoverBackend:
                 await self._release(self.name, _NOTIFY_TIMEOUT)
 
     def _current_term(self) -> _ActiveTerm | None:
-        """Return the current term if this server is the holder, ending the term first if it is over."""
+        """Return the open volume and store if this server is the active one, and otherwise None.
+
+        If this server has been fenced or its store has failed, they are closed first.
+        """
         if self._term is not None and self._term.is_over:
             log.info("volume_lost", volume=self._volume.path, reason=str(self._term.objects.broken or "fenced"))
             self._end_term()
@@ -335,11 +348,13 @@ class FailoverBackend:
         self._background_tasks.spawn(work)
 
     async def _ensure_active(self, *, doubt: bool = False, relieve: str = "") -> _ActiveTerm:
-        """Return the active term, taking the volume over if appropriate. Concurrent callers share one attempt.
+        """Make this server the active one if it should be, and return its open volume and store.
+
+        Concurrent callers share one attempt to take the volume over.
 
         Args:
-            doubt: Whether to probe the current holder, and to replace it if it does not answer.
-            relieve: The name of a holder to replace without probing it.
+            doubt: Whether to probe the currently active server, and to replace it if it does not answer.
+            relieve: The name of an active server to replace without probing it.
 
         Raises:
             NotLeader: Another server holds the volume, or this one failed to take it.
@@ -355,7 +370,7 @@ class FailoverBackend:
         return search.result()
 
     async def _try_takeover(self, doubt: bool, relieve: str) -> _ActiveTerm:
-        """Look up the holder at the MDS, and take the volume unless a working holder exists."""
+        """Ask the MDS which server has the volume, and take it over unless that server is working."""
         try:
             if self._mds_failing_since is not None and self._working_holder and not relieve:
                 raise _HeldByOther(self._working_holder)
@@ -419,7 +434,10 @@ class FailoverBackend:
         return term
 
     async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int) -> VolumeObjectStore:
-        """Open the store. Meanwhile, replies to probes report the offsets that this server cannot reach."""
+        """Open the object store on a volume that was just attached to this server.
+
+        Meanwhile, replies to probes report the offsets that this server cannot reach, so that a standby can take over.
+        """
 
         async def test() -> None:
             stalled = watched.stalled_offsets()
@@ -445,9 +463,9 @@ class FailoverBackend:
         await self._cluster.mds.namespace.ReleaseVolume(request, timeout=timeout)
 
     async def _call_peer(self, address: str, kind: int, name: str, timeout: float) -> bool:
-        """Send a peer request and return whether it was accepted.
+        """Send a request to another object server, and return whether it was accepted.
 
-        Each call uses a new connection, so that the Service can route a retry to a different server.
+        Each call uses a new connection, so that the Kubernetes Service can route a retry to a different server.
         """
         channels = self._channels()
         try:

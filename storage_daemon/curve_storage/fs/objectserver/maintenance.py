@@ -21,7 +21,9 @@ _FENCE_TIMEOUT: Final = 30.0
 
 @asynccontextmanager
 async def open_exclusively(cluster: Cluster, path: str) -> AsyncIterator[BlockVolume]:
-    """Fence the holder and open the volume. Object servers and their clients wait until the context exits.
+    """Take a volume away from the active object server by fencing it, and open the volume for maintenance.
+
+    Object servers and their clients wait until the context exits.
 
     Raises:
         FailedPrecondition: The volume is not an object store.

@@ -22,7 +22,7 @@ from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 T = TypeVar("T")
 STALL_SECONDS: Final = 2.0
 TEST_TIMEOUT: Final = 3.0
-"""Timeout of the test in seconds. It lets the client library route around a single unreachable chunkserver."""
+"""Seconds that `can_reach` may take. It lets the client library route around a single unreachable chunkserver."""
 _MAX_OFFSETS: Final = 16
 
 

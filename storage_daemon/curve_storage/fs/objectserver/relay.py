@@ -1,4 +1,4 @@
-"""Forward requests from a standby to the holder, for clients that cannot reach the holder themselves."""
+"""Forward requests from a standby to the active object server, for clients that cannot reach it themselves."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from curve_storage.wire.channel import ChannelPool
 
 
 class RelayStore(ObjectServerClient):
-    """A client for one file system's objects that sends every request to one particular holder.
+    """A client with which a standby forwards one file system's requests to the active object server, `holder`.
 
     `channels` present the cluster's token, so the standby must already have checked the client's permissions.
     """

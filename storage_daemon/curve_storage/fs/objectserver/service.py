@@ -43,7 +43,7 @@ _NAME: Final = re.compile(r"[0-9a-f]{16}/[0-9a-z_]{1,128}", re.ASCII)
 _MAX_PENDING_REPLY_BYTES: Final = 128 * MiB
 """The limit in bytes on replies that are being read or not yet sent. Reads beyond it get the error `overloaded`."""
 _MAX_PENDING_REPLY_BYTES_PER_CONNECTION: Final = 64 * MiB
-"""The same limit for a single connection."""
+"""The limit in bytes on replies that are being read or not yet sent, for a single connection."""
 _GUARANTEED_REPLY_BYTES: Final = 8 * MiB
 """The reply bytes that every connection may have pending, so that slow readers cannot starve other clients."""
 _MAX_CONCURRENT_PUTS: Final = 96
@@ -92,7 +92,10 @@ class ObjectService:
         server.handle(protocol.PING, _ping, scope=SCOPE)
 
     def register_peers(self, server: Server, handler: Callable[[int, str], Coroutine[Any, Any, bytes]]) -> None:
-        """Route requests from other object servers to `handler`, which gets the request type and a holder's name."""
+        """Route failover requests from other object servers to `handler`.
+
+        It is called with the request type and the name of the active server that the request is about.
+        """
 
         def begin(request: Request) -> None:
             self._start(request, handler(request.type, bytes(request.meta).decode(errors="replace")))
@@ -234,9 +237,9 @@ def _require_administrator(request: Request) -> None:
 
 
 async def _refuse_released(store: ObjectStore, session: int) -> None:
-    """Raise PermissionDenied if the mount was released.
+    """Raise PermissionDenied if the mount with this session ID was evicted or released by an administrator.
 
-    The release marker is stored with the objects, so the refusal survives restarts and does not need the MDS.
+    That is recorded as a marker object in the store itself, so the refusal survives restarts and does not need the MDS.
     """
     where = f"mount {session:x}"
     try:
@@ -257,7 +260,10 @@ def _check_name(name: str) -> None:
 
 
 async def _check_marker(store: ObjectStore) -> None:
-    """Raise Unavailable if the file system's marker object is missing or unreadable."""
+    """Raise Unavailable if the object that marks the store as this file system's is missing or unreadable.
+
+    The server may then have been started on the wrong disk, so a missing object must not be reported as NotFound.
+    """
     try:
         await store.get(MARKER_NAME, 0, 0)
     except (NotFound, Unavailable) as error:

@@ -53,7 +53,7 @@ class DumpWriter:
         return self.encoded(_END) + self._digest.digest()
 
     def encoded(self, data: bytes) -> bytes:
-        """Add bytes that `encode` has already produced to the checksum, and return them. Use it instead of `pairs`."""
+        """Return key-value pairs that `encode` has already encoded, unchanged, after adding them to the checksum."""
         self._digest.update(data)
         return data
 

@@ -35,7 +35,7 @@ MAX_SYMLINK_LENGTH: Final = 4095
 MAX_XATTR_SIZE: Final = 64 * KiB
 """The size limit, in bytes, of one extended attribute's value and of the list of an inode's attribute names."""
 MAX_XATTR_BYTES: Final = 128 * KiB
-"""The limit of `Inode.xattr_bytes`."""
+"""The maximum total size in bytes of one inode's extended attributes. See `Inode.xattr_bytes`."""
 XATTR_OVERHEAD: Final = 32
 """Bytes that each extended attribute is charged in addition to its name and value."""
 MAX_LINKS: Final = 65000
@@ -52,7 +52,7 @@ Time = Annotated[int, Meta(ge=-MAX_INT64, le=MAX_INT64)]
 DELETED_BYTES_ALLOWANCE: Final = 16 << 30
 """Bytes of deleted files, in addition to its quota, that a quota directory may have waiting for garbage collection."""
 DELETED_FILES_ALLOWANCE: Final = 4_000_000
-"""The same allowance for the number of deleted inodes."""
+"""The number of deleted inodes, beyond its quota, that a quota directory may have awaiting garbage collection."""
 
 
 class Inode(msgspec.Struct, array_like=True):
@@ -93,7 +93,10 @@ class Inode(msgspec.Struct, array_like=True):
     quota_dir: int = 0
     """The inode number of the quota directory in which the inode was created and which it never leaves, or 0."""
     lease: int = 0
-    """The ID of the last lease that covered the inode (see `fs.metadata.ops.leases`). Replies show only a live one."""
+    """The ID of the last lease that covered the inode, or 0. See `fs.metadata.ops.leases`.
+
+    In replies to clients it is 0 unless that lease is still held.
+    """
     version_lease: int = 0
     """The lease under which `version` was assigned, or 0.
 
@@ -107,7 +110,10 @@ class Inode(msgspec.Struct, array_like=True):
     write_error: int = 0
     """The errno with which acknowledged writes were dropped, until an fsync on any mount has reported it."""
     deleted_bytes: int | None = None
-    """The bytes with which the inode is counted in `deleted` of its quota directory, or None if it is not counted."""
+    """For an unlinked inode that awaits garbage collection, the bytes that it adds to `QuotaDirectory.deleted`.
+
+    None if the inode is not counted there.
+    """
 
     @property
     def is_directory(self) -> bool:
@@ -227,13 +233,16 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     name: bytes
     usage: QuotaUsage
     extra_locks: int = 0
-    """The locks on its files beyond `locks.FREE_LOCKS` for each file."""
+    """The number of locks on the directory's files, not counting the first `locks.FREE_LOCKS` of each file."""
     deleted: QuotaUsage = msgspec.field(default_factory=QuotaUsage)
     """The closed, unlinked inodes that wait for garbage collection. They do not count towards `usage`."""
 
     @property
     def has_too_much_deleted(self) -> bool:
-        """Whether deleted inodes exceed the quota by more than the allowance. The directory then cannot grow."""
+        """Whether the deleted inodes that await garbage collection exceed the quota by more than a fixed allowance.
+
+        The directory then cannot grow until they have been collected.
+        """
         quota, deleted = self.usage, self.deleted
         if quota.max_bytes and deleted.bytes > quota.max_bytes + DELETED_BYTES_ALLOWANCE:
             return True

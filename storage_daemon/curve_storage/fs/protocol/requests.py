@@ -45,7 +45,10 @@ DEFAULT_LATE_WRITE_LIMIT: Final = 3600.0
 LEASE_TTL: Final = 15.0
 """Seconds without renewal after which a lease expires."""
 MAX_UNSENT_ENTRIES: Final = 512
-"""The maximum number of unsent journal entries. They are applied by one command, which blocks all others."""
+"""The maximum number of journal entries that a lease may have unsent.
+
+The metaserver applies them in one command, which blocks all others.
+"""
 INO_RANGE_SIZE: Final = 4096
 """How many inode numbers are granted to a mount at a time."""
 
@@ -90,7 +93,7 @@ InoList = Annotated[list[Number], Meta(max_length=MAX_PAGE_ITEMS)]
 
 
 class LeaseGrant(msgspec.Struct, array_like=True):
-    """The allowances that come with a lease.
+    """The quota and the inode numbers that a mount may use under a lease without asking the metaserver.
 
     Attributes:
         bytes: How many bytes all changes under the lease together may add to the quota usage.
@@ -133,7 +136,10 @@ class GarbageSlice(msgspec.Struct, array_like=True):
 
 
 class DeletionBacklog(msgspec.Struct, frozen=True):
-    """The garbage that the object store has refused to delete. The age is the time since the earliest refusal."""
+    """The unreferenced objects that the object store has refused to delete: their number, bytes and age.
+
+    The age is the time since the earliest refusal.
+    """
 
     objects: int = 0
     size: int = 0
@@ -174,13 +180,19 @@ class UsageReply(Reply):
 
 
 class RenewReply(Reply):
-    """Whether the mount has been out of contact for too long, and must set its staged writes aside."""
+    """The reply to `RenewSession`.
+
+    `overdue` means that the mount has been out of contact for too long, so its staged writes will not be applied.
+    """
 
     overdue: bool = False
 
 
 class ReserveReply(Reply):
-    """The new size of a reservation, which is MAX_INT64 if there is no quota, and whether it has been recalled."""
+    """The bytes of quota now reserved for the mount, and whether the mount is asked to release them.
+
+    `reserved_bytes` is MAX_INT64 if there is no quota.
+    """
 
     reserved_bytes: int = 0
     recalled: bool = False
@@ -233,7 +245,7 @@ class NextChunkReply(Reply):
 
 
 class LockReply(Reply):
-    """A conflicting lock, or None."""
+    """The reply to `GetLock`: a lock that conflicts with the requested one, or None."""
 
     lock: FileLock | None = None
 
@@ -259,13 +271,13 @@ class GcWorkReply(Reply):
 
 
 class DeletionBacklogReply(Reply):
-    """A summary of the garbage that could not be deleted."""
+    """A summary of the unreferenced objects that the object store has refused to delete."""
 
     backlog: DeletionBacklog = DeletionBacklog()
 
 
 class QuotaDirectoryReply(Reply):
-    """One quota directory."""
+    """The reply to `GetQuotaDirectory`: the directory's name, inode number, usage and limits."""
 
     quota_dir: QuotaDirectory | None = None
 
@@ -296,13 +308,16 @@ class EntriesReply(Reply):
 
 
 class RecallReply(Reply):
-    """Whether the recalled lease is still held."""
+    """The reply to `RecallLease`: whether the mount that was asked to release the lease still holds it."""
 
     still_held: bool = False
 
 
 class WatchReply(Reply):
-    """The inode for which the lease was recalled: 0 if it is no particular one, None if there was no recall."""
+    """The reply to a lease holder's long poll, which says whether another client needs the lease.
+
+    `recalled_ino` is the inode that it needs, 0 if it is no particular one, or None if the lease is not needed.
+    """
 
     recalled_ino: int | None = None
 
@@ -372,7 +387,7 @@ class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
 
 
 class EvictSession(BaseCommand[Reply], tag=34):
-    """End a mount's session as `EndSession` does, on behalf of an administrator."""
+    """End a mount's session on behalf of an administrator, which releases its locks, leases and reservations."""
 
     session: Number
 
@@ -407,12 +422,12 @@ class ImportPage(BaseCommand[Reply], tag=20):
 
 
 class RenewSession(BaseCommand[RenewReply], tag=4):
-    """Renew the mount's session. The reply says whether the mount is overdue.
+    """Keep the mount's session alive. The reply says whether the mount was out of contact for too long (overdue).
 
     Attributes:
         open_inos: The unlinked files that the mount still has open.
         limit: Milliseconds without contact after which the mount is overdue. 0 leaves the limit unchanged.
-        resume: Declares that an overdue mount has set its staged writes aside and may write again.
+        resume: Declares that an overdue mount has given up its staged writes and may write again.
     """
 
     open_inos: InoList = []
@@ -588,7 +603,9 @@ class CollectGarbage(BaseCommand[Reply], tag=17):
 
 
 class ReserveQuota(BaseCommand[ReserveReply], tag=26):
-    """Replace the mount's quota reservation in a quota directory. See `fs.metadata.ops.reservations`.
+    """Set quota aside for the mount's uncommitted writes, replacing its previous reservation in that directory.
+
+    See `fs.metadata.ops.reservations`.
 
     Attributes:
         quota_dir: The inode number of the quota directory, or 0 for files outside all quota directories.
@@ -602,7 +619,7 @@ class ReserveQuota(BaseCommand[ReserveReply], tag=26):
 
 
 class RecallReservations(BaseCommand[Reply], tag=27):
-    """Ask all mounts to release their reservations in a quota directory, or with 0 in the whole file system."""
+    """Ask all mounts to release the quota that they have reserved in a quota directory, or anywhere if it is 0."""
 
     quota_dir: Number
 
@@ -618,7 +635,10 @@ class SetWriteError(BaseCommand[InodeReply], tag=28):
 
 
 class AcquireLease(BaseCommand[AcquireReply], tag=40):
-    """Add an inode to the mount's lease for its quota directory. `need_inos` also requests new inode numbers."""
+    """Give the mount exclusive access to an inode, so that it can change the inode locally.
+
+    The inode is added to the mount's lease for its quota directory. `need_inos` also requests new inode numbers.
+    """
 
     ino: Number
     need_inos: bool = False
@@ -728,7 +748,7 @@ class GetGcWork(BaseQuery[GcWorkReply], tag=72):
 
 
 class GetDeletionBacklog(BaseQuery[DeletionBacklogReply], tag=76):
-    """Return the amount and age of the garbage that the object store has refused to delete."""
+    """Return the number, size and age of the unreferenced objects that the object store has refused to delete."""
 
 
 class GetQuotaDirectory(BaseQuery[QuotaDirectoryReply], tag=73):
@@ -777,7 +797,7 @@ class RecallLease(BaseQuery[RecallReply], tag=91):
 
 
 class WatchLease(BaseQuery[WatchReply], tag=92):
-    """Wait briefly for a recall of a lease. The holder sends this long poll repeatedly."""
+    """Wait briefly for another client to ask for a lease's release. Its holder sends this long poll repeatedly."""
 
     lease: Number
 

@@ -30,10 +30,13 @@ from curve_storage.units import MiB
 CHECKSUM_SUFFIX: Final = ".sums"
 _HEADER: Final = struct.Struct("<8Q")
 _PAGE: Final = 4096
-"""The bytes of checksums that share one digest, so that updating the seal costs no more for a large file."""
+"""The size in bytes of one page of the checksum file.
+
+Each page has its own digest, so that updating the digest of the whole file (the seal) costs no more for a large file.
+"""
 _ZEROS: Final = memoryview(bytes(PIECE_SIZE))
 _MAX_MERGED_RANGES: Final = 16
-"""If a write has more ranges than this, partly written pieces are invalidated instead of being merged."""
+"""If a write has more ranges than this, the 64 KiB pieces that it covers only partly are dropped from the cache."""
 
 ReadRange = Callable[[int, int], bytes]
 """A function that takes a file offset and a length, and returns those bytes."""
@@ -115,7 +118,7 @@ class CachedFile:
         return self.has(0, size) and os.fstat(self.descriptor).st_size == size
 
     def has(self, start: int, end: int) -> bool:
-        """Return whether all pieces that overlap this range are present."""
+        """Return whether the cache has all data between the file offsets `start` and `end`."""
         step = 16384 * PIECE_SIZE
         return all(0 not in self._read_checksums(at, min(at + step, end)) for at in range(align_down(start), end, step))
 
@@ -124,7 +127,7 @@ class CachedFile:
         return array("I", os.pread(self._sums, length, _checksum_offset(start)).ljust(length, b"\0"))
 
     def read(self, start: int, end: int) -> bytes | None:
-        """Return a range of the file, or None if a piece is missing or corrupt."""
+        """Return the cached bytes between two file offsets, or None if any of them are missing or corrupt."""
         first = align_down(start)
         data = os.pread(self.descriptor, align_up(end) - first, first)
         if len(data) < end - first or _compute_checksums(data) != self._read_checksums(first, end):
@@ -132,7 +135,10 @@ class CachedFile:
         return data[start - first : end - first]
 
     def put(self, offset: int, data: bytes | bytearray | memoryview) -> None:
-        """Write whole pieces and their checksums. Only the file's last piece may be short."""
+        """Write data and its checksums into the cached file at `offset`.
+
+        The data must consist of whole, aligned pieces of PIECE_SIZE bytes. Only the file's last piece may be short.
+        """
         _write(self.descriptor, data, offset)
         self._write_checksums(offset, _compute_checksums(data).tobytes())
 
@@ -142,22 +148,29 @@ class CachedFile:
         _write(self._sums, sums, _checksum_offset(offset))
 
     def truncate(self, size: int) -> None:
-        """Shrink the file to `size`. The caller must rewrite the piece in which the file now ends."""
+        """Shrink the cached file to `size` bytes.
+
+        The caller must rewrite the checksummed piece (PIECE_SIZE bytes) in which the file now ends.
+        """
         if size < os.fstat(self.descriptor).st_size:
             os.ftruncate(self.descriptor, size)
             self._digests = None
             os.ftruncate(self._sums, _checksum_offset(align_up(size)))
 
     def set_stamp(self, stamp: ContentStamp, *, exactly: bool = True) -> None:
-        """Declare that all present pieces belong to this version.
+        """Record in the header which version of the file's content the cached data belongs to.
 
-        With `exactly=False` some may belong to a later version, so the file is left unsealed.
+        With `exactly=False` some of the data may belong to a later version. The header then gets no seal (the digest of
+        the version and all checksums), so that no later mount trusts the file.
         """
         os.ftruncate(self.descriptor, stamp.size)
         self._write_header(stamp, self._seal_of(stamp) if exactly else 0)
 
     def seal(self) -> None:
-        """Update the seal after pieces of the current version have been added."""
+        """Update the header's digest of the version and all checksums, after data of that version has been added.
+
+        A later mount uses the cached file only if this digest matches.
+        """
         self._write_header(self.stamp, self._seal_of(self.stamp))
 
     def _write_header(self, stamp: ContentStamp, seal: int) -> None:
@@ -178,7 +191,10 @@ class CachedFile:
         return _digest(f"{self._name} {tuple(stamp)} {self._total}".encode())
 
     def adopt(self, stamp: ContentStamp) -> bool:
-        """Take over an earlier mount's file if it is sealed with this stamp, and return whether it is usable."""
+        """Take over a cache file that an earlier mount has left, and return whether it is usable.
+
+        It is usable if it holds the content version `stamp` and its header's digest matches its checksums.
+        """
         if stamp == self.stamp and self._seal == self._seal_of(stamp):
             # Setting the stamp truncates the file, which may have data of a later version beyond its end.
             self.set_stamp(stamp)
@@ -186,7 +202,10 @@ class CachedFile:
         return not self.foreign
 
     def verify(self, start: int, end: int) -> None:
-        """Invalidate the corrupt pieces in a range. Call it for consecutive ranges; the last one sets `verified`."""
+        """Check the cached data between two file offsets against its checksums, and mark corrupt pieces as absent.
+
+        Call it for consecutive ranges. The call that reaches the end of the file sets `verified`.
+        """
         for at in range(start, min(end, self.stamp.size), PIECE_SIZE):
             if self.read(at, min(at + PIECE_SIZE, self.stamp.size)) is None:
                 self._write_checksums(at, bytes(4))
@@ -195,7 +214,7 @@ class CachedFile:
             self._write_header(self.stamp, self._seal and self._seal_of(self.stamp))
 
     def advance(self, stamp: ContentStamp, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
-        """Update the file to the next version, which differs from the current one in these ranges."""
+        """Update the cached file to the next content version, `stamp`, by copying the changed ranges from `read`."""
         for start, end in ranges:
             low, high = min(align_up(start), end), max(start, end if end == stamp.size else align_down(end))
             for at in range(low, high, MiB):
@@ -206,7 +225,10 @@ class CachedFile:
         self.set_stamp(stamp)
 
     def _merge(self, offset: int, data: bytes, size: int, worth_it: bool) -> None:
-        """Write data into part of one piece, or invalidate the piece if it cannot or should not be merged."""
+        """Write data that covers only part of one checksummed piece, and recompute that piece's checksum.
+
+        The piece is marked as absent instead if its other bytes are not cached intact, or if `worth_it` is false.
+        """
         first = align_down(offset)
         if worth_it:
             length, (noted,) = min(PIECE_SIZE, size - first), self._read_checksums(first, first + 1)

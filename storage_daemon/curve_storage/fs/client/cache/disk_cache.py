@@ -93,9 +93,10 @@ class DiskCache:
         return None
 
     def fill(self, inode: Inode, offset: int, data: bytes | bytearray) -> None:
-        """Cache data in the background, if there is space.
+        """Write data that was read from the object store into the cache in the background, if there is space.
 
-        `data` must consist of whole pieces of this version of the file, and must not be modified afterwards.
+        `data` must consist of whole pieces (PIECE_SIZE bytes) of this version of the file, and must not be modified
+        afterwards.
         """
         ino, stamp, size = inode.ino, ContentStamp.of(inode), len(data)
 
@@ -122,7 +123,7 @@ class DiskCache:
     async def on_written(
         self, before: Inode | None, after: Inode, ranges: Sequence[tuple[int, int]], read: ReadRange
     ) -> None:
-        """Update the cache after one command has written these ranges.
+        """Copy the data of a committed write into the cache. `read` supplies the bytes of the written `ranges`.
 
         `before` is the inode as it was known when the command was sent, and `after` is the inode in its reply.
         """
@@ -132,7 +133,10 @@ class DiskCache:
             )
 
     def on_journaled(self, before: Inode | None, after: Inode, slices: Sequence[Slice]) -> None:
-        """Like `on_written`, but in the background and for journaled slices that contain their data."""
+        """Copy a write into the cache in the background, after it has been appended to a write-behind journal.
+
+        The slices must contain their data. `before` and `after` are the inode before and after the write.
+        """
 
         def read(offset: int, size: int) -> bytes:
             file_slice = next(each for each in slices if each.offset <= offset < each.end)
@@ -144,7 +148,7 @@ class DiskCache:
             self._submit_if_idle(after.ino, size, lambda: self._advance(before, after, ranges, read))
 
     async def clear(self) -> None:
-        """Evict all unpinned files, to free the disk for data that cannot be fetched again."""
+        """Evict all files that the kernel is not reading directly, to free the disk for uncommitted writes."""
         await self._run_in_worker(lambda: self._evict(self.used, len(self._sizes), 0))
 
     async def run(self) -> None:
@@ -166,10 +170,11 @@ class DiskCache:
     # ---- Files that the kernel reads directly (FUSE passthrough)
 
     def pin(self, ino: int, stamp: ContentStamp | None) -> CachedFile | None:
-        """Protect a cached file from eviction and return it, or return None if it is not usable.
+        """Protect a cached file from eviction so that the kernel can read it directly, and return it.
 
-        With a stamp, the file must be complete and have that version. A pinned file is changed only by `modify_pinned`.
-        A file that an earlier mount wrote must be verified first; this call starts that in the background.
+        Returns None if the file is not usable. With a `stamp`, it must be complete and have that content version. A
+        pinned file is changed only by `modify_pinned`. A file that an earlier mount wrote must be verified first; this
+        call starts that in the background.
         """
         with self._lock, suppress(OSError):
             file = self.find(ino)
@@ -250,9 +255,10 @@ class DiskCache:
                 self._drop(ino)
 
     def _find_or_adopt(self, ino: int, stamp: ContentStamp | None) -> CachedFile | None:
-        """Return the cached file, after adopting or dropping it if an earlier mount has left it.
+        """Return the cached file of an inode, or None.
 
-        `stamp` must come from the metaservers or from this mount's journal.
+        A file that an earlier mount has left is taken over if it has the content version `stamp`, and is deleted
+        otherwise. `stamp` must come from the metaservers or from this mount's journal.
         """
         file = self.find(ino)
         if file is not None and file.foreign and (stamp is None or not file.adopt(stamp)):
@@ -292,7 +298,7 @@ class DiskCache:
         return file
 
     def _drop(self, ino: int) -> bool:
-        """Delete a cached file. Return False if it is pinned."""
+        """Delete a cached file. Return False and keep it if it is pinned because the kernel reads it directly."""
         path, held = self._directory / str(ino), -1
         try:
             with self._lock:
@@ -319,7 +325,11 @@ class DiskCache:
             self._sizes[ino] = used
 
     def _shortfall(self, size: int, share: float) -> tuple[int, int]:
-        """Return by how many bytes and files the disk would miss the free fraction `share` after using `size` more."""
+        """Return how many bytes and cache files must be freed to store `size` more bytes on the disk.
+
+        The fraction `share` of the disk's bytes and inodes must stay free. A result of 0 or less means that there is
+        enough space.
+        """
         disk = os.statvfs(self._directory)
         blocks, inodes = disk.f_blocks * share - disk.f_bavail, disk.f_files * share - disk.f_favail
         return int(blocks * disk.f_frsize) + size, int(inodes / 2)

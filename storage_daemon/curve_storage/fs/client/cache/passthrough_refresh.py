@@ -17,7 +17,10 @@ from curve_storage.fs.protocol.model import OBJECT_SIZE
 
 
 class BackingFileUpdater:
-    """Updates one pinned cache file. Once `ended` is set, the file belongs to the cache again and is left alone."""
+    """Updates, in place, one cached file that the kernel reads directly through FUSE passthrough.
+
+    Set `ended` when passthrough ends. The file then belongs to the cache again and is left alone.
+    """
 
     def __init__(self, cache: DiskCache, file: CachedFile) -> None:
         self.ended = False
@@ -26,7 +29,7 @@ class BackingFileUpdater:
         self._lock = asyncio.Lock()
 
     async def update(self, content: ContentReader) -> None:
-        """Update the file until it is at least as new as the inode that `content` knows.
+        """Copy changes into the cached file until it is at least as new as the inode that `content` knows.
 
         Raises OSError or CurveError. The file may then contain parts of newer versions, and the next call continues.
         """

@@ -30,7 +30,7 @@ def filesystem_identity(filesystem: pb.Filesystem) -> str:
 
 
 def list_caches(retained_directory: Path) -> list[tuple[int, Path]]:
-    """Return the retained caches with the Unix time at which each was retained, oldest first."""
+    """Return the disk caches that ended mounts have left, each with the Unix time when it was left, oldest first."""
     with suppress(OSError):
         found = [(each.name.partition("-")[0], each) for each in retained_directory.iterdir()]
         return sorted((int(time), each) for time, each in found if time.isdecimal())
@@ -38,7 +38,10 @@ def list_caches(retained_directory: Path) -> list[tuple[int, Path]]:
 
 
 def retain(retained_directory: Path, cache: Path, mount: int, wall: float) -> None:
-    """Retain the cache of a mount whose processes have all exited. `wall` is the current Unix time."""
+    """Move an ended mount's disk cache into `retained_directory`, for the next mount on this node to reuse.
+
+    All processes of the mount must have exited. `wall` is the current Unix time.
+    """
     with suppress(OSError):
         # Do not retain an empty cache, because as the newest it would be preferred to a useful one.
         if any(each.name.isdecimal() for each in cache.iterdir()):
@@ -47,7 +50,11 @@ def retain(retained_directory: Path, cache: Path, mount: int, wall: float) -> No
 
 
 def claim(retained_directory: Path, filesystem: str, cache: Path) -> None:
-    """Move the newest retained cache of a file system to `cache`, unless that exists, or create an empty one."""
+    """Set up a mount's cache directory `cache`, reusing the newest cache that an ended mount has left.
+
+    Only a cache of the same file system is reused. If there is none, an empty directory is created. An existing `cache`
+    is kept.
+    """
     mark = filesystem + MARKER_SUFFIX
     for _, each in [] if cache.exists() else reversed(list_caches(retained_directory)):
         with suppress(OSError):

@@ -42,7 +42,7 @@ class BaseVersion(NamedTuple):
         return self.version != _UNKNOWN
 
     def with_inode(self, inode: Inode | None) -> BaseVersion:
-        """Return a copy that is based on this inode, or an unchanged one if the inode is None."""
+        """Return a copy whose version, mode and owner fields are taken from `inode`, or `self` if that is None."""
         if inode is None:
             return self
         return self._replace(
@@ -54,7 +54,10 @@ class BaseVersion(NamedTuple):
         return self.is_known and inode.version == self.version + commands
 
     def tag(self, written: int) -> int:
-        """Return a hash that identifies the staging file at the moment when it holds `written` bytes of data."""
+        """Return a hash that identifies the staging file at the moment when it holds `written` bytes of data.
+
+        The next staging file stores it in `follows`, so that crash recovery can detect missing writes in between.
+        """
         return int.from_bytes(hashlib.blake2b(f"{self.number} {self.time} {written}".encode(), digest_size=8).digest())
 
     def pack(self) -> bytes:

@@ -18,10 +18,11 @@ MAX_CONCURRENT_DELETIONS: Final = 8
 async def delete_batch(
     store: ObjectStore, metadata: MetadataClient, partition_ino: int, batch: list[GarbageSlice]
 ) -> CurveError | None:
-    """Delete the objects of a batch, and report the result to the partition that contains `partition_ino`.
+    """Delete the objects of a batch of removed slices from the object store, and report that to the metaserver.
 
-    Slices whose objects the store refuses to delete are postponed, so that they do not block the others. Returns the
-    error of one such slice, or None. Raises CurveError if the store or the metaservers are unavailable.
+    `partition_ino` is any inode number of the batch's partition. Slices whose objects the store refuses to delete are
+    postponed, so that they do not block the others. Returns the error of one such slice, or None. Raises CurveError if
+    the store or the metaservers are unavailable.
     """
     failures: dict[bytes, CurveError] = {}
     remaining = iter(batch)

@@ -179,7 +179,7 @@ class SliceStore:
         return b"".join(parts)
 
     def read_ahead(self, ino: int, file_slice: Slice, start: int, end: int, *, needed: bool) -> None:
-        """Start to fetch the blocks that contain this range of the file.
+        """Start to download, into memory, the objects (blocks) that hold a slice's data between two file offsets.
 
         `needed` means that a reader is waiting for the first block. Only such a block may evict one that has not been
         read yet; otherwise concurrent readers would keep evicting each other's blocks.
@@ -221,7 +221,11 @@ class SliceStore:
         self._consumed.discard(name)
 
     async def _get(self, ino: int, file_slice: Slice, start: int, end: int) -> bytes:
-        """Fetch and verify whole pieces of one block, from offset `start` in the slice to at least `end`."""
+        """Download part of one object of a slice, and verify its checksums.
+
+        `start` and `end` are byte offsets within the slice. `start` must be a multiple of PIECE_SIZE, the unit of
+        checksumming, and `end` is rounded up to one.
+        """
         assert file_slice.objects is not None
         end, name = (
             min(-(-end // PIECE_SIZE) * PIECE_SIZE, file_slice.length),
@@ -259,7 +263,7 @@ class SliceStore:
 
 
 def checksums_of(data: bytes) -> bytes:
-    """Return the CRC32C of each piece of the data, as little-endian u32 values."""
+    """Return the CRC32C of every PIECE_SIZE bytes of the data, as little-endian u32 values."""
     view = memoryview(data)
     sums = [crc32c(view[at : at + PIECE_SIZE]) for at in range(0, len(data), PIECE_SIZE)]
     return struct.pack(f"<{len(sums)}I", *sums)

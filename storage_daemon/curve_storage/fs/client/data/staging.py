@@ -140,12 +140,15 @@ class StagingFile:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
 
     def mark_committed(self, end: int) -> None:
-        """Record that all writes below the offset `end` are committed. On a full disk only this process knows it."""
+        """Record that the staged writes below the file offset `end` are committed, so that they are not sent again.
+
+        If the disk is full, the record is not written, and a later data process will not know it.
+        """
         self.extents.remove_before(end)
         self._append_marker(_COMMITTED_MARKER, end.to_bytes(8, "little"))
 
     def set_base_version(self, base_version: BaseVersion) -> None:
-        """Record a new base version, after the preceding staging file has been committed."""
+        """Record the file version to which these writes apply, once the preceding staging file has been committed."""
         self._append_marker(_BASE_VERSION_MARKER, base_version.pack())
 
     def _append_marker(self, kind: int, data: bytes) -> None:
@@ -193,10 +196,10 @@ class StagingFile:
         return b"".join(data for _, data in self.parts(offset, offset + length))
 
     def request_id(self, ranges: list[tuple[int, int]]) -> int:
-        """Return the request ID for the command that commits these ranges.
+        """Return the request ID for the command that commits these byte ranges of the staged writes.
 
-        The next data process computes the same ID, so the commit is applied only once. It is far above the kernel's
-        IDs.
+        The mount's next data process computes the same ID after a crash, so the commit is applied only once. The ID is
+        far above those of the kernel's FUSE requests.
         """
         facts = f"{self._path.name} {self.time} {self.written} {os.fstat(self._file).st_mtime_ns} {ranges}"
         return 1 << 62 | int.from_bytes(hashlib.blake2b(facts.encode(), digest_size=8).digest()) >> 2

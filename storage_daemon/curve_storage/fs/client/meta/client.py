@@ -70,7 +70,7 @@ class MetadataClient(ABC):
     @property
     @abstractmethod
     def partition_inos(self) -> list[int]:
-        """One inode number for each partition, with which a request can be addressed to that partition."""
+        """One inode number from each partition of the file system. Requests are routed to a partition by inode number."""
 
     @abstractmethod
     async def query(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
@@ -88,16 +88,24 @@ class MetadataClient(ABC):
 
     @abstractmethod
     def stop(self) -> None:
-        """Stop sending. Replies that the kernel has not received stay cached for the next data process."""
+        """Stop sending requests to the metaservers.
+
+        They keep the replies that the kernel has not received yet, for the mount's next data process.
+        """
 
     def can_journal_data(self, ino: int, end: int) -> bool:
-        """Return whether `journal_with_data` may be called now for data of this file that ends at offset `end`."""
+        """Return whether a write to this file, ending at offset `end`, can go into the local journal with its data.
+
+        If so, the caller may use `journal_with_data` instead of uploading the data first.
+        """
         return False
 
     def journal_with_data(self, command: Write, request_id: int) -> InodeReply | None:
-        """Journal a write whose slices contain their data, which may be up to MAX_JOURNALED_DATA bytes.
+        """Append a write and its data to the local write-behind journal, so that the caller need not wait for an
+        upload.
 
-        Returns None if nothing was done. The caller must then upload the data and use `execute`.
+        The slices must contain their data, up to MAX_JOURNALED_DATA bytes. Returns None if nothing was done. The caller
+        must then upload the data and use `execute`.
         """
         return None
 
@@ -106,11 +114,11 @@ class MetadataClient(ABC):
         return None
 
     def report_loss(self, ino: int) -> None:
-        """Raise EIO, once, if journaled changes of this inode were lost."""
+        """Raise EIO if the metaserver has rejected journaled changes of this inode. Each loss is reported only once."""
         return None
 
     def keep_for_export(self, path: Path) -> None:
-        """Keep a rejected journal or staging file for an administrator to export."""
+        """Save a rejected journal or staging file on the node, so that an administrator can export its writes."""
         if self.kept_writes is not None:
             self.kept_writes.keep(path)
 
@@ -210,7 +218,10 @@ class RemoteMetadataClient(MetadataClient):
                 sequence.end(number)
 
     async def _wait_for_lease(self, ino: int, leased: LeaseConflict) -> None:
-        """Recall a lease and wait until it has ended. `ino` is any inode of its partition."""
+        """Ask the mount whose lease has blocked a request to release it, and wait until the lease has ended.
+
+        `ino` is any inode number of the lease's partition.
+        """
         if leased.session == self.session and self.on_own_lease is not None:
             await self.on_own_lease(ino, leased)
             return

@@ -201,7 +201,7 @@ class WriteBehindClient(MetadataClient):
         return True
 
     async def _fetch_entry(self, lease: HeldLease, directory: int, name: bytes) -> None:
-        """Fetch one name, or the whole directory, into a lease's local copy.
+        """Fetch a directory entry from the metaserver into a lease's local copy, or all entries if that is cheaper.
 
         The metaserver's entries are still correct for all names that have not been changed under the lease.
         """
@@ -291,6 +291,7 @@ class WriteBehindClient(MetadataClient):
                 return None
 
     def _bound_memory(self) -> None:
+        """Start to release the largest lease if the local copies of all leases use more than MAX_LEASE_MEMORY."""
         if sum([lease.memory_estimate for lease in self._leases if not lease.ending]) > MAX_LEASE_MEMORY:
             max((lease for lease in self._leases if not lease.ending), key=lambda lease: lease.memory_estimate).end()
 
@@ -353,7 +354,10 @@ class WriteBehindClient(MetadataClient):
         await self._flush_journals()
 
     async def _resolve_own_lease(self, ino: int, leased: r.LeaseConflict) -> None:
-        """Release the inode or the lease of this mount that has blocked one of its own remote requests."""
+        """Unblock a request to the metaserver that conflicts with one of this mount's own leases.
+
+        Only the conflicting inode is released if the lease has it, and otherwise the whole lease.
+        """
         async with self._acquiring:
             lease = self._lease_by_id(ino, leased.lease)
             # The lease has just ended, or the reply that granted it never arrived.
@@ -384,7 +388,8 @@ class WriteBehindClient(MetadataClient):
 
         if ino in self._lost:
             self._lost.discard(ino)
-            # Keep the marker until the kernel has the reply, because it may resend the request to the next process.
+            # Keep the file that records the loss until the kernel has the reply, because the kernel may resend the
+            # request to the next data process.
             eager.add_done_callback(on_replied)
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 

@@ -78,15 +78,16 @@ class Journal:
         return entries
 
     def mark_refused(self, applied: int) -> None:
-        """Record that the metaservers have applied only the first `applied` entries and refused the rest.
+        """Record on disk that the metaservers have applied only the first `applied` entries and refused the rest.
 
-        The mark is a separate file, because the journal itself may be hard-linked among the kept writes.
+        This goes into a separate file, because the journal itself may be hard-linked into the directory of writes saved
+        for export.
         """
         self._refusal.parent.mkdir(mode=0o700, exist_ok=True)
         self._refusal.write_bytes(b"%d" % applied)
 
     def applied_before_refusal(self) -> int | None:
-        """Return the count that `mark_refused` has recorded, or None if the journal was not refused."""
+        """Return how many entries the metaservers applied before they refused this journal, or None if they did not."""
         return int(self._refusal.read_bytes() or b"0") if self._refusal.exists() else None
 
     def close(self) -> None:

@@ -75,7 +75,7 @@ class InoPool:
 
     @property
     def is_low(self) -> bool:
-        """Whether another range should be requested from the metaserver."""
+        """Whether so few inode numbers are left that another range should be requested from the metaserver."""
         return sum(map(len, self._ranges)) < 2 * MAX_UNSENT_ENTRIES
 
     def consume(self) -> None:
@@ -89,7 +89,7 @@ class InoPool:
 
 
 class LeaseContext:
-    """What the leases of one mount in one partition share.
+    """The connection, callbacks and inode numbers that all leases of one mount in one partition share.
 
     Args:
         partition_ino: Any inode number of the partition.
@@ -183,7 +183,11 @@ class HeldLease:
         self._waiting: list[asyncio.Future[None]] = []
 
     def on_granted(self, grant: r.LeaseGrant, requested_at: float) -> None:
-        """Record a grant or renewal. Allowances only grow, so replies may arrive in any order."""
+        """Record that the metaserver has granted or renewed this lease, with its quota allowance and inode numbers.
+
+        The lease's validity counts from the monotonic time `requested_at`. Allowances only grow, so replies may arrive
+        in any order.
+        """
         self._grant = r.LeaseGrant(self.id, max(grant.bytes, self._grant.bytes), max(grant.files, self._grant.files))
         self._renewed = max(self._renewed, requested_at)
         self._context.ino_pool.add(grant)
@@ -294,7 +298,7 @@ class HeldLease:
     # ---- Waiting for the metaserver. These methods raise CurveError.
 
     async def wait_for_reply(self) -> None:
-        """Send a batch now and wait for the metaserver's next reply."""
+        """Send the unsent journal entries now, and wait for the metaserver's next reply."""
         if not self.finished:
             self._waiting.append(future := asyncio.get_running_loop().create_future())
             self._due.set()
@@ -391,7 +395,11 @@ class HeldLease:
         return changes
 
     async def _handle_rejection(self) -> None:
-        """Handle a rejected journal: report the loss, keep the file, invalidate its inodes and end the lease."""
+        """End the lease after the metaserver has rejected its journal.
+
+        The lost changes are logged and recorded for fsync to report, the journal is saved for export, and cached copies
+        of the affected inodes are invalidated.
+        """
         self.ending = True
         entries = [each.entry for each in self._unsent]
         inos = sorted({ino for entry in entries for ino in entry.inos})
@@ -404,7 +412,7 @@ class HeldLease:
         self._context.on_rejected(self.journal.path)
         for first in range(0, len(inos), MAX_PAGE_ITEMS):
             await self._context.send(r.InvalidateInodes(inos[first : first + MAX_PAGE_ITEMS]))
-        # Once the lease is given back, the metaservers no longer know how much of the journal they have applied.
+        # Record how many entries were applied, because the metaservers forget that once the lease is released.
         with suppress(OSError):  # A full disk must not block the mount.
             self.journal.mark_refused(self._applied)
         await self._context.send(r.ReplayJournal(self.id, self._applied, [], last=True))

@@ -35,18 +35,24 @@ class LeasePolicy:
         return busy and now >= self._paused_until and now >= self._backoffs.get(directory, (now, 0.0))[0]
 
     def on_contention(self, directory: int, now: float) -> None:
-        """Back off because another mount needs the directory or, with 0, the lease's share of a quota."""
+        """Stop leasing a directory for a while, with exponential backoff, because another mount needs it.
+
+        A `directory` of 0 means that the other mount needs the quota that was set aside for the lease.
+        """
         self.pause(directory, now)
         until, before = self._backoffs.get(directory, (now, 0.0))
         backoff = min(2 * before, _MAX_BACKOFF) if before and now - until < _MAX_BACKOFF else INITIAL_BACKOFF
         self._set_backoff(directory, now + backoff, backoff)
 
     def pause(self, directory: int, now: float) -> None:
-        """Pause all acquisitions briefly. Call it again when the recalled lease has ended, which may be much later."""
+        """Briefly stop acquiring leases on any directory, so that the mount that recalled a lease can make progress.
+
+        Call it again when the recalled lease has ended, which may be much later.
+        """
         self._paused_until = max(self._paused_until, now + (_PAUSE_AFTER_RECALL if directory else _SHORT_BACKOFF))
 
     def on_ineffective(self, directory: int, now: float) -> None:
-        """Back off briefly because an operation on the directory had to go to the metaserver anyway."""
+        """Briefly stop leasing a directory, because an operation on it had to go to the metaserver anyway."""
         until, before = self._backoffs.get(directory, (now, 0.0))
         self._set_backoff(directory, max(until, now + _SHORT_BACKOFF), before)
 

@@ -14,7 +14,10 @@ from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests import encode
 
 _KIND_OFFSET: Final = 8
-"""The offset of the letter in a key. The next two constants are the offsets of the inode number and the name."""
+"""The byte offset, within a metadata key, of the letter that gives the key's kind.
+
+The next two constants are the offsets of the inode number and the name.
+"""
 _INO_OFFSET: Final = 9
 _NAME_OFFSET: Final = 17
 _SCANNABLE_KINDS: Final = (keys.SLICE, keys.XATTR)

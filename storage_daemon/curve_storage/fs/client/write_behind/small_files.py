@@ -64,14 +64,15 @@ class SmallFileUploader:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether another file's data may be journaled now."""
+        """Whether close() may leave the upload of another small file to the background, instead of waiting for it."""
         full = self._bytes >= _MAX_PENDING_BYTES or self._slices >= _MAX_PENDING_SLICES
         return not full and self._objects.healthy and self._clock.monotonic() >= self._cooldown_until
 
     def upload(self, command: Write) -> asyncio.Task[Write]:
-        """Start the upload and return a task that yields the command to send to the metaserver.
+        """Start to upload the file data in a write command, and return a task that yields the rewritten command.
 
-        The task does not fail. Slices that could not be uploaded keep their data inline.
+        That command refers to the uploaded objects, and is the one to send to the metaserver. The task does not fail.
+        Slices that could not be uploaded keep their data inline.
         """
         slices = _slices_to_upload(command)
         self._bytes += upload_size(command)

@@ -14,7 +14,10 @@ from curve_storage.fs.protocol.requests import InodeReply, SetAttributes, SetXat
 
 
 def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
-    """Change an inode's attributes. Returns EINPROGRESS if a truncation needs another step."""
+    """Change an inode's mode, owner, size or times.
+
+    Replies with EINPROGRESS if a large truncation is incomplete, and the client must repeat the command.
+    """
     inode = partition.inode(request.ino)
     partition.mark_changed(inode, request.time)
     if request.size is not None:
@@ -96,7 +99,7 @@ def inherit(partition: Partition, parent: Inode, inode: Inode, umask: int) -> No
 
 
 def xattr_size(name: bytes, value: bytes | None) -> int:
-    """Return the bytes that an extended attribute is charged, or 0 if it does not exist."""
+    """Return the bytes of quota that an extended attribute uses, or 0 if `value` is None."""
     return 0 if value is None else len(name) + len(value) + XATTR_OVERHEAD
 
 

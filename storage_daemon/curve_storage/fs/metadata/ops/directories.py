@@ -183,7 +183,7 @@ def _check_no_cycle(partition: Partition, moved: Inode, into: Inode) -> None:
 
 
 def _add_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int, position: int = 0) -> None:
-    """Add a directory entry at `position`, or with 0 at the directory's next position."""
+    """Add a directory entry for `inode`. `position` is its place in listings; 0 assigns the next unused one."""
     if not position:
         position, parent.next_position = parent.next_position, parent.next_position - 1
     partition.put(keys.key(keys.ENTRY, parent.ino) + name, encode(DirEntry(inode.ino, position)))

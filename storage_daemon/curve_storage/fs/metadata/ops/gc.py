@@ -35,7 +35,7 @@ _REMOVING: Final = -1
 
 
 def retain(partition: Partition, inode: Inode) -> None:
-    """Start or restart the retention period of an unlinked inode.
+    """Start or restart the period for which an unlinked inode is kept before garbage collection removes it.
 
     The period runs on the partition's clock, which a mount cannot read, so the inode leaves its lease.
     """
@@ -48,7 +48,10 @@ def retain(partition: Partition, inode: Inode) -> None:
 
 
 def retain_open(partition: Partition, inode: Inode) -> None:
-    """Keep an unlinked file that a mount has open, and count it, even beyond a quota."""
+    """Postpone the removal of an unlinked file that a mount has open, and count it towards its quota.
+
+    The file is counted even if that exceeds the quota.
+    """
     retain(partition, inode)
     if inode.last_open_time != _REMOVING and not partition.is_in_deleted_quota_dir(inode):
         slices.charge_unlinked(partition, inode, checked=False)
@@ -75,7 +78,10 @@ def has_work(partition: Partition) -> bool:
 
 
 def due_garbage(partition: Partition) -> list[GarbageSlice]:
-    """Return a batch of garbage slices whose objects may be deleted. Postponed ones come last."""
+    """Return a batch of removed slices whose objects may now be deleted from the object store.
+
+    Slices whose deletion has failed before are returned only when no others are due.
+    """
     retry_before = _POSTPONED + max(0, partition.state.clock - partition.state.retention_ms)
     due = _find_due(partition, keys.GARBAGE, _MAX_GARBAGE_PER_REPLY) or partition.scan(
         keys.key(keys.GARBAGE, _POSTPONED), keys.key(keys.GARBAGE, retry_before), _MAX_GARBAGE_PER_REPLY
@@ -84,7 +90,10 @@ def due_garbage(partition: Partition) -> list[GarbageSlice]:
 
 
 def backlog(partition: Partition) -> DeletionBacklog:
-    """Summarize the postponed garbage, up to MAX_BACKLOG_SLICES slices."""
+    """Return the number, size and age of the objects that the object store has refused to delete.
+
+    At most MAX_BACKLOG_SLICES slices are counted.
+    """
     objects, size, earliest = 0, 0, partition.state.clock
     for key, value in partition.scan(
         keys.key(keys.GARBAGE, _POSTPONED), keys.prefix_end(keys.GARBAGE), MAX_BACKLOG_SLICES
@@ -97,7 +106,10 @@ def backlog(partition: Partition) -> DeletionBacklog:
 
 
 def _postpone(partition: Partition, key: bytes) -> None:
-    """Make garbage due again after the retention period. Another mount may have deleted or postponed it already."""
+    """Reschedule a removed slice whose objects could not be deleted, for one retention period from now.
+
+    Another mount may have deleted or rescheduled it already.
+    """
     for found, value in partition.scan(key, key + b"\0", 1):
         _, ino, seq = keys.unpack(found, 3)
         first_failure = found[_KEY_SIZE:] or partition.state.clock.to_bytes(8, "big")
@@ -106,7 +118,11 @@ def _postpone(partition: Partition, key: bytes) -> None:
 
 
 def collect(partition: Partition, request: CollectGarbage) -> Reply:
-    """Record which garbage was deleted or postponed, then remove a bounded number of inodes that are due."""
+    """Run one step of garbage collection.
+
+    It records which removed slices the client has deleted from the object store and which it could not, and then
+    removes a bounded number of inodes that are due.
+    """
     for key in request.postponed:
         if not key.startswith(keys.GARBAGE):
             fail(errno.EINVAL)
@@ -137,7 +153,10 @@ def _weight(inode: Inode) -> int:
 
 
 def _destroy(partition: Partition, inode: Inode) -> bool:
-    """Remove an inode with its slices, attributes and locks. Return False if another step is needed."""
+    """Remove an inode with its slices, extended attributes and locks.
+
+    Returns False if the file has too many slices for one command, so that the call must be repeated.
+    """
     slices.uncharge_unlinked(partition, inode)
     if inode.is_file and not slices.resize(partition, inode, 0):
         return False

@@ -37,14 +37,15 @@ MAX_LEASES: Final = 256
 _SHARE_BYTES: Final = 256 * MiB
 """The largest unused share of a byte quota that a lease is granted."""
 _SHARE_FILES: Final = 4 * r.MAX_UNSENT_ENTRIES
+"""The largest unused share of a quota on the number of files that a lease is granted."""
 _MAX_XATTR_LIST_SIZE: Final = 256
 """An inode whose list of extended attribute names has more bytes than this is not leased."""
 _MAX_XATTR_VALUE_BYTES: Final = 16 * KiB
 """An inode whose extended attribute values have more bytes than this is not leased."""
 _INVALIDATION_INCREMENT: Final = 1 << 20
-"""An increment that exceeds what one journal can add to any counter of an inode."""
+"""What `invalidate_inodes` adds to an inode's version counters. It exceeds what one journal can add to them."""
 _INODE_KEY_LENGTH: Final = 17
-"""The length of the part of a key that holds the partition prefix, the letter and the inode number."""
+"""The length in bytes of the part of a key that holds the partition prefix, the kind and the inode number."""
 
 
 def acquire_lease(
@@ -101,7 +102,10 @@ def _read_xattrs(partition: Partition, inode: Inode) -> dict[bytes, bytes] | Non
 
 
 def _renew(partition: Partition, lease_id: int, need_inos: bool) -> LeaseGrant:
-    """Renew a lease and top up its quota share to a quarter of what is free. The share never shrinks."""
+    """Renew a lease, and top up the quota set aside for it to a quarter of what is free. That share never shrinks.
+
+    With `need_inos`, the returned grant also contains a new range of inode numbers.
+    """
     state = partition.state
     lease, size, files = state.leases[lease_id], 4 * _SHARE_BYTES, 4 * _SHARE_FILES
     lease.last_seen = state.clock

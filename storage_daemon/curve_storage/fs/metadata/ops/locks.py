@@ -23,7 +23,7 @@ MAX_LOCKS_PER_FILE: Final = 4096
 FREE_LOCKS: Final = 16
 """Each file may have this many locks even when its quota directory has reached MAX_EXTRA_LOCKS."""
 MAX_EXTRA_LOCKS: Final = 65536
-"""The limit of `QuotaDirectory.extra_locks`."""
+"""The maximum number of locks in one quota directory, not counting the first FREE_LOCKS of each file."""
 
 
 class LockTable(msgspec.Struct, array_like=True):
@@ -103,7 +103,10 @@ def check_late_write(partition: Partition, ino: int, session: int) -> None:
 
 
 def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply:
-    """Acquire or release a lock. Acquiring revokes all locks on the file of expired sessions that conflict."""
+    """Acquire or release an advisory lock on a file. Fails with EAGAIN if a live session holds a conflicting one.
+
+    If an expired session holds a conflicting lock, all its locks on the file are revoked.
+    """
     inode, lock = partition.inode(request.ino), replace(request.lock, session=session)
     if lock.start > lock.last:
         fail(errno.EINVAL)
@@ -125,7 +128,7 @@ def set_lock(partition: Partition, request: SetLock, session: int) -> InodeReply
 
 
 def close_locks(partition: Partition, request: CloseLocks, session: int) -> Reply:
-    """Release the locks of the given owners, or all of the session's if it has closed the file."""
+    """Release the locks that the given owners hold on a file, or all of the mount's if it no longer has it open."""
     locks = _load(partition, request.ino)
     locks.held = [
         lock for lock in locks.held if lock.session != session or not (request.last or lock.owner in request.owners)

@@ -63,7 +63,10 @@ def delete(partition: Partition, request: DeleteQuotaDirectory) -> Reply:
 
 
 def set_quota(partition: Partition, request: SetQuota) -> UsageReply:
-    """Change the limits of a quota. Lowering a limit waits for the leases that hold a share of it."""
+    """Change the limits of a quota directory or of the file system.
+
+    Part of a quota may be set aside for leases, so lowering a limit raises LeaseConflictError until those have ended.
+    """
     quota_dir = None if request.quota_dir is None else get_by_name(partition, request.quota_dir)
     usage = partition.state.usage if quota_dir is None else quota_dir.usage
     if _is_lower(request.max_bytes, usage.max_bytes) or _is_lower(request.max_files, usage.max_files):

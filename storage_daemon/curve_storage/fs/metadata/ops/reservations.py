@@ -20,11 +20,14 @@ from curve_storage.units import MiB
 MAX_SPARE_BYTES: Final = 64 * MiB
 """The most bytes that a reservation is granted beyond what the mount has asked for."""
 MAX_RESERVATIONS: Final = 1024
-"""The limit for one partition. Mounts that get no reservation write synchronously."""
+"""The maximum number of quota reservations in one partition. Mounts that get none write synchronously."""
 
 
 def reserve(partition: Partition, session: int, request: ReserveQuota) -> ReserveReply:
-    """Replace the session's reservation in a quota directory, and reply with its new size."""
+    """Set quota aside for a mount's uncommitted writes in a quota directory, and reply with the reserved bytes.
+
+    This replaces the mount's previous reservation there.
+    """
     reservations = partition.state.reservations
     old = partition.reservation(session, request.quota_dir)
     if old is not None and old.recalled and request.staged:

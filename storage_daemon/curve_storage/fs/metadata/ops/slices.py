@@ -36,7 +36,7 @@ from curve_storage.fs.protocol.requests import (
 )
 
 MAX_SLICES_PER_STEP: Final = 512
-"""After removing this many slices, a command starts no further chunk, because it blocks all other commands."""
+"""A truncation stops at the next chunk after removing this many slices, because it blocks all other commands."""
 MAX_SLICES_PER_CHUNK_STEP: Final = 8192
 """The most slices that one command removes from one chunk. A log file can have one slice per line."""
 DUE_IMMEDIATELY: Final = 0
@@ -63,7 +63,7 @@ def write(partition: Partition, request: Write) -> InodeReply:
 
 
 def late_write(partition: Partition, request: LateWrite) -> InodeReply:
-    """Apply a recovered write, or fail with ESTALE if the file has changed since the write was staged."""
+    """Apply a write that was recovered from a crashed mount. Fails with ESTALE if the file has changed since."""
     inode = partition.inode(request.write.ino)
     if (
         (inode.version, inode.version_lease) != (request.version, request.version_lease)
@@ -75,7 +75,11 @@ def late_write(partition: Partition, request: LateWrite) -> InodeReply:
 
 
 def append(partition: Partition, request: Append) -> InodeReply:
-    """Add slices at the current end of a file. Returns ERANGE and the inode if they are not valid there."""
+    """Add slices at the current end of a file.
+
+    If a slice would cross a chunk boundary there, or is inline data beyond INLINE_LIMIT, the reply has ERANGE and the
+    current inode, so that the client can split its data again.
+    """
     inode = partition.inode(request.ino)
     if inode.size + sum(file_slice.length for file_slice in request.slices) > MAX_INT64:
         fail(errno.EFBIG)
@@ -91,7 +95,10 @@ def append(partition: Partition, request: Append) -> InodeReply:
 
 
 def allocate(partition: Partition, request: Allocate) -> InodeReply:
-    """Extend a file or zero a range of it. Returns EINPROGRESS if another step is needed."""
+    """Extend a file or zero a range of it, as fallocate(2) does.
+
+    Replies with EINPROGRESS if the range is only partly zeroed, and the client must repeat the command.
+    """
     inode, end = partition.inode(request.ino), request.offset + request.length
     if end > MAX_INT64:
         fail(errno.EFBIG)
@@ -105,7 +112,7 @@ def allocate(partition: Partition, request: Allocate) -> InodeReply:
 
 
 def set_write_error(partition: Partition, request: SetWriteError) -> InodeReply:
-    """Record or clear the error with which a mount has dropped writes to a file."""
+    """Store in an inode the errno with which a mount has dropped writes to the file, or clear it with 0."""
     inode = partition.inode(request.ino)
     inode.write_error = request.errno
     partition.mark_changed(inode)
@@ -124,7 +131,10 @@ def resize(partition: Partition, inode: Inode, size: int) -> bool:
 
 
 def _new_version(partition: Partition, inode: Inode) -> int:
-    """Start a new content version of a regular file, and return its charged bytes so far, for `charge`."""
+    """Increment a regular file's content version, and return the bytes of quota that it uses before the change.
+
+    Pass the result to `charge` after the change.
+    """
     if not inode.is_file:
         fail(errno.EISDIR if inode.is_directory else errno.EINVAL)
     partition.mark_changed(inode)
@@ -134,7 +144,10 @@ def _new_version(partition: Partition, inode: Inode) -> int:
 
 
 def charge(partition: Partition, inode: Inode, before: int) -> None:
-    """Charge the quotas for the change of `inode.charged_bytes` from `before`. Fails with ENOSPC beyond a quota."""
+    """Update the quota usage after the bytes that an inode uses have changed from `before` to their current value.
+
+    Fails with ENOSPC if that exceeds a quota.
+    """
     if inode.links or inode.open_unlinked:
         partition.charge_quota(inode, inode.charged_bytes - before)
     # An unlinked file that grows must be open.
@@ -143,7 +156,10 @@ def charge(partition: Partition, inode: Inode, before: int) -> None:
 
 
 def charge_unlinked(partition: Partition, inode: Inode, *, checked: bool = True) -> None:
-    """Start to count an unlinked file that is open. If `checked`, fails with ENOSPC beyond a quota."""
+    """Count an unlinked file towards the quotas because a mount has it open.
+
+    With `checked`, this fails with ENOSPC if it exceeds a quota.
+    """
     if not inode.open_unlinked:
         partition.charge_quota(inode, inode.charged_bytes, 1, checked=checked)
         inode.open_unlinked = True
@@ -151,7 +167,7 @@ def charge_unlinked(partition: Partition, inode: Inode, *, checked: bool = True)
 
 
 def uncharge_unlinked(partition: Partition, inode: Inode) -> None:
-    """Stop counting an unlinked file, if it was counted."""
+    """Stop counting an unlinked file towards the quotas, if it was counted because a mount had it open."""
     if inode.open_unlinked:
         partition.charge_quota(inode, -inode.charged_bytes, -1)
         inode.open_unlinked = False
@@ -205,7 +221,7 @@ def _remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sl
 
 
 def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: int = MAX_INT64) -> int:
-    """Zero the range from `start` to `end`, chunk by chunk from the back, within the work limit of one command.
+    """Zero a file's bytes from `start` to `end`, chunk by chunk from the back, as far as one command may go.
 
     Returns:
         The offset from which the range is now zero, but at most `size`. It equals `start` when the work is done.
@@ -233,7 +249,10 @@ def _chunk_end(chunk: int) -> int:
 
 
 def _thin_out_chunk(partition: Partition, inode: Inode, chunk: int) -> bool:
-    """If a chunk has too many slices for one command, remove the oldest, cover it with a hole and return True."""
+    """Zero a whole chunk that has too many slices to remove in one command, and return whether it had that many.
+
+    The oldest slices are removed, and the rest are hidden behind a new hole until a later command removes them.
+    """
     found = partition.scan_prefix(keys.key(keys.SLICE, inode.ino, chunk), MAX_SLICES_PER_CHUNK_STEP)
     if len(found) < MAX_SLICES_PER_CHUNK_STEP:
         return False

@@ -138,7 +138,10 @@ class Database:
                 self._pages.pinned -= Counter(needed)
 
     async def change(self, work: Callable[[], T]) -> T:
-        """Run a modifying transaction like `run`, after waiting until the next journal record has space for it."""
+        """Run `work` as a transaction that modifies the index, like `run`.
+
+        If too many changed pages are waiting to be written to the journal, wait for them first.
+        """
         while True:
             while self._pages.is_backlogged:
                 await self._pages.sync()

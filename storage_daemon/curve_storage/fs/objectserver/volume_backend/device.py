@@ -55,7 +55,10 @@ class Device:
         return memoryview(await self._call(lambda: self._blocks.read(start * BLOCK_SIZE, count * BLOCK_SIZE)))
 
     async def read_around_damage(self, start: int, count: int) -> tuple[memoryview, set[int]]:
-        """Read blocks, with zeros in place of corrupt ones, whose positions relative to `start` are returned too."""
+        """Read `count` blocks, substituting zeros for corrupt ones.
+
+        Returns the data, and the positions of the corrupt blocks relative to `start`.
+        """
         try:
             return await self.read(start, count), set()
         except Corruption:

@@ -40,7 +40,7 @@ def subtract(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
 
 
 def slice_extents(extents: Iterable[Extent], skip: int, count: int) -> list[Extent]:
-    """Return the extents that cover `count` blocks after the first `skip`, or fewer if the input ends earlier."""
+    """Return the part of a list of extents that skips its first `skip` blocks and is at most `count` blocks long."""
     found: list[Extent] = []
     for start, length in extents:
         if (taken := min(length - skip, count)) > 0:
@@ -53,7 +53,10 @@ def slice_extents(extents: Iterable[Extent], skip: int, count: int) -> list[Exte
 
 
 def whole_chunks(free: Extent, freed: Extent, chunk: int) -> list[Extent]:
-    """Return the aligned runs of `chunk` blocks that are entirely within `free` and overlap `freed`."""
+    """Return the chunks that have become entirely free, and can be discarded, now that `freed` has been freed.
+
+    `free` is the free extent that contains `freed`, and `chunk` is the size of a chunk in blocks.
+    """
     first = max(-(-free[0] // chunk), freed[0] // chunk)
     end = min((free[0] + free[1]) // chunk, -(-(freed[0] + freed[1]) // chunk))
     return [(number * chunk, chunk) for number in range(first, end)]

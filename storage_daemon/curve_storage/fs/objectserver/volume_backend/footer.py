@@ -22,7 +22,7 @@ MAGIC: Final = b"CURVEFTR"
 _FIELDS: Final = struct.Struct("<QQQQII")
 """The namespace, epoch, serial number, size, checksum and name length. The name and the extents follow."""
 _SUMMARY: Final = struct.Struct("<I16s")
-"""The length and digest of the description. Together with the MAC and MAGIC, they form the seal."""
+"""The length and digest of the object's description. With the MAC and MAGIC, they end the footer as its seal."""
 _MAC_SIZE: Final = 16
 _SEAL_SIZE: Final = _SUMMARY.size + _MAC_SIZE + len(MAGIC)
 _ADDRESS_SIZE: Final = 8
@@ -49,7 +49,7 @@ def blocks_needed(size: int, name: str, extent_count: int) -> int:
 
 
 def address(entry: IndexEntry) -> int:
-    """Return the address of the block that holds the seal."""
+    """Return the address of an object's last block, in which its footer ends."""
     return sum(entry.extents[-1]) - 1
 
 
@@ -67,7 +67,10 @@ def append(key: bytes, data: bytes, footer: Footer) -> bytes:
 
 
 def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
-    """Return the other blocks of the footer that ends in `block`, or None if it has no valid seal for address `at`."""
+    """Return the addresses of the earlier blocks of a footer that ends in `block`, which was read from address `at`.
+
+    The list is empty if the footer fits into that block. Returns None if the block does not end in an authentic footer.
+    """
     if not block.endswith(MAGIC):
         return None
     earlier = _earlier_blocks(_SUMMARY.unpack_from(block, BLOCK_SIZE - _SEAL_SIZE)[0])
@@ -78,9 +81,9 @@ def earlier_addresses(key: bytes, at: int, block: bytes) -> list[int] | None:
 
 
 def decode(blocks: bytes) -> Footer | None:
-    """Decode a footer from the blocks that `earlier_addresses` named and the last block.
+    """Decode an object's footer from its concatenated blocks, or return None if some of them were overwritten.
 
-    Returns None if some of them were overwritten.
+    `blocks` holds the blocks that `earlier_addresses` has named, followed by the object's last block.
     """
     length, digest = _SUMMARY.unpack_from(blocks, len(blocks) - _SEAL_SIZE)
     end = len(blocks) - _SEAL_SIZE - _ADDRESS_SIZE * _earlier_blocks(length)
@@ -93,7 +96,10 @@ def decode(blocks: bytes) -> Footer | None:
 
 
 def without_seal(block: bytes) -> bytes:
-    """Return an object's last block with its seal erased. The data is kept, because a read may be in progress."""
+    """Return an object's last block with the footer's signature (the seal) zeroed, so that a rebuild ignores it.
+
+    The object's data is kept, because a read may be in progress.
+    """
     return block[:-_SEAL_SIZE] + bytes(_SEAL_SIZE)
 
 

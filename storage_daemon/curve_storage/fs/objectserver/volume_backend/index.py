@@ -47,7 +47,9 @@ class Index:
         self._rows(_SCHEMA)
 
     def totals(self) -> tuple[int, int]:
-        """Return the high-water mark and the number of free blocks below it."""
+        """Return the block address up to which the volume has been put into use, and the number of free blocks below
+        it.
+        """
         ((end, free),) = self._rows("SELECT used_up_to, free FROM totals")
         return end, free
 
@@ -119,7 +121,7 @@ class Index:
         return rows[0] if rows else (0, 0)
 
     def extend(self, extent: Extent) -> None:
-        """Add the next data extent above the high-water mark to the free space, and advance the mark."""
+        """Put the next data region of the volume into use: add it to the free space and advance the high-water mark."""
         self._free(extent)
         self._rows("UPDATE totals SET used_up_to = ?", sum(extent))
 

@@ -38,7 +38,10 @@ class Layout:
     head: int = 16 * MiB // BLOCK_SIZE
     """The combined size of the superblock, its backup and the journal. The largest transaction must fit."""
     lap: int = 2 * MiB // BLOCK_SIZE
-    """The part of the journal that is normally used, and that is read when the store opens."""
+    """The journal blocks that are used before it starts over, and that are read when the store opens.
+
+    Only a single larger transaction uses more.
+    """
     chunk: int = CHUNK_SIZE // BLOCK_SIZE
     """The smallest unit that a discard returns to the cluster."""
 
@@ -53,7 +56,7 @@ class Layout:
         return self.data(0) - 1
 
     def home(self, page: int) -> int:
-        """Return the permanent address of an index page. Pages are numbered from 0."""
+        """Return the block address at which a page of the index is stored outside the journal. Pages count from 0."""
         stripe, within = divmod(page, self.index)
         return stripe * self.stripe + (1 if stripe else 1 + self.journal) + within
 
@@ -62,7 +65,10 @@ class Layout:
         return self.home(stripe * self.index) + self.index + (0 if stripe else 1)
 
     def next_data(self, end: int, size: int) -> Extent | None:
-        """Return the next data region at or after `end` in a volume of `size` blocks, or None if there is none."""
+        """Return the next extent for object data at or after the block address `end`, or None if there is none.
+
+        `size` is the size of the volume in blocks. The extent reaches to the end of its stripe or of the volume.
+        """
         stripe = end // self.stripe
         start, stop = max(end, self.data(stripe)), min(size, (stripe + 1) * self.stripe)
         return (start, stop - start) if start < stop else None
@@ -74,7 +80,7 @@ class Layout:
         return below + max(0, size - self.data(whole))
 
     def pages(self, end: int) -> int:
-        """Return the number of index pages in the stripes that are in use up to `end`."""
+        """Return how many index pages fit into the stripes that are in use, given the block address where use ends."""
         return -(-end // self.stripe) * self.index
 
 

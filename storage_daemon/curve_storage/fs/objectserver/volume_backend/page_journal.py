@@ -61,7 +61,7 @@ class PageJournal:
         """Pages that are never evicted. Page 0 is always pinned, because SQLite may read it in the middle of a commit.
         """
         self._used = 0
-        """The number of journal blocks that the current lap has used."""
+        """The number of journal blocks that have been written since the journal last started over."""
         self._waiting: list[asyncio.Future[None]] = []
         self._syncing = False
 
@@ -101,7 +101,10 @@ class PageJournal:
         await self._begin_lap()
 
     async def _replay(self) -> None:
-        """Apply the journal's records. Raises Corruption only if an unreadable block belongs to one of them."""
+        """Load the changed pages from the journal's records into memory, stopping at the first invalid record.
+
+        Raises Corruption only if an unreadable block belongs to one of the records.
+        """
         journal, unreadable = await self._device.read_around_damage(1, self.layout.lap)
         while (at := self._used * BLOCK_SIZE) < len(journal):
             if self._used in unreadable:
@@ -124,7 +127,8 @@ class PageJournal:
             if crc32c(journal[at + 4 : end]) != checksum:
                 if unreadable.intersection(range(self._used, self._used + blocks - 1)):
                     raise self._damaged_journal()
-                # Close this lap. If another record were written here, a part of it could complete the torn one.
+                # Make the next commit start a new lap. If another record were written here, a part of it could complete
+                # the torn one.
                 self._used = self.layout.lap
                 return
             for n, number in enumerate(struct.unpack_from(f"<{changed}I", journal, at + _HEADER.size)):
@@ -136,7 +140,7 @@ class PageJournal:
         return Corruption("a record of the index's journal is unreadable", where=self._device.where, todo=REBUILD_HINT)
 
     def get(self, number: int) -> bytes | None:
-        """Return a page, or None if it must be loaded first."""
+        """Return a page of the index from memory, or None if it must first be read with `load`."""
         page = self._dirty.get(number) or self._writing.get(number) or self._journaled.get(number)
         if page is None and (page := self._cached.get(number)) is not None:
             self._cached.move_to_end(number)
@@ -153,7 +157,10 @@ class PageJournal:
         return len(self._dirty) >= self.layout.lap // 4
 
     async def load(self, number: int) -> None:
-        """Read a page and its neighbors into the cache. A new lap can void the read, so check with `get` afterwards."""
+        """Read a page of the index and its neighbors from the volume into the cache.
+
+        The result is discarded if the journal starts over during the read, so check with `get` afterwards.
+        """
         within = number % self.layout.index
         before, first = self._superblock, number - within % _READ_AHEAD_PAGES
         count = min(_READ_AHEAD_PAGES, self.layout.index - first % self.layout.index)
@@ -224,7 +231,10 @@ class PageJournal:
         self._used += blocks
 
     async def _begin_lap(self) -> None:
-        """Write the journaled pages to their home addresses, then invalidate the journal with a new lap ID."""
+        """Empty the journal: write its pages to their permanent addresses, then invalidate its records.
+
+        They are invalidated by writing a new random ID (the lap ID) to the superblock, which all later records carry.
+        """
         await gather_all([self._device.write(self.layout.home(n), page) for n, page in self._journaled.items()])
         superblock = replace(self._superblock, lap=os.urandom(16), pages=self._journaled_count)
         await _write_superblock(self._device, self.layout, superblock.encode())
@@ -237,9 +247,9 @@ class PageJournal:
 
 
 async def _write_superblock(device: Device, layout: Layout, block: bytes) -> None:
-    """Write the superblock and its backup.
+    """Write the superblock and then its backup.
 
-    No record of the new lap is written until both are complete, so either one leads to the same index.
+    No further journal record is written until both are complete, so either one leads to the same index.
     """
     await device.write(0, block)
     await device.write(layout.backup, block)

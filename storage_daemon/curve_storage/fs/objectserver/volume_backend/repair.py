@@ -146,9 +146,10 @@ async def _scan(
 
 
 async def _select(device: Device, candidates: list[Footer], report: Report) -> list[Footer]:
-    """Return the newest intact object of each name, unless a newer object has taken some of its blocks.
+    """Choose, from the footers that a scan has found, the objects that go into the rebuilt index.
 
-    Outdated footers remain where a server crashed between updating an object's blocks and updating the index.
+    That is the newest intact object of each name, unless a newer object has taken some of its blocks. Outdated footers
+    remain where a server crashed between updating an object's blocks and updating the index.
     """
     chosen: dict[tuple[int, str], Footer] = {}
     damaged: set[tuple[int, str]] = set()

@@ -211,8 +211,8 @@ class VolumeObjectStore:
     async def _get(self, namespace: int, name: str, offset: int, length: int) -> bytes:
         entry, namespace_exists = await self._database.run(partial(self._find, namespace, name))
         if entry is None:
-            # The service looks for a release marker before each request, which then finds out whether this writer
-            # has been fenced. Waiting here too would add a round trip to every request.
+            # Skip the fencing check for the probe that tests whether a mount was released. It precedes every request,
+            # and the request itself detects fencing, so waiting here too would add a round trip to each.
             if length or not namespace_exists or not name.endswith(RELEASED_SUFFIX):
                 await self._pages.sync()
             if not namespace_exists:
@@ -220,7 +220,8 @@ class VolumeObjectStore:
             raise NotFound("there is no such object", where=self._where(namespace, name))
         end = min(entry.size, offset + length)
         if end <= offset:
-            # An empty read of the marker precedes another call, which detects fencing itself.
+            # Skip the fencing check for an empty read of the marker object. It precedes another call, which detects
+            # fencing itself.
             if name != MARKER_NAME or length:
                 await self._pages.sync()
             return b""
@@ -381,9 +382,10 @@ class VolumeObjectStore:
             )
 
     async def _erase_footers(self, objects: list[list[Extent]]) -> None:
-        """Erase the footers of objects that are not in the durable index. The caller must hold their extents.
+        """Erase the footers of objects that are not in the durable index, so that a rebuild does not restore them.
 
-        Failures are ignored: at worst, a rebuild of the index restores an object that no file refers to.
+        The caller must keep their extents from being allocated (see `_holding`). Failures are ignored: at worst, a
+        rebuild of the index restores an object that no file refers to.
         """
 
         async def erase(address: int) -> None:
