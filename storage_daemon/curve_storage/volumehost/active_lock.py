@@ -33,6 +33,7 @@ class _FlagLock:
         return self._lockf(os.F_TLOCK)
 
     def clear(self) -> None:
+        """Clear the flag, if this process has set it."""
         self._lockf(os.F_ULOCK)
 
     def is_set_by_other(self) -> bool:

@@ -48,7 +48,11 @@ class VolumeHostDaemon:
         self._stop_requested = asyncio.Event()
 
     def stop(self) -> None:
-        """Make `run` return as soon as no I/O depends on this process, but after `hand_over` seconds at the latest."""
+        """Request that the daemon exits.
+
+        `run` returns as soon as none of the data processes that it started is running, but after `hand_over` seconds at
+        the latest.
+        """
         self._exit_deadline = min(self._exit_deadline, self._clock.monotonic() + self._config.hand_over)
         self._stop_requested.set()
 
@@ -114,7 +118,10 @@ class VolumeHostDaemon:
         return self._clock.monotonic() >= self._exit_deadline or not (busy or self._children())
 
     async def _wait_until(self, done: Callable[[], bool], task: asyncio.Task[None] | None = None) -> None:
-        """Wait until `done` returns true or `task` completes. Meanwhile, announce a requested stop to the standby."""
+        """Wait until `done` returns true or `task` completes.
+
+        If this volume host is asked to stop meanwhile, tell the standby volume host, so that it takes over.
+        """
         stop_requested = asyncio.create_task(self._stop_requested.wait())
         try:
             while not (done() or (task is not None and task.done())):

@@ -102,7 +102,10 @@ class FilesystemProcess(Worker):
         super()._on_negotiated(facts)
 
     def _on_fenced(self, error: CurveError) -> None:
-        """Exit because another process serves the mount or the mount was released. The successor finds out which."""
+        """Exit, because the metaserver has fenced this process.
+
+        Either a newer process serves the mount, or the mount was released. The replacement process finds out which.
+        """
         if self._finishing is None:
             _log.warning(
                 "data process was fenced off from its mount; exiting so that a successor can take over",

@@ -30,10 +30,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def is_abandoned(phase: Phase | None, *, kept: bool, served: bool) -> bool:
-    """Return whether a connection has no future server and may therefore be aborted.
+    """Return whether no process will ever serve a volume's FUSE connection again, so that it may be aborted.
 
-    An attached volume whose descriptor is held by the keeper always gets a successor, whatever happened to its data
-    process.
+    An attached volume whose descriptor is held by the keeper always gets a new data process, whatever happened to the
+    previous one.
 
     Args:
         phase: The phase of the volume, or None if it has no state file.
@@ -64,7 +64,10 @@ def find_connection(state: VolumeState | None, mounted: Mount | None, device: lo
 def abort_if_abandoned(
     state: VolumeState, mounted: Mount | None, device: loop.LoopDevice | None, *, kept: bool
 ) -> None:
-    """Abort the connection of a volume whose data process is exiting or has exited, unless a successor will follow."""
+    """Abort the FUSE connection of a volume whose data process is gone or exiting, unless it will be replaced.
+
+    `kept` says whether the keeper process still holds the connection's descriptor.
+    """
     connection = find_connection(state, mounted, device)
     if connection is None or not is_abandoned(state.phase, kept=kept, served=False):
         return

@@ -137,9 +137,9 @@ class VolumeHost:
         ]
 
     async def replace_inherited(self) -> None:
-        """Replace all inherited data processes by live upgrades, one at a time.
+        """Replace the data processes that an earlier volume host started, one at a time and without interrupting I/O.
 
-        If an upgrade fails, the old process continues to serve and the upgrade is retried later.
+        If such a live upgrade fails, the old process continues to serve and the upgrade is retried later.
         """
         while True:
             for supervised in self.inherited():
@@ -182,7 +182,7 @@ class VolumeHost:
                 await asyncio.sleep(0.2)
 
     async def _watch_keeper(self) -> None:
-        """Check the keeper periodically, and give it the descriptors again if it was restarted."""
+        """Periodically check that the keeper process holds every FUSE descriptor, and restore them after its restart."""
         while True:
             try:
                 names = await self._context.keeper.names()

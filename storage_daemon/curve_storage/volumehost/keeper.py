@@ -39,7 +39,7 @@ _MAX_CLIENTS = 256
 
 @dataclass
 class _Entry:
-    """A descriptor that the keeper holds, with its blob."""
+    """A /dev/fuse descriptor that the keeper holds open, and the JSON value that the volume host stored with it."""
 
     descriptor: int
     blob: Any

@@ -43,7 +43,8 @@ def main() -> None:
             raise ConfigError(
                 "the volume host must run as root, because it creates mounts", where=str(arguments.config)
             )
-        # The claim comes before any handover, and lasts until the process ends.
+        # Reserve the root directory for this cluster before taking over from another volume host. The lock lasts until
+        # the process exits.
         owner.claim(config, load(ClientConfig, find_config_file(config.client), {}).mds)
         asyncio.run(run(config))
     except CurveError as error:

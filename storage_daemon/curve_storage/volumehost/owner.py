@@ -25,10 +25,11 @@ _log = logs.get("volumehost")
 
 
 def claim(config: VolumeHostConfig, mds: Sequence[str]) -> int:
-    """Claim the root directory for the cluster with these MDS addresses.
+    """Reserve the volume host's root directory for the cluster with these MDS addresses, and record them in it.
 
-    Returns a descriptor that holds the claim until it is closed. A directory without a record (a new one, or one of
-    version 0.1.0) is adopted, and so is a directory that another cluster no longer uses. Raises InUse and OSError.
+    Returns a descriptor whose lock keeps other clusters out until it is closed. A directory that names no cluster (a
+    new one, or one of version 0.1.0) is adopted, and so is a directory that another cluster no longer uses. Raises
+    InUse and OSError.
     """
     config.root.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor = os.open(config.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -37,12 +38,13 @@ def claim(config: VolumeHostConfig, mds: Sequence[str]) -> int:
         with suppress(BlockingIOError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             _write_record(config, mds)
-        # Converting a lock is not atomic, so the record is read again under the shared lock.
+        # Converting a lock is not atomic, so the recorded MDS addresses are read again under the shared lock.
         fcntl.flock(descriptor, fcntl.LOCK_SH)
         recorded = _read_record(config)
         if recorded and set(recorded).isdisjoint(mds):
             raise _refusal(config, recorded, "whose volume host is running")
-        # During a handover, the record must follow MDS members that are replaced one at a time.
+        # Update the recorded addresses during a handover too, so that they follow MDS members that are replaced one at
+        # a time.
         if recorded:
             _write_record(config, mds)
     except BaseException:
@@ -59,6 +61,10 @@ def _read_record(config: VolumeHostConfig) -> list[str]:
 
 
 def _write_record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
+    """Save the cluster's MDS addresses in the root directory.
+
+    Raises InUse if it belongs to another cluster that still has volumes, mounts or unsent writes in it.
+    """
     recorded = _read_record(config)
     if recorded == list(mds):
         return

@@ -50,7 +50,7 @@ async def probe(operation: str, path: Path, *, deadline: float) -> dict[str, Any
 
 
 def perform(operation: str, path: Path) -> dict[str, Any]:
-    """Perform the operation in the current process. This is the body of the helper."""
+    """Run `statfs`, `stat`, `unmount` or `unmount-lazy` on `path` directly. The helper process calls this."""
     if operation == "statfs":
         space = os.statvfs(path)
         return {

@@ -26,9 +26,9 @@ _log = logs.get("volume-state")
 
 
 class Phase(StrEnum):
-    # The device has not been returned to any caller yet.
     """The progress of an attachment. A restarted volume host resumes only volumes that are ATTACHED."""
 
+    # The device has not been returned to any caller yet.
     ATTACHING = "attaching"
     ATTACHED = "attached"
     DETACHING = "detaching"

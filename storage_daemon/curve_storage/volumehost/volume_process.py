@@ -167,7 +167,7 @@ def parse_arguments(argv: list[str]) -> argparse.Namespace:
 
 
 def _preload() -> None:
-    """Import the client library in advance, for a warm spare."""
+    """Import the block client library, so that a process that is started in advance is ready when it is needed."""
     import curve_storage.block.client.volume
     import curve_storage.client.config  # noqa: F401
 

@@ -53,7 +53,7 @@ class AttachmentContext:
 
 
 def keeper_key(volume_id: int) -> str:
-    """Return the name under which the keeper holds the descriptor of a volume."""
+    """Return the name under which the keeper process holds the /dev/fuse descriptor of a volume."""
     return f"volume-{volume_id}"
 
 
@@ -145,7 +145,10 @@ class Attachment(SupervisedProcess):
             raise
 
     async def _mount_new(self) -> int:
-        """Open and mount a new FUSE connection, give a copy of its descriptor to the keeper, and return it."""
+        """Open and mount a new FUSE connection for the volume, and return its /dev/fuse descriptor.
+
+        The keeper process gets a copy, so that the connection survives a crash of the data process.
+        """
         target = self._context.store.mount_point(self.volume_id)
         target.mkdir(parents=True, exist_ok=True, mode=0o700)
         descriptor = mount.open_device()
@@ -236,7 +239,10 @@ class Attachment(SupervisedProcess):
         )
 
     def _observe(self, report: dict[str, Any]) -> None:
-        """Save the reported size and fencing state, which a later volume host needs even without a data process."""
+        """Take note of a data process's status report, and save the volume's size and fencing state if they changed.
+
+        A later volume host needs both even if no data process is running.
+        """
         super()._observe(report)
         size, fenced = int(report.get("size") or self.state.size), bool(report.get("fenced"))
         if fenced and not self.state.fenced:

@@ -20,9 +20,9 @@ class LoopDetacher:
         self._thread = ThreadPoolExecutor(1, "unbind")
 
     async def detach(self, device: loop.LoopDevice, *, busy_timeout: float, deadline: float, where: str) -> None:
-        """Detach the device.
+        """Detach a loop device from its backing file.
 
-        Raises InUse if it stays open for `busy_timeout` seconds or blocks for `deadline` seconds.
+        Raises InUse if it stays open for `busy_timeout` seconds or the call blocks for `deadline` seconds.
         """
         try:
             async with asyncio.timeout(deadline):

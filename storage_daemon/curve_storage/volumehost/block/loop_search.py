@@ -18,9 +18,10 @@ _QUERY_TIMEOUT = 5.0
 
 
 def find_recorded_device(state: VolumeState, file: Path) -> loop.LoopDevice | None:
-    """Return the loop device that is recorded in the state, if that binding still exists.
+    """Return the loop device that the volume's saved state names, or None if it is no longer bound to `file`.
 
-    The path of the backing file must match too, because the kernel's sequence numbers restart after a reboot.
+    Both the sequence number of the binding and the path of the backing file must match, because the kernel's sequence
+    numbers restart after a reboot.
     """
     device = loop.find_binding(state.loop_number, state.loop_sequence)
     return device if device is not None and device.backing in (str(file), f"/{file.name}") else None

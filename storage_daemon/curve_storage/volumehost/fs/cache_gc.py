@@ -1,7 +1,7 @@
-"""Delete retained caches of earlier mounts by age, total size and free space (see `fs.client.cache.retained`).
+"""Delete the disk caches that ended mounts have left for reuse, by age, total size and free space.
 
-A new mount may claim a retained cache at any moment by renaming it. Files are therefore deleted only by their path in
-the directory of retained caches, never through an open directory.
+See `fs.client.cache.retained`. A new mount may take such a cache at any moment by renaming it. Files are therefore
+deleted only by their path in the directory of retained caches, never through an open directory.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _EXTRA_FREE_FRACTION: Final = 0.01
 
 
 class RetainedCacheCollector:
-    """Enforces the age, size and free-space limits on the retained caches in one directory."""
+    """Enforces the age, size and free-space limits on the disk caches that ended mounts have left in a directory."""
 
     def __init__(self, directory: Path, config: FileCacheConfig) -> None:
         self._directory = directory

@@ -39,7 +39,7 @@ _log = logs.get("crash_recovery")
 
 
 class CrashRecovery:
-    """Runs and retries the recovery processes of this node's lost mounts.
+    """Runs and retries the processes that send the unsent writes of this node's lost mounts to the cluster.
 
     Attributes:
         pending: The state of each mount whose recovery is in progress, by mount ID.
@@ -54,7 +54,10 @@ class CrashRecovery:
         self._trimming: list[asyncio.Task[None]] = []
 
     def start(self) -> list[str]:
-        """Resume the recoveries of the previous volume host, and return a message for each unreadable one."""
+        """Resume the recoveries of lost mounts that the previous volume host did not finish.
+
+        Returns a message for each one whose state is unreadable.
+        """
         problems = []
         self._trimming = [asyncio.get_running_loop().create_task(self._trim_kept_writes())]
         # Create the directory early, because the disk may be full when it is needed.
@@ -77,9 +80,10 @@ class CrashRecovery:
         return problems
 
     def submit(self, directory: Path, state: MountState, parts: Sequence[str]) -> None:
-        """Move the subdirectories `parts` out of a mount's directory and start their recovery, unless they are empty.
+        """Move a lost mount's unsent writes out of its state directory, and start sending them to the cluster.
 
-        No data process of the mount may be running. The call can be repeated after any interruption. Raises OSError.
+        `parts` names the subdirectories that hold them. Nothing happens if those are empty. No data process of the
+        mount may be running. The call can be repeated after any interruption. Raises OSError.
         """
         gathered = directory / _COLLECT_DIRECTORY
         left = [part for part in parts if (directory / part).is_dir() and os.listdir(directory / part)]
@@ -93,7 +97,7 @@ class CrashRecovery:
         self._start_recovery(state)
 
     def submit_whole_directory(self, directory: Path, state: MountState, parts: Sequence[str]) -> None:
-        """Start the recovery by renaming the mount's whole directory, after `submit` has failed.
+        """Start recovering a lost mount's unsent writes by moving its whole state directory, after `submit` has failed.
 
         This needs no free disk space, because the directory already has a state file. Use it only if the directory is
         about to be removed.

@@ -30,7 +30,10 @@ _log = logs.get("kept_writes")
 
 @dataclass(frozen=True)
 class KeptWrites:
-    """A summary of one mount's kept writes. `size` is in bytes, and `since` is in seconds since the epoch."""
+    """A summary of one mount's unsynced writes that the cluster refused and that are saved on this node.
+
+    `size` is in bytes, and `since` is in seconds since the epoch.
+    """
 
     mount: str
     filesystem: str
@@ -40,7 +43,7 @@ class KeptWrites:
 
 
 def find(directory: Path) -> list[KeptWrites]:
-    """List the kept writes in the directory, oldest first."""
+    """Return a summary for each mount that has refused writes saved in `directory`, oldest first."""
     found = []
     for each in directory.glob("[0-9a-f]" * 16):
         filesystem = path = ""
@@ -56,7 +59,7 @@ def find(directory: Path) -> list[KeptWrites]:
 
 
 def trim(directory: Path, now: float, *, max_age: float, max_size: int) -> None:
-    """Delete kept writes older than `max_age` seconds, then the oldest until at most `max_size` bytes remain."""
+    """Delete saved refused writes older than `max_age` seconds, then the oldest until `max_size` bytes remain."""
     found = find(directory)
     total = sum(kept.size for kept in found)
     for kept in found:
@@ -67,10 +70,10 @@ def trim(directory: Path, now: float, *, max_age: float, max_size: int) -> None:
 
 
 def export(source: Path, target: Path) -> list[str]:
-    """Export one mount's kept writes to the new directory `target`, and return a message for each damaged file.
+    """Convert one mount's saved refused writes into readable files in the new directory `target`.
 
     Staged writes become sparse files `inode-<number>`, and `ranges.txt` lists the written ranges. Journals become files
-    with one change in JSON on each line. Raises OSError.
+    with one change in JSON on each line. Returns a message for each damaged file. Raises OSError.
     """
     target.mkdir(mode=0o700)
     for path in source.glob("journals/*"):

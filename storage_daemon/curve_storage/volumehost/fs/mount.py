@@ -238,7 +238,9 @@ class FileMount(SupervisedProcess):
         self._on_gone(self)
 
     def _preserve_local_data(self, *, staged: bool, last: bool) -> None:
-        """Retain the mount's cache, and hand its unsent writes to crash recovery. No data process may be running.
+        """Before a mount is removed, move its disk cache away for reuse and its unsent writes to crash recovery.
+
+        No data process may be running.
 
         Args:
             staged: Whether to include writes that were neither closed nor synced.

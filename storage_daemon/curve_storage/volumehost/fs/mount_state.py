@@ -21,6 +21,7 @@ from curve_storage.system.atomic_file import write_atomic
 FINISHED: Final = "finished"
 """The marker file that a data process creates when it has flushed everything and needs no successor."""
 UNRELEASED: Final = ".unreleased"
+"""The suffix of the empty file which records that a removed mount is still registered at the MDS."""
 STATE: Final = "state.json"
 _VERSION: Final = 1
 

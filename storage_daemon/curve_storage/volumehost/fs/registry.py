@@ -42,7 +42,7 @@ class MountRegistry:
     ) -> None:
         self.by_id: dict[int, FileMount] = {}
         self.spare = WarmSpare(config.root, "curve_storage.volumehost.filesystem_process")
-        """The warm spare for mounts. It is started only once the node has a mount."""
+        """The data process that is started in advance for the next mount or restart, once the node has a mount."""
         self._config = config
         self._keeper = keeper
         self._clock = clock
@@ -182,7 +182,10 @@ class MountRegistry:
         self._releases.spawn(self._release(mount_id))
 
     async def _release(self, mount_id: int) -> None:
-        """Release a mount at the MDS on behalf of a data process that did not, once its crash recovery has finished."""
+        """Unregister a mount at the MDS, because its data process exited without doing so.
+
+        This first waits until the mount's unsent writes have been recovered, and retries until it succeeds.
+        """
         if mount_id in self._crash_recovery.unreadable:
             # Keep the mount registered, because a later volume host may be able to recover its writes.
             return

@@ -79,7 +79,10 @@ def decode_error(data: dict[str, str]) -> CurveError:
 
 
 class KeeperClient:
-    """A client for the keeper. All calls raise Unavailable or DeadlineExceeded if the keeper does not reply."""
+    """A client for the keeper, the process that holds /dev/fuse descriptors open while data processes restart.
+
+    All calls raise Unavailable or DeadlineExceeded if the keeper does not reply.
+    """
 
     def __init__(self, path: Path, *, timeout: float = 5.0) -> None:
         self.path = path
@@ -101,11 +104,14 @@ class KeeperClient:
         return int(reply["pid"])
 
     async def store(self, name: str, blob: Any, descriptor: int | None = None) -> None:
-        """Store a blob and a copy of the descriptor under `name`. Without a descriptor, update only the blob."""
+        """Have the keeper hold a copy of a descriptor under `name`, together with the JSON value `blob`.
+
+        Without a descriptor, only the JSON value of an existing entry is updated.
+        """
         await self._call("store", () if descriptor is None else (descriptor,), name=name, blob=blob)
 
     async def names(self) -> dict[str, Any]:
-        """Return the blob of every entry, by name.
+        """Return the names of all descriptors that the keeper holds, each with the JSON value stored with it.
 
         An older keeper does not paginate, so its reply is limited to about 780 volumes.
         """
@@ -117,7 +123,10 @@ class KeeperClient:
                 return names
 
     async def get(self, name: str) -> tuple[int, Any]:
-        """Return the descriptor, which the caller must close, and the blob. Raises NotFound for an unknown name."""
+        """Return a copy of the descriptor that the keeper holds under `name`, and the JSON value stored with it.
+
+        The caller must close the descriptor. Raises NotFound for an unknown name.
+        """
         try:
             reply, descriptors = await self._call("get", name=name)
         except Internal as error:
@@ -125,5 +134,6 @@ class KeeperClient:
         return descriptors[0], reply["blob"]
 
     async def delete(self, name: str) -> bool:
+        """Make the keeper close the descriptor that it holds under `name`, and return whether there was one."""
         reply, _ = await self._call("delete", name=name)
         return bool(reply["found"])

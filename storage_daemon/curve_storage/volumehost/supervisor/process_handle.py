@@ -68,7 +68,10 @@ class DataProcess:
         clock: Clock,
         spare: WarmSpare | None,
     ) -> DataProcess:
-        """Start the module `program` with a copy of the FUSE descriptor, using the warm spare if one is ready."""
+        """Start a data process that runs the Python module `program` and inherits a copy of the FUSE descriptor.
+
+        If `spare` has a process that was started in advance, that one is used.
+        """
         log = _open_log(log_file)
         command = ["--control", str(control), *arguments]
         try:

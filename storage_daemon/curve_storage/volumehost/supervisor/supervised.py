@@ -32,8 +32,8 @@ PROBE_TIMEOUT = 15.0
 # Seconds that a data process may take to close its volume or file system after the unmount.
 CLOSE_TIMEOUT = 8.0
 STOP_TIMEOUT = 5.0
-# Seconds to wait for a restarting keeper while adopting data processes.
 """Timeout in seconds for a control request, and for a killed process to exit."""
+# Seconds to wait for a restarting keeper while adopting data processes.
 _KEEPER_TIMEOUT = 60.0
 # A process that ran for fewer seconds than this is replaced with exponential backoff.
 _MIN_STABLE_SECONDS = 1.0
@@ -60,7 +60,10 @@ class UpgradeResult:
 
 
 async def _cancel_upgrade(process: DataProcess) -> None:
-    """Return a process to normal operation after a cancelled upgrade, or kill it if it has withheld replies."""
+    """Return the old data process to normal operation after a failed upgrade.
+
+    If it has already left failed requests unanswered for its replacement, it is killed instead.
+    """
     with suppress(CurveError):
         if not (await process.call("resume", timeout=STOP_TIMEOUT)).get("withheld"):
             return
@@ -100,11 +103,14 @@ class SupervisedProcess(ABC):
 
     @abstractmethod
     def _next_process(self, *, after_death: bool) -> tuple[int, list[str]]:
-        """Increment and save the generation, and return it with the arguments for the next data process."""
+        """Increment and save the number (generation) of the next data process, and return it with its arguments.
+
+        `after_death` means that the process replaces one that died, and is not part of an upgrade.
+        """
 
     @abstractmethod
     def _keeper_blob(self) -> dict[str, Any]:
-        """Return the JSON value that the keeper stores with the descriptor."""
+        """Return the JSON value that the keeper process stores with the FUSE descriptor, for later data processes."""
 
     @abstractmethod
     async def _on_connection_lost(self) -> None:
@@ -147,7 +153,10 @@ class SupervisedProcess(ABC):
             self._session_facts = facts
 
     def _spawn(self, descriptor: int | None, *, takeover: bool, standby: bool = False) -> DataProcess:
-        """Start a data process of the next generation."""
+        """Start a new data process for this volume or mount.
+
+        With `takeover` it continues an existing connection. With `standby` it waits for the signal to start serving.
+        """
         generation, arguments = self._next_process(after_death=takeover and not standby)
         arguments += ["--node", self._config.node, "--log-level", self._config.log_level]
         if self._config.client is not None:
@@ -179,7 +188,10 @@ class SupervisedProcess(ABC):
         ]
 
     async def _adopt(self) -> None:
-        """Adopt the most advanced data process of the previous volume host, kill the others and start supervising."""
+        """Take over supervision of the data processes that the previous volume host has left.
+
+        The one that is serving, or else one that is still opening, continues to run. All others are killed.
+        """
         found = await self._find_processes()
         ranks: dict[Any, int] = {"serving": 0, "opening": 1, "standby": 2}
         best = min(found, key=lambda each: ranks.get(each.report.get("stage"), 3), default=None)
@@ -202,9 +214,9 @@ class SupervisedProcess(ABC):
         self._supervise()
 
     async def _secure_descriptor(self, found: list[DataProcess]) -> None:
-        """Make sure that the keeper holds the descriptor, fetching it from the first of these processes that replies.
+        """Make sure that the keeper process holds the FUSE descriptor, fetching it from a data process if necessary.
 
-        Call this before killing any of them, because one may hold the last copy.
+        Call this before killing any of the processes in `found`, because one may hold the last copy.
         """
         until = self._clock.monotonic() + _KEEPER_TIMEOUT
         for process in found:
@@ -220,9 +232,9 @@ class SupervisedProcess(ABC):
         self.process = None
 
     async def _recover_descriptor(self) -> bool:
-        """Try to recover a descriptor that the keeper has lost, and return whether that succeeded.
+        """Try to give the keeper process a FUSE descriptor back that it has lost, and return whether that succeeded.
 
-        While the connection is alive, a process that is still starting may hold a copy.
+        While the connection is alive, a data process that is still starting may hold a copy.
         """
         until = self._clock.monotonic() + PROBE_TIMEOUT
         while self._clock.monotonic() < until:
@@ -291,7 +303,7 @@ class SupervisedProcess(ABC):
                 await asyncio.sleep(delay)
 
     async def _take_over(self) -> None:
-        """Start a replacement data process on the descriptor that the keeper holds."""
+        """Start a replacement data process on the FUSE connection that the keeper process has held open."""
         descriptor = None
         if self._keeper_key:
             try:
@@ -318,7 +330,9 @@ class SupervisedProcess(ABC):
                 self._log.warning("mount does not respond after its data process was replaced", reason=str(error))
 
     async def sync_keeper(self, names: dict[str, Any]) -> None:
-        """Update the keeper's entry. If the keeper has restarted, restore the descriptor from the data process.
+        """Make sure that the keeper process holds this mount's FUSE descriptor and its current parameters.
+
+        If the keeper has restarted, the descriptor is fetched from the data process.
 
         Args:
             names: The keeper's current entries.
@@ -355,7 +369,7 @@ class SupervisedProcess(ABC):
                 self._supervise()
 
     async def _close_when_kept(self, descriptor: int) -> None:
-        """Close our copy of the descriptor once the keeper is known to hold one, or after a timeout.
+        """Close this process's copy of a FUSE descriptor once the keeper process has one, or after a timeout.
 
         The keeper may have restarted and both data processes may have exited, which would make this the last copy.
         """
@@ -372,9 +386,10 @@ class SupervisedProcess(ABC):
             os.close(descriptor)
 
     async def _hand_over(self, old: DataProcess, descriptor: int | None) -> UpgradeResult:
-        """Start a new process on standby, stop the old one, and let the new one serve.
+        """Start a new data process on standby, stop the old one, and let the new one serve.
 
-        The old process first starts to withhold errors, because the new one may fence it when it opens the volume.
+        The old process is first told to leave failed requests unanswered, so that the kernel resends them, because the
+        new one may fence it when it opens the volume.
         """
         new = None
         try:

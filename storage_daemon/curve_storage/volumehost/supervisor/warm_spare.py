@@ -37,7 +37,7 @@ def is_orphaned() -> bool:
 
 
 class WarmSpare:
-    """The volume host's single warm spare of one program.
+    """Keeps one idle data process started in advance (the spare), so that a crashed one is replaced quickly.
 
     The `root` argument appears on the spare's command line only to distinguish volume hosts in a process list.
 
@@ -57,7 +57,7 @@ class WarmSpare:
         self._closed = False
 
     def start(self, postponements_left: int = _MAX_POSTPONEMENTS) -> None:
-        """Start a spare unless one exists, postponing it while other data processes are starting."""
+        """Start the idle spare process unless it exists, postponing that while other data processes are starting."""
         if self._refill is not None:
             self._refill.cancel()
         self._refill = None
@@ -83,7 +83,10 @@ class WarmSpare:
         self._socket = ours
 
     def take(self, arguments: Sequence[str], log: int, descriptor: int | None) -> subprocess.Popen[bytes] | None:
-        """Turn the spare into a data process with these arguments. Return None if no spare is available."""
+        """Make the idle spare process run as a data process with these arguments, and return it.
+
+        It receives the log file and the FUSE descriptor. Returns None if no spare is available.
+        """
         child, connection = self._child, self._socket
         self._child = self._socket = None
         if self._refill is None and not self._closed:
@@ -103,7 +106,7 @@ class WarmSpare:
         return child
 
     def renew(self) -> None:
-        """Replace the spare with one that runs the currently installed code."""
+        """Kill the idle spare process and schedule a new one, which will run the currently installed code."""
         if self._child is not None and self._socket is not None:
             self._socket.close()
             self._child.kill()
@@ -113,7 +116,7 @@ class WarmSpare:
             self._refill = asyncio.get_running_loop().call_later(_REFILL_DELAY, self.start)
 
     def close(self) -> None:
-        """Kill the spare. Data processes that were created from earlier spares continue to run."""
+        """Kill the idle spare process and start no more. Running data processes are not affected."""
         self._closed = True
         if self._refill is not None:
             self._refill.cancel()
@@ -125,9 +128,10 @@ class WarmSpare:
 
 
 def await_arguments(descriptor: int) -> list[str] | None:
-    """Wait in the spare until it is activated, redirect its output to the log, and return its arguments.
+    """Block a data process that was started in advance until the volume host sends it its command-line arguments.
 
-    Returns None if the volume host has exited.
+    Its output is then redirected to the log file that comes with them. Returns the arguments, or None if the volume
+    host has exited.
     """
     connection = socket.socket(fileno=descriptor)
     try:

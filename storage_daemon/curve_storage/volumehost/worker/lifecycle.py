@@ -83,7 +83,10 @@ class Worker(ABC):
 
     @abstractmethod
     async def _open(self) -> None:
-        """Do all preparation that is possible while a predecessor is still serving. Raises CurveError."""
+        """Connect to the cluster and open the volume or file system, without serving I/O yet. Raises CurveError.
+
+        The previous data process may still be serving.
+        """
 
     @abstractmethod
     async def _serve(self) -> None:
@@ -94,10 +97,13 @@ class Worker(ABC):
         """Close the volume or file system before the process exits. Raises CurveError or OSError."""
 
     async def _on_drained(self) -> None:  # noqa: B027
-        """Run after the process has stopped reading requests, just before the unfinished ones are abandoned."""
+        """Hook for subclasses, called during a stop after the requests in flight have had their time to complete.
+
+        Those that are still unfinished are cancelled afterwards.
+        """
 
     async def _on_stopped(self) -> None:  # noqa: B027
-        """Run after the process has stopped replying to requests."""
+        """Hook for subclasses, called during a stop once the process no longer replies to FUSE requests."""
 
     async def run(self) -> int:
         """Run the process until it is stopped, and return its exit status."""
@@ -120,7 +126,7 @@ class Worker(ABC):
         return 1 if self._stage is WorkerStage.FAILED else 0
 
     async def _wait_as_orphan(self) -> None:
-        """Hold the descriptor without serving, because the volume host that started this process has exited.
+        """Hold the FUSE descriptor open without serving, because the volume host that started this process has exited.
 
         The next volume host may have searched before this process had a control socket, and started another one. If
         not, it may need the descriptor from this process.
@@ -153,9 +159,9 @@ class Worker(ABC):
             self._fail(FailedPrecondition(f"cannot open {self._what}: {error!r}", where=self._where))
 
     async def _pause_or_raise(self, error: CurveError) -> None:
-        """Pause before the next attempt to open, or raise the error if it is permanent.
+        """Sleep before the next attempt to open the volume or file system, or raise `error` if it is permanent.
 
-        A process that takes over an existing connection never gives up.
+        A process that takes over an existing FUSE connection never gives up.
         """
         if not error.retryable and not self._arguments.takeover:
             raise error
@@ -318,7 +324,11 @@ def create_parser(program: str, description: str) -> argparse.ArgumentParser:
 
 
 def command_line(load: Callable[[], None]) -> list[str]:
-    """Return the arguments of this process. A warm spare first calls `load`, then waits to receive them."""
+    """Return the command-line arguments of this data process.
+
+    A process that was started in advance (`--spare`) first calls `load` to import its code, and then waits for the
+    volume host to send the arguments.
+    """
     if sys.argv[1:2] != ["--spare"]:
         return sys.argv[1:]
     load()

@@ -22,7 +22,10 @@ def set_process_name(name: str) -> None:
 
 
 def protect_from_memory_pressure() -> list[str]:
-    """Apply every protection that the process is permitted to, and return a message for each one that failed."""
+    """Lock this process's memory, mark it as an I/O flusher and exempt it from the OOM killer.
+
+    Returns a message for each step that failed, usually for lack of a capability.
+    """
     missing = []
     # MCL_ONFAULT locks pages only once they are used. Otherwise the whole stack of every thread would become resident.
     if _libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT):
