@@ -167,7 +167,7 @@ INIT_IN: Final = Struct("<IIII")  # major, minor, max_readahead, flags
 INIT_IN_FLAGS2: Final = Struct("<I")  # follows INIT_IN when flags has INIT_EXT
 INIT_OUT: Final = Struct(
     "<IIIIHHIIHHII24x"
-)  # … max_background congestion max_write time_gran max_pages map_align flags2 depth
+)  # The fields of INIT_IN, then max_background congestion max_write time_gran max_pages map_align flags2 depth
 IO_IN: Final = Struct("<QQIIQII")  # READ and WRITE: fh, offset, size, read/write flags, lock_owner, flags, padding
 IO_IN_START: Final = Struct("<QQI")  # fh, offset, size
 WRITE_REPLY: Final = Struct("<IiQII")  # OUT_HEADER, size written, padding

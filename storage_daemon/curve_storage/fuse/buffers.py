@@ -17,7 +17,7 @@ _PAGE = mmap.PAGESIZE
 
 
 class _Slab:
-    """One contiguous buffer, with the offset of its free space and the number of leases on it."""
+    """One preallocated buffer for FUSE requests, with the offset of its free space and the number of parts in use."""
 
     __slots__ = ("end", "leases", "start", "view")
 
@@ -32,7 +32,7 @@ class _Slab:
 
 
 class BufferLease:
-    """A part of a slab that holds one request's payload.
+    """The part of a preallocated buffer (slab) that holds one FUSE request's payload.
 
     `data` is valid until `release` is called, which must happen exactly once.
     """
@@ -58,7 +58,7 @@ class SlabPool:
         self._buffer: memoryview | None = self._current.view[: self._request_size]
 
     def next_buffer(self) -> memoryview | None:
-        """Return the buffer for the next request, or None if every slab is in use.
+        """Return the buffer into which to read the next FUSE request, or None if all preallocated memory is in use.
 
         The same buffer is returned until `take` is called.
         """
@@ -67,7 +67,7 @@ class SlabPool:
         return self._buffer
 
     def take(self, size: int) -> BufferLease:
-        """Lease the first `size` bytes of the buffer that `next_buffer` returned."""
+        """Reserve the first `size` bytes of the buffer that `next_buffer` returned, until the result is released."""
         space = self._buffer
         if space is None or size > len(space):
             raise ValueError(f"cannot lease {size} bytes: the current request buffer is missing or too small")

@@ -131,18 +131,25 @@ class Operations:
         _unsupported()
 
     def start_read(self, inode: int, handle: int, offset: int, size: int, done: CompletionCallback) -> bool:
-        """Queue a read on the fast path, which needs no task. It is submitted by the next call to `submit`.
+        """Queue a read on the fast path, which calls `done` on completion instead of running an asyncio task.
 
-        Return False if the request does not qualify, in which case the session calls `read`.
+        The read is submitted by the next call to `submit`. Return False if the request does not qualify, in which case
+        the session calls `read`.
         """
         return False
 
     def start_write(self, inode: int, handle: int, offset: int, data: memoryview, done: CompletionCallback) -> bool:
-        """Queue a write on the fast path, like `start_read`. Success means that all of `data` was written."""
+        """Queue a write on the fast path, which calls `done` on completion instead of running an asyncio task.
+
+        Success means that all of `data` was written. Return False to have the session call `write` instead.
+        """
         return False
 
     def submit(self) -> None:
-        """Submit the queued fast-path requests. The session calls this after each batch that it reads."""
+        """Submit the reads and writes that `start_read` and `start_write` have queued.
+
+        The session calls this after each batch of requests that it reads from the kernel.
+        """
 
     async def flush(self, request: Request, inode: int, handle: int) -> None:
         """Handle the closing of one file descriptor of an open file."""

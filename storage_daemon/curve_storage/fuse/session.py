@@ -29,8 +29,8 @@ from curve_storage.telemetry import logs
 _READ: Final = int(abi.Opcode.READ)
 _WRITE: Final = int(abi.Opcode.WRITE)
 _OUT_OF_ORDER: Final = {int(abi.Opcode.FORGET), int(abi.Opcode.BATCH_FORGET), int(abi.Opcode.INTERRUPT)}
-# How many earlier request IDs are checked for requests that were lost with a previous process.
 """Requests whose IDs and order of arrival say nothing about the progress of ordinary requests."""
+# How many earlier request IDs are checked for requests that were lost with a previous process.
 _LOST_REQUEST_WINDOW: Final = 1 << 17
 # How many requests are read before other work on the event loop gets to run.
 _MAX_BATCH: Final = 32
@@ -48,7 +48,10 @@ DEFAULT_SLABS: Final = 24
 
 
 class _FastRequest:
-    """A read or write that runs without a task. `lease` holds a write's payload until it completes."""
+    """A FUSE read or write that completes through a callback instead of an asyncio task.
+
+    `lease` holds the buffer with a write's payload until then.
+    """
 
     __slots__ = ("fuse_request_id", "lease", "length", "session")
 
@@ -102,7 +105,10 @@ class FuseSession:
         self._pool = SlabPool(max(MAX_WRITE, abi.MIN_READ_BUFFER), slabs)
         self._header = bytearray(abi.HEADERS_SIZE)
         self._inflight: dict[int, tuple[float, int, asyncio.Task[None] | _FastRequest | None]] = {}
-        """The start time, opcode and worker of each request. The worker is None while it runs eagerly."""
+        """For each request in progress: its start time, its opcode, and the task or `_FastRequest` that runs it.
+
+        The last is None while the request runs eagerly, without a task.
+        """
         self._run_eagerly = ops.run_eagerly
         self._polls_to_skip = 0
         self._interrupted: set[int] = set()
@@ -187,9 +193,10 @@ class FuseSession:
                     raise
 
     def expire_names(self, names: list[tuple[int, bytes]]) -> None:
-        """Make the kernel look these names up again. Each is a directory and a name in it. Needs HAS_EXPIRE_ONLY.
+        """Make the kernel look up these (parent inode, name) entries again before it uses them.
 
-        Call it only from another thread: it waits for directory locks, whose holders wait for replies.
+        The kernel must have granted HAS_EXPIRE_ONLY. Call this only from another thread: it waits for directory locks,
+        whose holders wait for replies.
         """
         for parent, name in names:
             body = abi.EXPIRE_ENTRY.pack(parent, len(name), abi.EXPIRE_ONLY) + name + b"\0"
@@ -371,7 +378,7 @@ class FuseSession:
     # -- Running requests
 
     def on_fast_done(self, fast_request: _FastRequest, data: Buffer, error: BaseException | None) -> None:
-        """Reply to a fast-path request that has completed."""
+        """Send the kernel the result of a read or write that ran without an asyncio task (the fast path)."""
         lease, fuse_request_id = fast_request.lease, fast_request.fuse_request_id
         if lease is not None:
             self._release(lease)
@@ -390,7 +397,10 @@ class FuseSession:
         statistics.record(self._now() - entry[0], fast_request.length if error is None else 0)
 
     def on_fast_cancelled(self, fast_request: _FastRequest) -> None:
-        """Cancel a fast-path request, replying only if the kernel interrupted it. I/O already submitted continues."""
+        """Cancel a read or write that runs without an asyncio task. I/O that was already submitted continues.
+
+        The kernel gets EINTR if it has interrupted the request, and otherwise no reply.
+        """
         self._handle_failure(fast_request.fuse_request_id, asyncio.CancelledError())
         self._finish(fast_request.fuse_request_id)
 
