@@ -17,7 +17,7 @@ VOLUME_LABEL: Final = "object-store"
 
 
 def release_marker(session: int) -> str:
-    """Return the name of the object that marks this mount as released."""
+    """Return the name of the object whose presence makes an object server refuse the mount with this session ID."""
     return f"{session:016x}{RELEASED_SUFFIX}"
 
 
@@ -28,7 +28,7 @@ class ObjectStore(Protocol):
     """The location of the store for messages. It contains no secrets."""
 
     async def prepare(self) -> None:
-        """Create the prefix, if this kind of store requires that."""
+        """Create the directory or namespace for the file system's objects, if this kind of store needs one."""
         ...
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
@@ -58,5 +58,5 @@ class ObjectStore(Protocol):
         ...
 
     async def clear(self) -> None:
-        """Delete everything below the prefix."""
+        """Delete all objects of the file system, and its directory or namespace if the store has one."""
         ...

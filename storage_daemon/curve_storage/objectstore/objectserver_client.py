@@ -32,7 +32,7 @@ _MAX_TIMEOUT: Final = 160.0
 _MAX_HOPS: Final = 5
 """The maximum number of servers that one attempt contacts."""
 RELAY_SECONDS = 60.0
-"""Seconds for which requests are relayed through a standby before the holder is tried directly again."""
+"""Seconds for which requests go through a standby server before the active one is tried directly again."""
 _HOLDER_PING_TIMEOUT: Final = 2.0
 _SERVICE_PING_TIMEOUT: Final = 0.4
 _SERVICE_PINGS: Final = 8
@@ -109,7 +109,9 @@ class ObjectServerClient:
     async def _attempt(
         self, kind: int, object_request: ObjectRequest, payload: bytes | memoryview, min_timeout: float
     ) -> memoryview:
-        """Send a request, following redirects from standbys to the holder."""
+        """Send a request to the active object server, following redirects from standbys, and return the reply's
+        payload.
+        """
         if self._holder and not self._channels.channel(address_of(self._holder)).connected:
             # The holder has exited. Its address may be unassigned by now, and connecting to it would take seconds to
             # fail.
@@ -164,9 +166,10 @@ class ObjectServerClient:
                 return reply.payload
 
     async def _connect_to_service(self) -> None:
-        """Try new connections in quick succession, because the Service may route to a server that is unreachable.
+        """Connect to a responsive object server behind the Kubernetes Service, by pinging over several new connections.
 
-        If none answers in time, the caller connects with the normal timeout, which also suits a slow network.
+        The Service may route a connection to a server that is unreachable. If none answers in time, the caller connects
+        with the normal timeout, which also suits a slow network.
         """
         loop = asyncio.get_running_loop()
         async with self._connecting:

@@ -21,16 +21,17 @@ CLEAR: Final = 84
 LIST: Final = 85
 """List objects. The reply's payload is the names after `ObjectRequest.name`, with their sizes."""
 PROBE: Final = 86
-"""Check that a server is the working holder. Servers of one volume send it, with the holder's name as metadata.
+"""Ask an object server whether it is the active one (the holder) for its volume, and can reach that volume.
 
-The reply's payload is the list of volume offsets that the holder cannot reach, which is normally empty.
+Other servers of the volume send it, with the expected holder's name as metadata. The reply's payload is the list of
+volume offsets that the holder cannot reach, which is normally empty.
 """
 RELIEVE: Final = 87
-"""Ask a standby to take the volume over from a holder that is stopping. The metadata is that holder's name."""
+"""Ask a standby to take the volume over from an active server that is stopping, whose name is the metadata."""
 PING: Final = 88
 """Test the connection. Every object server replies immediately."""
 SUPERSEDED: Final = 89
-"""Notify a former holder that another server has taken the volume. The metadata is the former holder's name."""
+"""Notify the formerly active server, whose name is the metadata, that another server has taken the volume."""
 
 MAX_OBJECT_SIZE: Final = 4 * MiB
 MAX_DELETE_NAMES: Final = 1000
@@ -49,9 +50,9 @@ class ObjectRequest(msgspec.Struct, array_like=True):
     Attributes:
         checksum: The CRC-32C of a PUT's payload.
         holder: The name of the active server, if the request is sent to its address after a NotLeader redirect.
-        doubt: Whether the client suspects that the holder has failed, because the last request got no reply or the
-            named holder did not serve it.
-        relay: Whether a standby should forward the request, because the client cannot reach the holder.
+        suspect_holder: Whether the client suspects that the active server has failed, because the last request got no
+            reply or the named server did not serve it.
+        relay: Whether a standby should forward the request, because the client cannot reach the active server.
     """
 
     filesystem: Annotated[int, Meta(gt=0)]
@@ -70,7 +71,7 @@ def holder_name(address: str, nonce: str) -> str:
 
 
 def address_of(holder: str) -> str:
-    """Return the host:port in a holder's name, or an empty string if the name is not that of an object server."""
+    """Return the host:port in a name that `holder_name` has built, or an empty string for any other node name."""
     return holder.removeprefix(_HOLDER_PREFIX).partition("/")[0] if holder.startswith(_HOLDER_PREFIX) else ""
 
 

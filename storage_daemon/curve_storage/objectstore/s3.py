@@ -46,9 +46,9 @@ _DEFAULT_TIMEOUT = 30
 _UPLOAD_UNIT = 4 * MiB
 """The upload size in bytes that the timeout is meant for. A larger upload gets proportionally more time."""
 _MIN_WINDOWED_BYTES = 256 * 1024
-"""The size below which downloads bypass the transfer window.
+"""The size in bytes below which a download does not count against the limit on concurrent transfers.
 
-They say little about the speed of the link, and must not wait behind large ones.
+Small downloads say little about the speed of the link, and must not wait behind large ones.
 """
 _UNLIMITED = timedelta(days=1)
 REFUSAL_GRACE_SECONDS = 15.0
@@ -90,7 +90,7 @@ def _describe(error: BaseException) -> str:
 
 
 class S3Store:
-    """Implements api.ObjectStore. See `s3_options` for the options.
+    """Implements `ObjectStore` on the objects below a prefix of an S3 bucket. See `s3_options` for the options.
 
     Settings that are not given come from the AWS variables of the environment. Without a key, the store uses the
     workload identity or the role of the machine. When the caller changes `options`, the next request uses the new
@@ -178,7 +178,9 @@ class S3Store:
         self._refused_since.pop(name, None)
 
     async def _stays_refused(self, name: str, error: BaseError) -> bool:
-        """Return whether this upload has been refused for the whole grace period, with valid credentials."""
+        """Return whether S3 has kept refusing to store this object for REFUSAL_GRACE_SECONDS, despite valid
+        credentials.
+        """
         since = self._refused_since.pop(name, time.monotonic())
         await self._check_credentials(error)  # If this raises, the grace period starts again.
         if len(self._refused_since) >= _MAX_TRACKED_REFUSALS:
@@ -187,7 +189,10 @@ class S3Store:
         return time.monotonic() - since >= REFUSAL_GRACE_SECONDS
 
     async def _check_credentials(self, error: BaseError) -> None:
-        """Raise the library's error if access is denied to the whole bucket, which a new key can cure."""
+        """After an AccessDenied error, test whether the whole bucket is inaccessible, and raise that error if it is.
+
+        That points to bad credentials, which can be replaced, rather than to a problem with one object.
+        """
         if _error_code(error) == "AccessDenied":
             with suppress(NotFound):
                 await self._get_range(MARKER_NAME, 0, 1)
