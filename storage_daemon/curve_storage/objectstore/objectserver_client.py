@@ -109,9 +109,7 @@ class ObjectServerClient:
     async def _attempt(
         self, kind: int, object_request: ObjectRequest, payload: bytes | memoryview, min_timeout: float
     ) -> memoryview:
-        """Send a request to the active object server, following redirects from standbys, and return the reply's
-        payload.
-        """
+        """Send a request to the active object server, following redirects, and return the reply's payload."""
         if self._holder and not self._channels.channel(address_of(self._holder)).connected:
             # The holder has exited. Its address may be unassigned by now, and connecting to it would take seconds to
             # fail.

@@ -178,9 +178,7 @@ class S3Store:
         self._refused_since.pop(name, None)
 
     async def _stays_refused(self, name: str, error: BaseError) -> bool:
-        """Return whether S3 has kept refusing to store this object for REFUSAL_GRACE_SECONDS, despite valid
-        credentials.
-        """
+        """Return whether S3 has refused this upload for REFUSAL_GRACE_SECONDS, despite valid credentials."""
         since = self._refused_since.pop(name, time.monotonic())
         await self._check_credentials(error)  # If this raises, the grace period starts again.
         if len(self._refused_since) >= _MAX_TRACKED_REFUSALS:

@@ -182,7 +182,7 @@ class VolumeHost:
                 await asyncio.sleep(0.2)
 
     async def _watch_keeper(self) -> None:
-        """Periodically check that the keeper process holds every FUSE descriptor, and restore them after its restart."""
+        """Periodically check that the keeper process holds every FUSE descriptor, and restore missing ones."""
         while True:
             try:
                 names = await self._context.keeper.names()

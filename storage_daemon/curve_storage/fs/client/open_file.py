@@ -358,7 +358,7 @@ class OpenFile:
         await self._objects.delete((self.ino, file_slice) for file_slice in slices)
 
     async def _create_slice(self, offset: int, length: int, read: ReadRange) -> Slice:
-        """Upload a range of the file and return its slice. Data within the first INLINE_LIMIT bytes is stored inline."""
+        """Upload a range of the file and return its slice. Data in the first INLINE_LIMIT bytes stays inline."""
         if offset + length <= INLINE_LIMIT:
             return Slice(offset, length, data=read(offset, length))
         return await self._objects.write(self.ino, offset, length, read)

@@ -60,7 +60,7 @@ class DumpSnapshotSource:
         self._count = 0
 
     async def count(self) -> None:
-        """Count the snapshot's key-value pairs. Call it before `pieces`, because the dump's header contains the count."""
+        """Count the snapshot's key-value pairs for the dump's header. Call this before `pieces`."""
         try:
             while pairs := self._take():
                 self._count += len(pairs)

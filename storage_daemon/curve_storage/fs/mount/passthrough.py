@@ -92,8 +92,7 @@ class PassthroughManager:
         return ino in self._passed
 
     async def on_open(self, ino: int, handle: int, flags: int, *, granted: int) -> bytes | None:
-        """Return the FUSE open reply that makes the kernel read this file from the disk cache, or None if it should
-        not.
+        """Return the FUSE open reply that makes the kernel read this file directly from the disk cache, or None.
 
         `handle` must already be recorded as open. `granted` holds the flags that FUSE_INIT has negotiated. If this
         method raises, it has released the handle.

@@ -200,7 +200,7 @@ class FailoverBackend:
             raise
 
     async def _route(self, object_request: ObjectRequest) -> _ActiveTerm | str:
-        """Decide who serves a request: return this server's open store, or the name of the active server to forward to."""
+        """Return this server's open store for a request, or the name of the active server to forward it to."""
         relay = object_request.relay and not object_request.holder
         if relay and self._working_holder and not object_request.suspect_holder and self._current_term() is None:
             return self._working_holder

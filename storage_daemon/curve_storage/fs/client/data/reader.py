@@ -141,7 +141,7 @@ class ContentReader:
             return chunk.extents
 
     async def written_after(self, seq: int) -> list[tuple[int, int]]:
-        """Return the (start, end) byte ranges of the file that were written after the slice with sequence number `seq`."""
+        """Return the (start, end) byte ranges that were written after the slice with sequence number `seq`."""
         found: list[tuple[int, int]] = []
         chunk_index = 0
         while True:

@@ -70,7 +70,7 @@ class MetadataClient(ABC):
     @property
     @abstractmethod
     def partition_inos(self) -> list[int]:
-        """One inode number from each partition of the file system. Requests are routed to a partition by inode number."""
+        """One inode number from each partition of the file system, with which to route a request to it."""
 
     @abstractmethod
     async def query(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
@@ -101,8 +101,7 @@ class MetadataClient(ABC):
         return False
 
     def journal_with_data(self, command: Write, request_id: int) -> InodeReply | None:
-        """Append a write and its data to the local write-behind journal, so that the caller need not wait for an
-        upload.
+        """Append a write and its data to the local write-behind journal, instead of waiting for an upload.
 
         The slices must contain their data, up to MAX_JOURNALED_DATA bytes. Returns None if nothing was done. The caller
         must then upload the data and use `execute`.

@@ -47,9 +47,7 @@ class Index:
         self._rows(_SCHEMA)
 
     def totals(self) -> tuple[int, int]:
-        """Return the block address up to which the volume has been put into use, and the number of free blocks below
-        it.
-        """
+        """Return the block address up to which the volume is in use, and the number of free blocks below it."""
         ((end, free),) = self._rows("SELECT used_up_to, free FROM totals")
         return end, free
 
