@@ -24,7 +24,7 @@ class Link:
     """A fake copyset client. Calls block while the `up` event is clear, and `commands` lists those delivered."""
 
     def __init__(self, world: Any, recalls: LeaseRecalls, generation: int) -> None:
-        self.dead: CurveError | None = None
+        self.fatal_error: CurveError | None = None
         self.up = asyncio.Event()
         self.up.set()
         self.commands: list[tuple[r.RequestHeader, r.Command]] = []
@@ -35,8 +35,8 @@ class Link:
 
     def deadline(self) -> None: ...
 
-    def die(self, error: CurveError) -> None:
-        self.dead = error
+    def fail_all(self, error: CurveError) -> None:
+        self.fatal_error = error
 
     async def pause(self, key: int, delay: float, *_: Any) -> None:
         await asyncio.sleep(delay)

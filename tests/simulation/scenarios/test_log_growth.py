@@ -20,7 +20,7 @@ async def test_full_log_does_not_grow_while_released_files_are_being_recycled(re
         _segments=SimpleNamespace(recycling=recycling),
         _relocation=relocation,
         release=lambda: False,
-        _slow_one_frees=lambda: False,
+        _slow_checkpoint_will_free_space=lambda: False,
     )
     await Checkpointer._run(state, [])  # type: ignore[arg-type]
     assert relocation.run.await_count == (0 if recycling else 1)

@@ -31,10 +31,10 @@ async def acting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(module, "VolumeHost", lambda *_: host)
     monkeypatch.setattr(module, "create_server", lambda: server)
     monkeypatch.setattr(module, "HttpEndpoint", lambda *_: server)
-    for name in ("Office", "listen", "metrics"):
+    for name in ("ActiveHostLock", "listen", "metrics"):
         monkeypatch.setattr(module, name, MagicMock())
     daemon: Any = module.VolumeHostDaemon(configured(tmp_path), SystemClock())
-    daemon._active_lock.wanted.return_value = False
+    daemon._active_lock.is_handover_requested.return_value = False
     running = asyncio.create_task(daemon.run())
     while daemon._readiness_problem() or daemon._host is None:
         await asyncio.sleep(0.001)
@@ -58,7 +58,7 @@ async def test_host_stays_ready_after_failed_handover(acting: tuple[Any, Any]) -
     daemon, host = acting
     host.start.side_effect = asyncio.Event().wait
     host.keeper_problem = "the keeper has not been contacted yet"
-    daemon._active_lock.wanted.return_value = True
+    daemon._active_lock.is_handover_requested.return_value = True
     while host.start.await_count < 2:
         await asyncio.sleep(0.001)
     assert daemon._readiness_problem() is None

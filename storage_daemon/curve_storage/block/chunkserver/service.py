@@ -552,7 +552,7 @@ class ChunkService:
             request.reply(*await read_deferred_for_peer(copyset, meta, where))
             return
         if meta.chunk in copyset.chunks.missing_chunks:
-            raise Corruption("this replica does not have the chunk's data either", where=where)
+            raise Corruption("cannot serve the repair request: this replica also lacks the chunk's data", where=where)
         data: Buffer | None = None
         while data is None:
             chunk = copyset.chunks.get(meta.chunk)

@@ -58,7 +58,10 @@ def validate_claim(
         # old token.
         check_node(known, node)
     if len({segment.index for segment in request.segments}) < len(request.segments):
-        raise InvalidArgument("the claim names several segments at the same index", where=claimed.path)
+        raise InvalidArgument(
+            "the client reported several segments at the same index while reclaiming its volume after a metadata restore",
+            where=claimed.path,
+        )
     segments = []
     for segment in request.segments if session.write else ():
         inside = segment.index * SEGMENT_SIZE < context.config.max_volume_size
@@ -66,7 +69,9 @@ def validate_claim(
         placed = {chunk_ids.index_of(chunk) for chunk in ends} in ({None}, {segment.index})
         if not (inside and placed and len(segment.copyset_ids) == CHUNKS_PER_SEGMENT):
             raise InvalidArgument(
-                f"the claimed segment {segment.index} cannot have been allocated by an MDS", where=claimed.path
+                f"the client reported an invalid segment {segment.index} while reclaiming its volume after a metadata "
+                "restore: no MDS can have allocated it",
+                where=claimed.path,
             )
         places = pack_ids(segment.copyset_ids)
         segments.append(

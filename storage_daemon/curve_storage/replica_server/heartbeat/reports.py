@@ -98,5 +98,8 @@ def voters_after(order: mds_pb2.CopysetOrder, membership: Membership) -> tuple[i
     if desired == voters and not leftover:
         return None
     if not desired:
-        raise FailedPrecondition("the order would leave no voter", where=f"copyset {order.pool_id}/{order.copyset_id}")
+        raise FailedPrecondition(
+            "the membership change that the MDS requested would leave no voter",
+            where=f"copyset {order.pool_id}/{order.copyset_id}",
+        )
     return tuple(sorted(desired))

@@ -149,7 +149,7 @@ class FileMount(SupervisedProcess):
             return
         if not force and self._failure is None:
             raise DeadlineExceeded(
-                "the file system is unmounted, but not finished: "
+                "the file system is unmounted, but its data process has not finished flushing: "
                 f"{self.condition()[1] or 'one of its files is still open'}",
                 where=self.where,
                 todo="Wait for it to finish automatically, or use --force to discard writes that were not closed "

@@ -278,7 +278,7 @@ async def test_failed_concurrent_snapshot_frees_space_for_the_other(tmp_path: Pa
     """There is room for one replica of three chunks, or for two halves."""
     disk = parts.Disk(tmp_path, files=4)
     machines = {group: disk.create(group) for group in (1, 2)}
-    raft = SimpleNamespace(role=Role.FOLLOWER, lacks=lambda *_: True)
+    raft = SimpleNamespace(role=Role.FOLLOWER, needs_snapshot=lambda *_: True)
     engine = SimpleNamespace(
         group=lambda group: SimpleNamespace(machine=machines[group], installing=False), raft_of=lambda _: raft
     )
@@ -307,7 +307,7 @@ async def test_rejected_snapshot_returns_its_files_to_pool(tmp_path: Path, parts
     group = SimpleNamespace(machine=machine, installing=False, checkpointing=False, raft=None)
     engine = SimpleNamespace(
         group=lambda _: group,
-        raft_of=lambda _: SimpleNamespace(role=Role.FOLLOWER, lacks=lambda *_: True),
+        raft_of=lambda _: SimpleNamespace(role=Role.FOLLOWER, needs_snapshot=lambda *_: True),
         begin_install=lambda *arguments: arguments[-1]() is None,
         finish_install=lambda *arguments: arguments[-1](),
         cancel_install=lambda _: None,
@@ -336,7 +336,7 @@ def receiving_with(machine: Copyset) -> SnapshotReceiver:
     group = SimpleNamespace(machine=machine, installing=False, checkpointing=False, raft=None)
     engine = SimpleNamespace(
         group=lambda _: group,
-        raft_of=lambda _: SimpleNamespace(role=Role.FOLLOWER, lacks=lambda *_: True),
+        raft_of=lambda _: SimpleNamespace(role=Role.FOLLOWER, needs_snapshot=lambda *_: True),
         begin_install=lambda *arguments: arguments[-1]() is None,
         finish_install=lambda *arguments: arguments[-1](),
         cancel_install=lambda _: None,

@@ -46,15 +46,15 @@ class Calls:
     """A fake GroupCaller. The hooks `before` and `after` run before a command is applied and before its reply."""
 
     def __init__(self, world: World, generation: int) -> None:
-        self.dead: CurveError | None = None
+        self.fatal_error: CurveError | None = None
         self.before: Hook = _nothing
         self.after: Hook = _nothing
         self.next_key = itertools.count(1).__next__
         self._world = world
         self._generation = generation
 
-    def die(self, error: CurveError) -> None:
-        self.dead = error
+    def fail_all(self, error: CurveError) -> None:
+        self.fatal_error = error
 
     async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
         head = r.RequestHeader._make(r.REQUEST_HEADER.unpack(pack(self._generation, None)))

@@ -165,8 +165,8 @@ def test_links_and_renames_across_or_of_quota_directories_are_rejected(replica: 
         (r.SetQuota(1, 1, b"plain"), errno.ENOENT),
     ):
         assert replica.do(command).errno == expected, command
-    assert [each.name for each in replica.ask(r.ListQuotaDirectories()).trees] == [b"a", b"b"]
-    assert [each.name for each in replica.ask(r.ListQuotaDirectories(top)).trees] == [b"b"]
+    assert [each.name for each in replica.ask(r.ListQuotaDirectories()).quota_dirs] == [b"a", b"b"]
+    assert [each.name for each in replica.ask(r.ListQuotaDirectories(top)).quota_dirs] == [b"b"]
 
 
 @pytest.mark.parametrize("session", [0, 1])
