@@ -24,8 +24,9 @@ FIO = (
 
 @dataclass(frozen=True)
 class Process:
-    # The PID in the host's PID namespace.
     """A process in a container, as seen from the host."""
+
+    # The PID in the host's PID namespace.
 
     pid: int
     command: str

@@ -471,6 +471,8 @@ class Filesystem:
         """
         self.kernel.invalidate_pages(inode.ino)
         self.kernel.extend_size(inode.ino, inode.size)
+        # A local truncation may have overtaken this size, so the kernel must not cache it.
+        self.kernel.invalidate_attributes(inode.ino)
 
     def announce_version(self, inode: Inode) -> bool:
         """Record the content version that the kernel is about to get in `inode`, and return whether it is new to it.

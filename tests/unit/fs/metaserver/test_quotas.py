@@ -232,3 +232,22 @@ def test_deleted_files_that_wait_for_collection_are_limited(
     assert Partition(replica.machine.kv_store, 1, 0).get_quota_dir(top).deleted == QuotaUsage()
     assert not write(replica, replica.make(b"file", parent=top), 100)
     assert not problems(replica)
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_limit_on_deleted_files_does_not_reject_acknowledged_writes(
+    replica: Any, monkeypatch: pytest.MonkeyPatch, late: bool
+) -> None:
+    """Neither a late write nor a write to a directory without a byte limit has a reservation."""
+    monkeypatch.setattr(model, "DELETED_FILES_ALLOWANCE", 0)
+    top = tree(replica, b"a", 100 if late else 0, 3)
+    ino = replica.make(b"staged", parent=top)
+    for _ in range(4):
+        replica.make(b"file", parent=top)
+        replica.do(r.Remove(top, b"file", False, 1))
+    assert replica.do(r.CreateInode(top, b"file", stat.S_IFREG, 0, 0, 0, 1)).errno == errno.ENOSPC
+
+    inode = replica.ask(r.GetInode(ino)).inode
+    staged = r.Write(ino, [model.Slice(0, 5, data=b"hello")], 1)
+    recovered = r.LateWrite(staged, inode.version, inode.version_lease, inode.mode, inode.uid, inode.gid)
+    assert not replica.do(recovered if late else staged).errno

@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from crc32c import crc32c
 
+from curve_storage.system.atomic_file import write_atomic
 from curve_storage.fs.protocol.requests import JournaledCommand, encode
 from curve_storage.telemetry import logs
 
@@ -84,11 +85,12 @@ class Journal:
         for export.
         """
         self._refusal.parent.mkdir(mode=0o700, exist_ok=True)
-        self._refusal.write_bytes(b"%d" % applied)
+        write_atomic(self._refusal, b"%d" % applied)
 
     def applied_before_refusal(self) -> int | None:
-        """Return how many entries the metaservers applied before they refused this journal, or None if they did not."""
-        return int(self._refusal.read_bytes() or b"0") if self._refusal.exists() else None
+        """Return how many entries were applied before the journal was refused, or None if no valid mark says so."""
+        mark = self._refusal.read_bytes() if self._refusal.exists() else b""
+        return int(mark) if mark.isdigit() else None
 
     def close(self) -> None:
         file, self._file = self._file, -1

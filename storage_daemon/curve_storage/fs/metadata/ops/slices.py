@@ -71,6 +71,7 @@ def late_write(partition: Partition, request: LateWrite) -> InodeReply:
         or partition.get(keys.key(keys.XATTR, inode.ino) + b"security.capability") is not None
     ):
         fail(errno.ESTALE)
+    partition.is_late_write = True
     return write(partition, request.write)
 
 
