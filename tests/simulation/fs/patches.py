@@ -157,6 +157,8 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(access_grant, "open_store", lambda *_: world.store)
         patch.setattr(access_grant, "ObjectServerClient", lambda *given: RecordedRemoteStore(world.store, *given))
         patch_servers(patch)
+        unknown = world.lease_settings.keys() - {*vars(client), *vars(lease), *vars(lease_policy)}
+        assert not unknown, f"these lease settings do not exist in the product: {unknown}"
         for module in (client, lease, lease_policy):
             for name in world.lease_settings.keys() & vars(module).keys():
                 patch.setattr(module, name, world.lease_settings[name])

@@ -265,17 +265,22 @@ class FilesLife(ClusterRun):
         busy = rng.random() < 0.5 or workload is not Workload or focus in _OF_NODES
         volumes, nodes = rng.random() < 0.3 and not busy, rng.choice((2, 3))
         world.lease_settings = {
-            "BUSY": rng.choice((1, 1, 3)),
-            "FIRST_REST": rng.choice((0.1, 0.1, 10.0)),
-            "_LONGEST_REST": rng.choice((0.5, 320.0)),
-            "IDLE_AFTER": rng.choice((2.0, 10.0)),
-            "SEND_EVERY": rng.choice((0.05, 0.5)),
-            "MOST_CHANGES": rng.choice((4, 512)),
-            "MOST_WEIGHT": rng.choice((20_000, 1 << 20, 1 << 20)),
-            "_MOST_UNSENT": 30_000,
+            "MIN_CHANGES_PER_SECOND": rng.choice((1, 1, 3)),
+            "INITIAL_BACKOFF": rng.choice((0.1, 0.1, 10.0)),
+            "_MAX_BACKOFF": rng.choice((0.5, 320.0)),
+            "IDLE_TIMEOUT": rng.choice((2.0, 10.0)),
+            "SEND_INTERVAL": rng.choice((0.05, 0.5)),
+            "MAX_UNSENT_ENTRIES": rng.choice((4, 512)),
+            "MAX_LEASE_MEMORY": rng.choice((20_000, 1 << 20, 1 << 20)),
+            "_MAX_UNSENT_BYTES": 30_000,
         }
         if busy:
-            world.lease_settings |= {"BUSY": 1, "FIRST_REST": 0.1, "_LONGEST_REST": 0.2, "IDLE_AFTER": 10.0}
+            world.lease_settings |= {
+                "MIN_CHANGES_PER_SECOND": 1,
+                "INITIAL_BACKOFF": 0.1,
+                "_MAX_BACKOFF": 0.2,
+                "IDLE_TIMEOUT": 10.0,
+            }
         world.unasked_flushes = rng.choice((0.0, 0.01))
         world.feature_level_delay, world.paces = 0.5, (0.3, 1.0)
         world.log_segments, world.checkpoint_seconds = rng.choice(((4,), (4,), (12,))), rng.choice((60.0, 3.0))

@@ -67,7 +67,7 @@ def sessions_are_not_deduplicated(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "Acknowledged data that find no space on a disk are left to the other replicas, whatever those have", CLUSTERS
+    "A replica without space drops a committed write without checking that other replicas have stored it", CLUSTERS
 )
 def data_without_space_are_dropped(patch: pytest.MonkeyPatch) -> None:
     original = Copyset._try_write

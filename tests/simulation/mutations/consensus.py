@@ -21,7 +21,7 @@ from curve_storage.consensus.wal.shared_log import SharedLog
 from tests.simulation.mutations.registry import GROUPS, mutation
 
 
-@mutation("A leader acknowledges before its own disk has the entry", GROUPS)
+@mutation("A leader counts itself towards the quorum before its own disk has the entry", GROUPS)
 def leader_counts_itself_before_its_disk(patch: pytest.MonkeyPatch) -> None:
     original = Replication.match_of
 

@@ -37,7 +37,9 @@ async def _nothing(*_: Any, **__: Any) -> None:
 def resent_requests_are_executed_again(patch: pytest.MonkeyPatch) -> None:
     original = sessions.MountSession.on_command
     patch.setattr(
-        sessions.MountSession, "on_command", lambda self, head, clock: original(self, head._replace(unique=0), clock)
+        sessions.MountSession,
+        "on_command",
+        lambda self, head, clock: original(self, head._replace(request_id=0), clock),
     )
 
 
@@ -60,7 +62,7 @@ def staged_writes_are_not_recovered(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(staging, "load_all", left_in)
 
 
-@mutation("An open keeps the kernel's pages, whatever others have written", FILES)
+@mutation("Opening a file keeps the kernel's page cache even if another mount has changed the file", FILES)
 def pages_are_always_kept(patch: pytest.MonkeyPatch) -> None:
     original = Filesystem.open
 
@@ -103,7 +105,7 @@ def living_mounts_lose_locks(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("A lock held by a mount on a lost node is never released", FILES, "node lost")
 def lost_mounts_keep_locks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(locks, "sessions", type("Immortal", (), {"alive": lambda *_: True, "load": sessions.load}))
+    patch.setattr(locks, "sessions", type("Immortal", (), {"is_alive": lambda *_: True, "load": sessions.load}))
 
 
 @mutation("A restarted metaserver overestimates its database's applied index", FILES, "crash")
@@ -117,7 +119,7 @@ def restarts_skip_commands(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(MetadataStateMachine, "_open", open_)
 
 
-@mutation("The dump for a new replica lacks the locks and the sessions", FILES, "lose a disk")
+@mutation("A metaserver's Raft snapshot omits the locks and the sessions", FILES, "lose a disk")
 def dumps_lack_sessions(patch: pytest.MonkeyPatch) -> None:
     original = FrozenView.next_batch
 
@@ -241,7 +243,7 @@ def open_unlinked_files_are_not_charged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Filesystem, "charge_if_open", _nothing)
 
 
-@mutation("A lease gets a share that the quota does not have", FILES, "quotas")
+@mutation("A lease is granted more space and inodes than the quota has left", FILES, "quotas")
 def leases_exceed_the_quota(patch: pytest.MonkeyPatch) -> None:
     original = leases._renew
 

@@ -20,7 +20,7 @@ def object_servers_use_their_own_clock(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(daemon, "TokenVerifier", lambda keyring, clock: TokenVerifier(keyring))
 
 
-@mutation("A holder that is cut off from its volume does not report it", OBJECTS, "storage")
+@mutation("An active object server does not notice that its volume I/O is stalled", OBJECTS, "storage")
 def stalled_holders_keep_the_volume(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchedVolume, "stalled_offsets", lambda self: [])
 
@@ -30,7 +30,7 @@ def standbys_take_over_untested(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(FailoverBackend, "_should_replace_holder", lambda *_: asyncio.sleep(0, True))
 
 
-@mutation("A standby does not forward the requests of a client that does not reach the holder", OBJECTS, "client")
+@mutation("A standby does not forward the requests of a client that cannot reach the active server", OBJECTS, "client")
 def standbys_do_not_forward(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         FailoverBackend, "_route", lambda self, request: self._ensure_active(suspect_holder=request.suspect_holder)

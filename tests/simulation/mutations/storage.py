@@ -36,7 +36,7 @@ def truncations_are_not_recorded(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SharedLog, "_put", put)
 
 
-@mutation("A segment is reused, and its number and salt are not compared", LOG)
+@mutation("WAL recovery accepts old records in a reused segment, because it ignores their segment number and salt", LOG)
 def stale_records_in_reused_segments_are_accepted(patch: pytest.MonkeyPatch) -> None:
     original = recovery._Reader.header
     patch.setattr(recovery._Reader, "header", lambda self, offset, owner: original(self, offset, None))

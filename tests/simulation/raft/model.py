@@ -174,7 +174,7 @@ class Machine:
         self.truth.apply(self.node, index, term, header, self.digest)
         return index
 
-    def settle(self) -> None:
+    def flush_applied(self) -> None:
         pass
 
     def on_role(self, leader: bool, term: int) -> None:

@@ -114,7 +114,7 @@ def test_checker_accepts_linearizable_histories() -> None:
 
 
 def test_the_checker_fails_when_it_cannot_check_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cluster_checker._MOST_ORDERS", 10)
+    monkeypatch.setattr("tests.simulation.cluster.checker._MAX_SEARCH_STATES", 10)
     history = History(_World())
     for write in [history.begin("c", "write", (1, 1), [UNIT]) for _ in range(6)]:
         history.end("c", write)
@@ -122,7 +122,7 @@ def test_the_checker_fails_when_it_cannot_check_the_history(monkeypatch: pytest.
         history.check()
 
 
-def test_the_checker_finds_a_lost_write_and_a_stale_read() -> None:
+def test_checker_detects_a_read_of_an_overwritten_value() -> None:
     history = History(_World())
     first = _write(history)
     _write(history)

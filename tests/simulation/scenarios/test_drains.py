@@ -41,7 +41,7 @@ def miss_the_last_step(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("both", [False, True])
-def test_drain_of_the_only_replica_completes_when_the_target_misses_the_last_step(
+def test_drain_of_the_only_replica_completes_when_the_target_misses_the_final_membership(
     both: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with scripted(1, replicas=1) as script:
@@ -74,7 +74,9 @@ def test_chunkserver_receiving_a_replica_is_not_retired() -> None:
         assert refused
 
 
-def test_a_target_that_missed_the_last_step_is_found_at_another_address(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_move_target_that_missed_the_final_membership_is_reached_at_its_new_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with scripted(1, replicas=1) as script:
         new = added(script)
         miss_the_last_step(script, monkeypatch)

@@ -263,7 +263,7 @@ def claim_of(volume: BlockVolume, index: int, first_chunk: int) -> pb.ClaimVolum
     )
 
 
-def test_claim_names_only_segments_that_were_allocated_to_its_volume() -> None:
+def test_claim_of_a_segment_that_was_not_allocated_to_the_volume_is_refused() -> None:
     """The segments are empty and older than the restore, so only the copysets' allocation tables can tell."""
 
     async def scenario(script: Script, cluster: Cluster) -> None:
@@ -313,7 +313,7 @@ def test_unclaimed_volume_can_write_all_its_chunks_after_a_restore() -> None:
 CHECKS: dict[str, Callable[[], None]] = {
     "race": partial(test_hostile_request_racing_with_a_first_write_destroys_no_data, MessageType.CHUNK_DELETE),
     "allocation": test_token_reaches_only_chunks_that_are_allocated_to_its_volume,
-    "claim": test_claim_names_only_segments_that_were_allocated_to_its_volume,
+    "claim": test_claim_of_a_segment_that_was_not_allocated_to_the_volume_is_refused,
     "counter": test_invented_ids_neither_exhaust_the_counter_nor_can_be_claimed_after_a_restore,
 }
 """The scenarios that must detect the mutations in `mutations/clusters.py`, by the mutation's focus."""

@@ -17,7 +17,7 @@ def a_follower(script: Script) -> int:
     return min(script.members() - {script.world.term().context.monitor.leaders[1, 1].leader})
 
 
-def test_hung_full_disk_delays_new_chunks_no_longer_than_a_dead_disk() -> None:
+def test_disk_that_hangs_and_then_fills_blocks_new_chunks_only_until_its_space_notice_expires() -> None:
     with scripted(3) as script:
         machine = script.machine(a_follower(script))
         pool = machine.server.pool
@@ -50,7 +50,7 @@ def test_disk_that_hangs_during_snapshot_install_is_replaced(monkeypatch: pytest
         machine = script.machine(node)
         script.world.kill(machine.process, power=False)
         with monkeypatch.context() as haste:
-            haste.setattr("scripted_cluster.PAUSE", 0.02)
+            haste.setattr("tests.simulation.cluster.scripted.PAUSE", 0.02)
             assert script.goes_on(60), "more than the logs keep"
         run = machine.process.on_disk
 
@@ -60,7 +60,7 @@ def test_disk_that_hangs_during_snapshot_install_is_replaced(monkeypatch: pytest
 
         def syncs_the_copy() -> bool:
             groups = machine.host.engine.groups.values() if machine.serving else ()
-            return any(group.installing and group.machine.exchange.locked() for group in groups)
+            return any(group.installing and group.machine.checkpoint_lock.locked() for group in groups)
 
         monkeypatch.setattr(machine.process, "on_disk", on_disk)
         machine.process.start()
@@ -73,7 +73,7 @@ def test_disk_that_hangs_during_snapshot_install_is_replaced(monkeypatch: pytest
         assert script.goes_on()
 
 
-def test_writes_resume_without_a_full_disk_that_hangs_while_blocking_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_blocked_by_a_full_disk_resume_after_that_disk_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     with scripted(3) as script:
         machine = script.machine(a_follower(script))
         machine.server.pool._reserve = 1000

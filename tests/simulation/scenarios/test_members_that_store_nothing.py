@@ -41,7 +41,9 @@ def test_copyset_is_unhealthy_until_its_stalled_member_persists_entries_again(fa
         assert script.within(10, lambda: world.copysets().healthy) and not named(script)
 
 
-def test_disk_that_keeps_hanging_is_replaced_and_can_rejoin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_that_keeps_hanging_is_replaced_and_its_error_clears_when_it_recovers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(sender, "HUNG_WRITE_SECONDS", 20.0)
     with scripted(4) as script:
         core, (_, follower) = script.world.term().context, leader_and_follower(script)
@@ -54,7 +56,7 @@ def test_disk_that_keeps_hanging_is_replaced_and_can_rejoin(monkeypatch: pytest.
         assert "disk_error" not in {reason.code for reason in health.evaluate(core)}
 
 
-def test_draining_leader_transfers_leadership_to_the_member_that_is_not_stalled() -> None:
+def test_leader_can_be_drained_while_a_followers_disk_hangs() -> None:
     with scripted(4) as script:
         leader, follower = leader_and_follower(script)
         script.machine(follower).process.hang(True)

@@ -44,7 +44,7 @@ LOG_SEEDS = (2, 5, 6)
 COPYSET_SEEDS = (1, 2, 3, 4)
 STEPS = 40
 EVERY = 7
-UNFIT = ("TypeError", "AttributeError", "NameError")
+UNFIT = ("TypeError", "AttributeError", "NameError", "unexpected field names")
 """The errors that a mutation itself raises when it no longer fits the product. They do not count as detection."""
 
 

@@ -57,7 +57,9 @@ def test_snapshot_transfers_to_a_dead_member_do_not_delay_its_replacement() -> N
         assert script.goes_on()
 
 
-def test_completed_snapshot_transfer_is_kept_while_the_remainder_is_queued(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_learner_is_not_dropped_while_its_next_snapshot_waits_for_a_transfer_slot(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(change_index, "_RETAIN_CHECKPOINTS", 1)
     with scripted(4) as script:
         impatient(script)

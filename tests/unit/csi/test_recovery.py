@@ -106,8 +106,8 @@ def pod(name: str, volumes: Collection[int] = (), filesystems: Collection[str] =
 
 
 def test_volumes_used_only_by_unmovable_pods_are_not_fenced() -> None:
-    moving, agent = pod("db", [1], ["shared"]), pod("agent", [], ["shared"], stays="daemon")
-    bare, tied = pod("bare", [2], ["own"], owner=False, stays="bare"), pod("tied", [2, 3])
+    moving, agent = pod("db", [1], ["shared"]), pod("agent", [], ["shared"], stay_reason="daemon")
+    bare, tied = pod("bare", [2], ["own"], owner=False, stay_reason="bare"), pod("tied", [2, 3])
     plan = pod_policy.plan([moving, agent, bare, tied], {1, 2, 3, 4}, {"shared", "own", "unused"})
     assert (plan.volumes, plan.filesystems) == ({1, 4}, {"shared", "unused"})
     assert (plan.moved, plan.recreated) == ((moving,), (agent,))

@@ -72,7 +72,7 @@ class TestDeletion:
         assert applied(plan, "Service") == ["demo-mds"]
         message = next(item.message for item in world.status().conditions if item.type == "DeletionBlocked")
         assert "/a, /b" in message and f"{names.ANNOTATION_CONFIRM}=demo" in message
-        assert world.status().message == "deletion is blocked: 2 volume(s) exist: /a, /b"
+        assert world.status().message == "deletion is waiting: 2 volume(s) exist: /a, /b"
 
     def test_persistent_volumes_block_deletion(self, world: Any) -> None:
         world.settle()

@@ -24,7 +24,7 @@ async def found(served: Any) -> Mock:
     async def ask(operation: str, **_: float) -> Any:
         return (await served._handle({"op": operation}))[0]
 
-    return Mock(report=await ask("ping"), ask=ask, end=AsyncMock())
+    return Mock(report=await ask("ping"), call=ask, request_stop=AsyncMock())
 
 
 async def adopting(*processes: Mock) -> Any:
@@ -57,7 +57,7 @@ async def test_process_that_stepped_down_keeps_withholding_errors(tmp_path: Path
 
 
 async def test_process_that_does_not_report_withheld_errors_is_replaced() -> None:
-    old = Mock(report={"stage": "serving", "prepared": True}, ask=AsyncMock(side_effect=DeadlineExceeded("late")))
+    old = Mock(report={"stage": "serving", "prepared": True}, call=AsyncMock(side_effect=DeadlineExceeded("late")))
     await adopting(old)
     assert old.kill.called
 
@@ -65,7 +65,7 @@ async def test_process_that_does_not_report_withheld_errors_is_replaced() -> Non
 async def test_waiting_successor_from_first_release_is_replaced() -> None:
     new, old = (AsyncMock(report={"stage": stage}, kill=Mock()) for stage in ("opening", "serving"))
     await adopting(new, old)
-    assert new.kill.called and old.kill.called and not old.ask.called
+    assert new.kill.called and old.kill.called and not old.call.called
     alone = AsyncMock(report={"stage": "opening"}, kill=Mock())
     attachment = await adopting(alone)
     assert not alone.kill.called
@@ -75,7 +75,7 @@ async def test_waiting_successor_from_first_release_is_replaced() -> None:
 
 async def test_keeper_restarted_during_failed_upgrade_gets_descriptor_from_host() -> None:
     attachment = await adopting()
-    attachment.process = Mock(ask=AsyncMock(return_value={"withheld": 1}))
+    attachment.process = Mock(call=AsyncMock(return_value={"withheld": 1}))
     attachment._spawn = Mock(side_effect=OSError("no successor"))
     keeper = attachment._keeper
     keeper.get.return_value = os.open(os.devnull, os.O_RDONLY), {}
@@ -88,8 +88,8 @@ async def test_keeper_restarted_during_failed_upgrade_gets_descriptor_from_host(
 
 async def test_descriptor_is_stored_in_keeper_before_its_last_holder_is_killed() -> None:
     last = AsyncMock(report={"stage": "standby", "facts": {}}, kill=Mock())
-    last.descriptor.side_effect = lambda **_: -1 if last.kill.called else os.open(os.devnull, os.O_RDONLY)
-    gone = Mock(report={"stage": "serving", "facts": {}}, descriptor=AsyncMock(side_effect=Unavailable("ended")))
+    last.fetch_descriptor.side_effect = lambda **_: -1 if last.kill.called else os.open(os.devnull, os.O_RDONLY)
+    gone = Mock(report={"stage": "serving", "facts": {}}, fetch_descriptor=AsyncMock(side_effect=Unavailable("ended")))
     attachment = await adopting(last, gone)
     attachment._keeper.store.assert_awaited_once()
     assert last.kill.called

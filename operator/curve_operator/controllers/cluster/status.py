@@ -195,7 +195,7 @@ def _health(observed: ObservedCluster, plan: Plan, *, pool_created: bool) -> tup
 def _message(settings: ClusterSettings, phase: str, health: str, waiting: list[str], reasons: list[str]) -> str:
     """Return the one-line summary that `kubectl get -o wide` shows."""
     if phase == "Deleting":
-        return f"deletion is blocked: {waiting[0]}" if waiting else "the cluster is being deleted"
+        return f"deletion is waiting: {waiting[0]}" if waiting else "the cluster is being deleted"
     if settings.problems:
         return settings.problems[0]
     if phase not in ("Ready", "Unavailable") and waiting:

@@ -39,7 +39,7 @@ def build_status(
     if observed.deleting:
         phase, message = (
             "Deleting",
-            f"deletion is blocked: {next(iter([*errors, *plan.waiting]), 'the finalizer is being removed')}",
+            f"deletion is waiting: {next(iter([*errors, *plan.waiting]), 'the finalizer is being removed')}",
         )
     elif "Accepted" in bad:
         phase, message = "Failed", bad["Accepted"]

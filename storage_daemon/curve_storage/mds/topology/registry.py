@@ -223,7 +223,7 @@ class TopologyRegistry:
         if registration.kind != record.kind:
             raise FailedPrecondition(
                 f"the disk of daemon {record.id} was registered for pools of kind {record.kind}, "
-                f"not {registration.kind}",
+                f"not {registration.kind} (0 is a chunkserver, 1 a metaserver)",
                 where=registration.address,
                 todo="Start the kind of daemon (chunkserver or metaserver) that wrote the data, or empty the "
                 "data directory",
@@ -358,7 +358,7 @@ class TopologyRegistry:
                 raise FailedPrecondition(
                     f"chunkserver {chunkserver} still holds {copysets} copysets",
                     where=record.address,
-                    todo="Drain it first (state pending) and wait until it is empty",
+                    todo=f"Run `curve chunkserver drain {record.id}` and wait until it is empty",
                 )
             if admin == RETIRED and pending_moves.reports_missing(self._context, chunkserver):
                 raise Unavailable(
@@ -371,7 +371,7 @@ class TopologyRegistry:
                 raise FailedPrecondition(
                     f"a copyset is being moved to chunkserver {chunkserver}",
                     where=record.address,
-                    todo="Drain it first (state pending): it is retired when it is empty",
+                    todo=f"Run `curve chunkserver drain {record.id}`: it is retired when it is empty",
                 )
             if admin not in (READWRITE, PENDING, RETIRED):
                 raise InvalidArgument(f"state {admin} is not known", where=record.address, todo="")

@@ -270,7 +270,7 @@ async def test_crash_during_incremental_install_leaves_old_or_new_state(
     assert target.disk.pool.free == 12 - len(target.machine.chunks.ids())
 
 
-@pytest.mark.parametrize("step", ["link", "rename", "give_back", ""])
+@pytest.mark.parametrize("step", ["link", "rename", "recycle", ""])
 def test_crash_during_chunk_replacement_leaves_old_or_new_chunk(
     tmp_path: Path, parts: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
@@ -292,7 +292,7 @@ def test_crash_during_chunk_replacement_leaves_old_or_new_chunk(
         raise Crash
 
     with monkeypatch.context() as patch:
-        if step == "give_back":
+        if step == "recycle":
             patch.setattr(target.disk.pool, step, crash)
         elif step:
             patch.setattr(os, step, crash)

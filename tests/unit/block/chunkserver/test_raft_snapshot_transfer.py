@@ -282,7 +282,7 @@ async def test_failed_concurrent_snapshot_frees_space_for_the_other(tmp_path: Pa
     engine = SimpleNamespace(
         group=lambda group: SimpleNamespace(machine=machines[group], installing=False), raft_of=lambda _: raft
     )
-    host: Any = SimpleNamespace(node_id=1, engine=engine, clock=ManualClock(), metrics=HostMetrics())
+    host: Any = SimpleNamespace(member_id=1, engine=engine, clock=ManualClock(), metrics=HostMetrics())
     receiver = SnapshotReceiver(host)
     for group in (1, 2):
         await receiver._begin(SnapshotBegin(group, 2, 1, group, 9, 1, pack_membership(Membership(voters=(1, 2)))))
@@ -314,7 +314,7 @@ async def test_rejected_snapshot_returns_its_files_to_pool(tmp_path: Path, parts
         log=SimpleNamespace(stalled=False),
     )
     host: Any = SimpleNamespace(
-        node_id=1, engine=engine, clock=ManualClock(), metrics=HostMetrics(), schedule=lambda: None
+        member_id=1, engine=engine, clock=ManualClock(), metrics=HostMetrics(), schedule=lambda: None
     )
     receiver = SnapshotReceiver(host)
     await receiver._begin(SnapshotBegin(parts.GROUP, 2, 1, 5, 9, 1, pack_membership(Membership(voters=(1, 2)))))
@@ -343,7 +343,7 @@ def receiving_with(machine: Copyset) -> SnapshotReceiver:
         log=SimpleNamespace(stalled=False),
     )
     host: Any = SimpleNamespace(
-        node_id=1, engine=engine, clock=ManualClock(), metrics=HostMetrics(), schedule=lambda: None
+        member_id=1, engine=engine, clock=ManualClock(), metrics=HostMetrics(), schedule=lambda: None
     )
     return SnapshotReceiver(host)
 
@@ -449,7 +449,7 @@ async def test_receiver_restart_aborts_incremental_transfer(tmp_path: Path, part
         id=parts.GROUP, machine=source.machine, raft=raft, log=log, installing=False, leading=1
     )
     host: Any = SimpleNamespace(
-        node_id=2, clock=ManualClock(), config=ConsensusConfig(), metrics=HostMetrics(),
+        member_id=2, clock=ManualClock(), config=ConsensusConfig(), metrics=HostMetrics(),
         engine=SimpleNamespace(groups={parts.GROUP: group}), channel=lambda _: SimpleNamespace(call=call),
     )  # fmt: skip
     sender = SnapshotSender(host)

@@ -45,7 +45,7 @@ async def rounds(copysets: dict[int, Any], count: int, after: Callable[[scrub.Sc
             raise asyncio.CancelledError
 
     scrubber = scrub.Scrubber(
-        SimpleNamespace(by_group=copysets, suspect=set),  # type: ignore[arg-type]
+        SimpleNamespace(by_group=copysets, groups_with_bad_blocks=set),  # type: ignore[arg-type]
         SimpleNamespace(),  # type: ignore[arg-type]
         SimpleNamespace(),  # type: ignore[arg-type]
         ScrubConfig(interval=1e9),

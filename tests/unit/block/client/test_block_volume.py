@@ -182,7 +182,7 @@ async def test_write_waiting_for_space_does_not_pin_lowest_sequence_number(fake:
 
 
 async def test_io_fails_after_configured_timeout(fake: FakeCluster) -> None:
-    volume = await opened(fake, patience=0.5)
+    volume = await opened(fake, timeout=0.5)
     await volume.write(0, b"a" * 4096)
     for node in (1, 2, 3):
         await fake.stop_node(node)
@@ -192,7 +192,7 @@ async def test_io_fails_after_configured_timeout(fake: FakeCluster) -> None:
     with pytest.raises(errors.DeadlineExceeded):
         await asyncio.wait_for(volume.read(SEGMENT_SIZE, 1), 20)
     with pytest.raises(errors.Unavailable):
-        await asyncio.wait_for(opened(fake, patience=0.3), 20)
+        await asyncio.wait_for(opened(fake, timeout=0.3), 20)
     await volume.close()
 
 

@@ -38,7 +38,7 @@ async def test_leased_changes_do_not_wait_for_metaserver_and_are_visible_to_othe
     assert not (await asyncio.wait([listing], timeout=0.05))[0], "it has seen a state that the holder has left"
     one.link.up.set()
     assert await listing == [b"%03d" % number for number in range(100)]
-    assert (await other.behind.query(work, r.GetSlices(nodes[7], 0))).records[0][1].data == b"seven"
+    assert (await other.behind.query(work, r.GetSlices(nodes[7], 0))).slices[0][1].data == b"seven"
 
 
 async def test_restarted_data_process_replays_journal_once_and_repeats_its_replies(mount: Mount, world: Any) -> None:
@@ -154,7 +154,7 @@ async def test_conflicting_journal_of_expired_lease_is_rejected_and_fsync_fails(
         assert raised.value.errno == errno.EIO
     assert await other.names(apart) == []
     found = await one.behind.query(file, r.GetSlices(file, 0))
-    assert [record.data for _, record in found.records] == [b"winner"]
+    assert [record.data for _, record in found.slices] == [b"winner"]
     assert found.inode.change > believed.change and found.inode.version > believed.version
 
 
@@ -321,7 +321,7 @@ async def test_late_journal_does_not_conflict_on_file_that_it_only_releases(moun
 async def test_fsync_fails_if_metaserver_does_not_know_the_lease(mount: Mount) -> None:
     one = await mount(1)
     work = await one.busy_in(b"a")
-    await one.behind.remote.change(ROOT_INO, r.ReleaseLeases())
+    await one.behind.remote.execute(ROOT_INO, r.ReleaseLeases())
     with pytest.raises(OSError) as raised:
         await one.behind.sync(await one.make(work, b"dropped"))
     assert raised.value.errno == errno.EIO

@@ -92,7 +92,7 @@ async def test_concurrent_mounts_with_crashes_leave_consistent_metadata(
         for session in (1, 2):
             clients[session] = await mount(session, generation)
             clients[session].behind._policy.should_acquire = lambda *_: rng.random() < 0.8
-        top = queries.execute(world.engine, r.RequestHeader(1, 1, 0), r.GetQuotaDirectory(b"claim")).tree.node
+        top = queries.execute(world.engine, r.RequestHeader(1, 1, 0), r.GetQuotaDirectory(b"claim")).quota_dir.ino
         tasks = {n: [asyncio.create_task(work(each, top)) for _ in range(3)] for n, each in clients.items()}
         for _ in range(rng.randrange(300)):
             await asyncio.sleep(0)

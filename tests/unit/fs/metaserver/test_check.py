@@ -54,9 +54,9 @@ DAMAGE = {
     "records 9 entries, but has 2": inode(FOLDER, entries=9),
     "records inode 1 as its parent": inode(BELOW, parent=ROOT_INO),
     "does not lead to the root": inode(FOLDER, parent=BELOW),
-    "charged to quota directory 0": inode(FILE, tree=0),
-    "slice 1 of chunk 0 is invalid": inode(FILE, records=0),
-    "listing position of the entry": inode(FOLDER, position=FIRST_POSITION),
+    "charged to quota directory 0": inode(FILE, quota_dir=0),
+    "slice 1 of chunk 0 is invalid": inode(FILE, last_slice_seq=0),
+    "listing position of the entry": inode(FOLDER, next_position=FIRST_POSITION),
     "is not an existing directory": inode(FOLDER, mode=stat.S_IFREG),
     "refers to inode 4, which is missing": without(key(keys.INODE, FILE)),
     "is missing, but its key": without(key(keys.INODE, FILE)),
@@ -70,7 +70,7 @@ DAMAGE = {
     "record of the quota directory is missing": without(keys.QUOTA_DIR),
     "the root directory is missing": without(key(keys.INODE, ROOT_INO)),
     "unreadable": lambda p: {key(keys.INODE, FILE): b"\xc1"},
-    "will be assigned again": lambda p: {keys.STATE: r.encode(replace(p.state, nodes=3))},
+    "will be assigned again": lambda p: {keys.STATE: r.encode(replace(p.state, ino_counter=3))},
     "the file system records 1 bytes": lambda p: {keys.STATE: r.encode(replace(p.state, usage=QuotaUsage(1, 5)))},
     "the quota directory records 100 bytes in 3": lambda p: {
         key(keys.QUOTA_DIR, TREE): r.encode(QuotaDirectory(TREE, b"tree", QuotaUsage(100, 3)))

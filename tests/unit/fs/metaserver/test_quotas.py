@@ -191,7 +191,7 @@ def test_deleted_quota_directory_is_removed_incrementally_and_completely(replica
     assert write(replica, node, 10, 10) == replica.ask(r.GetUsage(node)).errno == errno.ESTALE
     again = tree(replica, b"a")
     replica.do(r.DeleteQuotaDirectory(top, 1))
-    assert replica.ask(r.GetQuotaDirectory(b"a")).tree.node == again
+    assert replica.ask(r.GetQuotaDirectory(b"a")).quota_dir.ino == again
     replica.do(r.DeleteQuotaDirectory(again, 1))
 
     objects, steps = set(), 0

@@ -99,7 +99,7 @@ async def test_a_dump_of_the_first_format_loads(replicas: Any) -> None:
     directory = target.ask(r.Lookup(ROOT_INO, b"folder")).inode
     (entry,) = target.ask(r.ListDirectory(directory.ino, 0, 10)).entries
     assert (entry.name, entry.inode.size) == (b"file", 70_000)
-    assert [one.data or one.objects.number for _, one in target.ask(r.GetSlices(entry.inode.ino, 0)).records] == [
+    assert [one.data or one.objects.number for _, one in target.ask(r.GetSlices(entry.inode.ino, 0)).slices] == [
         b"inline",
         7,
     ]

@@ -32,7 +32,7 @@ def record(offset: int, length: int, number: int) -> Slice:
 
 
 def records_of(replica: Any, node: int, chunks: int) -> list[Slice]:
-    return [one for chunk in range(chunks) for _, one in replica.ask(r.GetSlices(node, chunk)).records]
+    return [one for chunk in range(chunks) for _, one in replica.ask(r.GetSlices(node, chunk)).slices]
 
 
 def finish(replica: Any, command: r.Command) -> int:
@@ -122,11 +122,11 @@ def test_each_truncation_step_removes_bounded_number_of_slices(
     finish(replica, r.SetAttributes(node, 1, size=start + 1))
     assert replica.ask(r.GetInode(node)).inode.stored_bytes >= 128 - 16
     shown: ExtentMap[Slice] = ExtentMap()
-    for _, each in replica.ask(r.GetSlices(node, chunk)).records:
+    for _, each in replica.ask(r.GetSlices(node, chunk)).slices:
         shown.cover(each.offset, each.end, each)
     assert [part[:2] for part in shown.within(0, MAX_INT64) if not part[2].is_hole] == [(start, start + 1)]
     assert finish(replica, r.SetAttributes(node, 1, size=0)) > 5
-    assert not replica.ask(r.GetSlices(node, chunk)).records
+    assert not replica.ask(r.GetSlices(node, chunk)).slices
 
 
 @pytest.mark.parametrize(
