@@ -37,7 +37,7 @@ class StallMonitor:
         if self._stalled_since is None and now - since >= STALL_THRESHOLD_SECONDS:
             self._stalled_since = since
             self.count += 1
-            _log.warning("io_stalled", volume=self._where, waiting_for=reason)
+            _log.warning("I/O is stalled; requests wait and are retried", volume=self._where, waiting_for=reason)
 
     def done(self, key: int) -> None:
         """Report that the request `key` has finished. The stall ends when no request is waiting."""
@@ -46,7 +46,12 @@ class StallMonitor:
         stalled = self._clock.monotonic() - self._stalled_since
         self._past_stall_seconds += stalled
         self._stalled_since = None
-        _log.warning("io_resumed", volume=self._where, stalled_seconds=round(stalled, 3), waited_for=self._reason)
+        _log.warning(
+            "I/O has resumed after a stall",
+            volume=self._where,
+            stalled_seconds=round(stalled, 3),
+            waited_for=self._reason,
+        )
 
     def reason(self) -> str | None:
         """Return what I/O is waiting for, or None if it is not stalled."""

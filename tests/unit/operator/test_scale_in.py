@@ -65,7 +65,7 @@ def join(world: Any, name: str, number: int) -> None:
 
 def die(world: Any, name: str, number: int, *, lost: bool) -> None:
     world.run(name, ready=False)
-    world.change(number, silent=True, online=not lost)
+    world.change(number, missed_heartbeats=True, online=not lost)
 
 
 GONE = [(LAST, "ConfigMap"), (LAST, "StatefulSet")]
@@ -125,7 +125,11 @@ def test_drain_is_refused_if_all_replicas_would_share_one_node(four: Any) -> Non
 
 @pytest.mark.parametrize(
     ("other", "words"),
-    [({"capacity": TiB}, "insufficient space"), ({"silent": True}, "2 in 2"), ({"draining": True}, "2 in 2")],
+    [
+        ({"capacity": TiB}, "insufficient space"),
+        ({"missed_heartbeats": True}, "2 in 2"),
+        ({"draining": True}, "2 in 2"),
+    ],
 )
 def test_drain_requires_capacity_on_remaining_disks(four: Any, other: Any, words: str) -> None:
     four.change(1, **other)
@@ -242,16 +246,16 @@ def test_temporarily_unmounted_disk_is_reactivated(four: Any) -> None:
     die(four, LAST, 4, lost=False)
     join(four, LAST, 5)
     rounds(four)
-    four.change(4, silent=False, address=four.mds.chunkservers[4].address)
-    four.change(5, silent=True, address="")
+    four.change(4, missed_heartbeats=False, address=four.mds.chunkservers[4].address)
+    four.change(5, missed_heartbeats=True, address="")
     assert rounds(four) == [(old.id, "active"), (5, "draining")]
 
 
 def test_disks_that_swap_device_names_are_not_drained(four: Any) -> None:
     first = four.chunkservers()[0]
     die(four, LAST, 4, lost=False)
-    four.change(4, silent=False, address=four.mds.chunkservers[0].address)
-    four.change(1, silent=True, address="")
+    four.change(4, missed_heartbeats=False, address=four.mds.chunkservers[0].address)
+    four.change(1, missed_heartbeats=True, address="")
     assert rounds(four) == []
     assert {disk.name: disk.id for disk in four.status().disks if disk.name in (first, LAST)} == {first: 4, LAST: 1}
 
@@ -266,7 +270,7 @@ def test_replaced_disk_is_drained_even_if_device_names_have_shifted(four: Any, b
         join(four, LAST, 5)
         four.step()
     four.run(first)
-    four.change(4, silent=False, address=f"{four.pods[-1]['status']['podIP']}:8200")
+    four.change(4, missed_heartbeats=False, address=f"{four.pods[-1]['status']['podIP']}:8200")
     if not blank_first:
         four.step()
         join(four, LAST, 5)

@@ -200,11 +200,17 @@ class VolumeSession:
             try:
                 await self.renew_or_reopen(self.generation)
             except (NotFound, FailedPrecondition, PermissionDenied, InvalidArgument) as error:
-                _log.error("session_lost", volume=self.volume.path, error=str(error))
+                _log.error(
+                    "the volume's session at the MDS has ended permanently", volume=self.volume.path, error=str(error)
+                )
                 return
             except CurveError as error:
                 if not failing:
-                    _log.warning("session_renewal_waits", volume=self.volume.path, error=str(error))
+                    _log.warning(
+                        "failed to renew the volume's session at the MDS; will retry",
+                        volume=self.volume.path,
+                        error=str(error),
+                    )
                 failing = True
             else:
                 if failing:

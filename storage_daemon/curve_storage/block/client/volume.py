@@ -515,4 +515,4 @@ class BlockVolume:
             try:
                 callback()
             except Exception:
-                _log.exception("fence_callback_failed", volume=self.path)
+                _log.exception("a callback failed after another node took over the volume", volume=self.path)

@@ -335,7 +335,11 @@ class FailoverBackend:
         If this server has been fenced or its store has failed, they are closed first.
         """
         if self._term is not None and self._term.is_over:
-            log.info("volume_lost", volume=self._volume.path, reason=str(self._term.objects.broken or "fenced"))
+            log.info(
+                "this object server is no longer active for its volume",
+                volume=self._volume.path,
+                reason=str(self._term.objects.broken or "fenced"),
+            )
             self._end_term()
         return self._term
 
@@ -398,7 +402,7 @@ class FailoverBackend:
             raise NotLeader("another object server has the volume", leader=str(found), where=self.name) from None
         # This includes NotFound and NoSpace, which a client would wrongly attribute to its own object.
         except CurveError as error:
-            log.warning("volume_not_taken", volume=self._volume.path, error=str(error))
+            log.warning("failed to take over the object store volume", volume=self._volume.path, error=str(error))
             what = f"volume {self._volume.path} cannot be taken: {error.what}"
             raise NotLeader(what, where=error.where, todo=error.todo) from error
 
@@ -430,7 +434,13 @@ class FailoverBackend:
             self._taking = False
         seconds = round(self._cluster.clock.monotonic() - began, 3)
         self._takeovers.inc()
-        log.info("volume_taken", volume=self._volume.path, epoch=given.epoch, taken_from=other, seconds=seconds)
+        log.info(
+            "took over the object store volume",
+            volume=self._volume.path,
+            epoch=given.epoch,
+            taken_from=other,
+            seconds=seconds,
+        )
         return term
 
     async def _open(self, watched: WatchedVolume, volume_id: int, epoch: int) -> VolumeObjectStore:

@@ -59,7 +59,7 @@ def validate_claim(
         check_node(known, node)
     if len({segment.index for segment in request.segments}) < len(request.segments):
         raise InvalidArgument(
-            "the client reported several segments at the same index while reclaiming its volume after a metadata restore",
+            "the client reported two segments at one index while reclaiming its volume after a metadata restore",
             where=claimed.path,
         )
     segments = []

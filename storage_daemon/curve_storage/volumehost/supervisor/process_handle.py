@@ -217,7 +217,7 @@ class DataProcess:
             if not self.alive:
                 log = self.control.parent / "process.log"
                 _log.error("a data process exited during startup", pid=self.pid, last_lines=_last_lines(log))
-                raise reported or Unavailable(f"the data process {self.status}", where=str(log))
+                raise reported or Unavailable(f"the data process exited during startup ({self.status})", where=str(log))
             try:
                 self.report = await self.call("wait_ready", timeout=left)
                 return self.report

@@ -21,7 +21,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import uvloop
 
@@ -31,6 +31,7 @@ from curve_storage.errors import CurveError, FailedPrecondition, Unimplemented
 from curve_storage.fuse.handshake import SessionParameters
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import DEFAULT_SLABS, FuseSession
+from curve_storage.fuse.statistics import SessionStatistics
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.client import encode_error
 from curve_storage.volumehost.ipc.server import ControlServer, Reply
@@ -299,11 +300,27 @@ def _is_listening(path: Path) -> bool:
         return connection.connect_ex(str(path)) == 0
 
 
-def io_statistics(source: Any) -> dict[str, Any]:
-    """Return the I/O statistics for a status report. `source` is a FUSE session, an NBD server or None."""
+class RequestSource(Protocol):
+    """A FUSE session or an NBD server, as far as status reports need it."""
+
+    @property
+    def inflight(self) -> int: ...
+
+    @property
+    def statistics(self) -> SessionStatistics: ...
+
+    def oldest_request_age(self) -> float: ...
+
+
+def io_statistics(source: RequestSource | None) -> dict[str, Any]:
+    """Return the I/O statistics for a status report."""
     if source is None:
         return {"inflight": 0, "oldest": 0.0, "statistics": None}
-    return {"inflight": source.inflight, "oldest": source.oldest(), "statistics": source.statistics.as_dict()}
+    return {
+        "inflight": source.inflight,
+        "oldest": source.oldest_request_age(),
+        "statistics": source.statistics.as_dict(),
+    }
 
 
 def create_parser(program: str, description: str) -> argparse.ArgumentParser:
