@@ -73,14 +73,14 @@ def read(*volumes: Any, owner: str = "StatefulSet", ending: bool = False, status
     ("pod", "stays"),
     [
         (read(BLOCK, SHARED), ""),
-        (read(BLOCK, owner="StrimziPodSet"), ""),
-        (read(BLOCK, owner=""), "no owner"),
-        (read(BLOCK, owner="", ending=True), ""),
-        (read(SHARED, owner="DaemonSet", ending=True), "belongs to this node"),
+        (read(BLOCK, has_owner="StrimziPodSet"), ""),
+        (read(BLOCK, has_owner=""), "no owner"),
+        (read(BLOCK, has_owner="", terminating=True), ""),
+        (read(SHARED, has_owner="DaemonSet", terminating=True), "belongs to this node"),
         (read(BLOCK, tolerations=[{"operator": "Exists"}]), "indefinitely"),
-        (read(BLOCK, tolerations=[{"operator": "Exists"}], ending=True), ""),
+        (read(BLOCK, tolerations=[{"operator": "Exists"}], terminating=True), ""),
         (read(BLOCK, tolerations=[{"operator": "Exists", "effect": "NoSchedule"}, {"key": "gpu"}]), ""),
-        (read(BLOCK, volume("other", "x"), ending=True), "cannot be fenced"),
+        (read(BLOCK, volume("other", "x"), terminating=True), "cannot be fenced"),
         (read(BLOCK, volume("block.test", "1.another.default.b")), "cannot be fenced"),
         (read(BLOCK, {"metadata": {"name": "pv"}, "spec": {"local": {}}}), "cannot be fenced"),
         (read(BLOCK, None), "cannot be fenced"),
@@ -107,7 +107,7 @@ def pod(name: str, volumes: Collection[int] = (), filesystems: Collection[str] =
 
 def test_volumes_used_only_by_unmovable_pods_are_not_fenced() -> None:
     moving, agent = pod("db", [1], ["shared"]), pod("agent", [], ["shared"], stay_reason="daemon")
-    bare, tied = pod("bare", [2], ["own"], owner=False, stay_reason="bare"), pod("tied", [2, 3])
+    bare, tied = pod("bare", [2], ["own"], has_owner=False, stay_reason="bare"), pod("tied", [2, 3])
     plan = pod_policy.plan([moving, agent, bare, tied], {1, 2, 3, 4}, {"shared", "own", "unused"})
     assert (plan.volumes, plan.filesystems) == ({1, 4}, {"shared", "unused"})
     assert (plan.moved, plan.recreated) == ((moving,), (agent,))
@@ -124,7 +124,7 @@ def test_failed_fence_blocks_only_pods_that_use_it() -> None:
 
 def test_mount_is_dead_when_running_pod_uses_it_but_mds_has_revoked_it() -> None:
     dead = [pod("fenced", [1]), pod("released", [], ["gone"])]
-    others = [pod("well", [2], ["shared"]), pod("starting", [1], mounted=False), pod("ending", [1], ending=True)]
+    others = [pod("well", [2], ["shared"]), pod("starting", [1], mounted=False), pod("ending", [1], terminating=True)]
     assert pod_policy.with_dead_mounts(dead + others, {1}, {"shared"}) == dead
     rebooted = {"phase": "Running", "conditions": [{"type": "PodReadyToStartContainers", "status": "False"}]}
     assert read(BLOCK).mounted and not read(BLOCK, status=rebooted).mounted

@@ -24,7 +24,7 @@ async def found(served: Any) -> Mock:
     async def ask(operation: str, **_: float) -> Any:
         return (await served._handle({"op": operation}))[0]
 
-    return Mock(report=await ask("ping"), call=ask, request_stop=AsyncMock())
+    return Mock(report=await ask("ping"), call=ask, wait_or_kill=AsyncMock())
 
 
 async def adopting(*processes: Mock) -> Any:

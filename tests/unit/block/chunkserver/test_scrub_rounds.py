@@ -23,7 +23,7 @@ class Chunks:
     """A fake chunk directory that counts full listings, which are expensive on a large disk."""
 
     def __init__(self) -> None:
-        self.hollow: set[int] = set()
+        self.missing_chunks: set[int] = set()
         self.asked = 0
 
     def suspect(self) -> list[int]:

@@ -60,7 +60,7 @@ async def test_restarted_volume_host_keeps_serving_process_and_kills_unready_suc
     serving = process(tmp_path)
     serving._mark_serving()
     new, old = [
-        Mock(report=(await each._handle({"op": "ping"}))[0], request_stop=AsyncMock(), call=AsyncMock(return_value={}))
+        Mock(report=(await each._handle({"op": "ping"}))[0], wait_or_kill=AsyncMock(), call=AsyncMock(return_value={}))
         for each in (process(tmp_path, standby=True), serving)
     ]
     config, state = VolumeHostConfig(root=tmp_path, node="node"), MountState(1, "shared", "/mnt", served=True)
