@@ -26,7 +26,7 @@ class Chunks:
         self.missing_chunks: set[int] = set()
         self.asked = 0
 
-    def suspect(self) -> list[int]:
+    def with_bad_blocks(self) -> list[int]:
         return []
 
     def with_files(self) -> list[int]:
