@@ -103,7 +103,12 @@ class Driver:
             host, _, port = options.http.rpartition(":")
             self._http = HttpEndpoint(host, int(port), metrics.registry(), lambda: None, self._readiness_problem)
             await self._http.start()
-        log.info("serving", role=options.role, endpoint=options.endpoint, driver=options.driver)
+        log.info(
+            "the CSI driver started and is serving requests",
+            role=options.role,
+            endpoint=options.endpoint,
+            driver=options.driver,
+        )
 
     def _readiness_problem(self) -> str | None:
         """Return why the pod is not ready, or None. Only a missing node certificate makes it unready."""

@@ -45,4 +45,4 @@ def format_size(size: float) -> str:
             text = f"{value:.1f}".rstrip("0").rstrip(".")
             return f"{text} {unit}"
         value /= 1024
-    raise AssertionError("unreachable")
+    raise AssertionError("unreachable: the loop over the size units always returns")

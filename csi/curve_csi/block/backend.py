@@ -56,7 +56,9 @@ class BlockBackend:
         parsed = volume_id.parse(csi_id)
         if parsed.cluster != await self.cluster_id():
             raise NotFound(
-                f"the volume belongs to cluster {parsed.cluster}", where=csi_id, todo="Use the driver of that cluster"
+                f"the volume belongs to cluster {parsed.cluster}, which this driver does not serve",
+                where=csi_id,
+                todo="Use the driver of that cluster",
             )
         reply = await self._client.namespace.GetVolume(
             mds.GetVolumeRequest(volume=mds.VolumeRef(id=parsed.number)), timeout=MDS_TIMEOUT

@@ -221,7 +221,9 @@ async def grow(device: str, target: str, kind: str) -> None:
         if result.code != 0:
             text = (result.err or result.out).strip().splitlines()
             raise Internal(
-                f"resize2fs: {' / '.join(text[-3:])}", where=device, todo="Fix the cause that resize2fs reports"
+                f"failed to grow the file system with resize2fs: {' / '.join(text[-3:])}",
+                where=device,
+                todo="Fix the cause that resize2fs reports",
             )
     elif kind == "xfs":
         await run(["xfs_growfs", target], deadline=IDLE_TIMEOUT, idle_only=True)

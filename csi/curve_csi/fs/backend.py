@@ -50,7 +50,9 @@ class FilesystemBackend:
         volume = volume_id.parse(csi_id)
         if volume.cluster and volume.cluster != await self.cluster_id():
             raise NotFound(
-                f"the volume belongs to cluster {volume.cluster}", where=csi_id, todo="Use the driver of that cluster"
+                f"the volume belongs to cluster {volume.cluster}, which this driver does not serve",
+                where=csi_id,
+                todo="Use the driver of that cluster",
             )
         return volume
 

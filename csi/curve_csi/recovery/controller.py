@@ -104,7 +104,9 @@ async def _repeat(what: str, pause: float, work: Callable[[], Awaitable[None]]) 
             failed = None
         except CurveError as error:
             if failed is not (failed := type(error)):
-                log.warning("a recovery check failed; retrying", round=what, reason=str(error))
+                log.warning(
+                    "a check for nodes or pods that need recovery failed; retrying", round=what, reason=str(error)
+                )
         except Exception:
-            log.exception("a recovery check failed; retrying", round=what)
+            log.exception("a check for nodes or pods that need recovery failed; retrying", round=what)
         await asyncio.sleep(pause)

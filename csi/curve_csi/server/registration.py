@@ -49,7 +49,7 @@ class RegistrationService(pluginregistration_pb2_grpc.RegistrationServicer):
         self.registered = request.plugin_registered
         self.error = request.error
         if request.plugin_registered:
-            log.info("registered", driver=self._driver)
+            log.info("the kubelet registered the CSI driver", driver=self._driver)
         else:
             log.error("the kubelet refused to register the driver", driver=self._driver, error=request.error)
         return registration.RegistrationStatusResponse()

@@ -23,7 +23,11 @@ _PLAIN_NAME = re.compile(r"^[a-z0-9]([a-z0-9-]{0,98}[a-z0-9])?$")
 def require(value: str, name: str) -> str:
     """Return the value of a required field. Raises InvalidArgument if it is empty."""
     if not value:
-        raise InvalidArgument(f"{name} is empty", where=name, todo="The container orchestrator must set this field")
+        raise InvalidArgument(
+            f"the required request field {name} is empty",
+            where=name,
+            todo="The container orchestrator must set this field",
+        )
     return value
 
 

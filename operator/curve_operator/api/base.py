@@ -19,7 +19,7 @@ IMAGE = Annotated[str, Field(min_length=1, max_length=512, pattern=r"^\S+$")]
 def _secret_name(given: Any) -> str:
     name = given.get("name") if isinstance(given, dict) else given
     if not isinstance(name, str) or not 0 < len(name) <= 253:
-        raise ValueError("write {name: NAME} or NAME, with the name of a Secret")
+        raise ValueError("invalid Secret reference: write {name: NAME} or NAME, with the name of a Secret")
     return name
 
 

@@ -54,7 +54,9 @@ def _convert(node: dict[str, Any], definitions: dict[str, Any]) -> dict[str, Any
     if "anyOf" in merged:
         options = [option for option in merged.pop("anyOf") if option.get("type") != "null"]
         if len(options) != 1:
-            raise ValueError(f"a field of several types has no structural schema: {options}")
+            raise ValueError(
+                f"cannot generate the CRD schema: Kubernetes requires one type per field, but a field has {options}"
+            )
         if merged.get("default", ...) is None:
             del merged["default"]
         # The field's own items, rules and description override those of its type.

@@ -125,11 +125,13 @@ class KubeClient:
                     *lines, rest = (rest + part).split(b"\n")
                     for event in map(json.loads, lines):
                         if event["type"] == "ERROR":
-                            raise Unavailable(f"the watch failed: {event['object'].get('message')}", where=path)
+                            raise Unavailable(
+                                f"the Kubernetes API watch failed: {event['object'].get('message')}", where=path
+                            )
                         if event["type"] != "DELETED":
                             yield event["object"]
         except (aiohttp.ClientError, ConfigException, OSError, ValueError) as error:
-            raise Unavailable(f"the watch failed: {error!r}", where=path) from error
+            raise Unavailable(f"the Kubernetes API watch failed: {error!r}", where=path) from error
 
     async def list_custom(self, kind: str, namespace: str = "") -> builtins.list[Manifest]:
         """Return the custom resources of one of the operator's kinds, or none if its CRD is not installed."""

@@ -61,7 +61,7 @@ def parse(document: bytes, history: str, now: datetime) -> Keyring:
     data = json.loads(document)
     keys = dict(data["keys"])
     if data["active"] not in keys:
-        raise ValueError("the active key is missing")
+        raise ValueError("invalid keyring: the active key is missing from its keys")
     past = json.loads(history) if history else {}
     created = {kid: datetime.fromisoformat(text) for kid, text in past.get("made", {}).items() if kid in keys}
     replaced = {kid: datetime.fromisoformat(text) for kid, text in past.get("replaced", {}).items() if kid in keys}

@@ -130,7 +130,7 @@ class OperatorProcess:
         try:
             await _wait_for_first(*tasks.values())
             if stop.is_set():
-                log.info("stopping")
+                log.info("the operator is stopping on request")
                 return 0
             for name, task in tasks.items():
                 if task.done() and not task.cancelled() and task.exception() is not None:

@@ -172,7 +172,7 @@ class EtcdElection:
         while True:
             try:
                 if await self._campaign_once():
-                    log.info("elected", name=self._name, term=self._revision)
+                    log.info("elected leader through etcd", name=self._name, term=self._revision)
                     return
             except CurveError as error:
                 log.warning(

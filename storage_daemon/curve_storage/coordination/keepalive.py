@@ -35,14 +35,14 @@ class KeepAliveStream:
                     await self._stream.write(request)
                     reply = await self._stream.read()
                     if reply is aio.EOF:
-                        raise Unavailable("the keep-alive stream ended")
+                        raise Unavailable("cannot renew the etcd lease: the keep-alive stream ended")
                 except BaseException:
                     self.close()
                     raise
                 return reply
         # gRPC raises this for a write to a stream that has already ended.
         except asyncio.InvalidStateError as error:
-            raise Unavailable("the keep-alive stream ended") from error
+            raise Unavailable("cannot renew the etcd lease: the keep-alive stream ended") from error
         except TimeoutError as error:
             raise Unavailable(f"etcd did not confirm the lease renewal within {timeout:.1f} s") from error
 

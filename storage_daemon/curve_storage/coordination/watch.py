@@ -41,7 +41,7 @@ async def watch(
             while True:
                 reply = await stream.read()
                 if reply is aio.EOF:
-                    raise Unavailable("the watch ended")
+                    raise Unavailable("the etcd watch stream ended unexpectedly")
                 if reply.compact_revision:
                     raise Aborted(
                         f"etcd compacted revision {revision}", where=key.decode(errors="replace"), todo="Read again"

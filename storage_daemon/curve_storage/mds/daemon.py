@@ -143,7 +143,12 @@ class MdsDaemon:
         listen(server, config.listen, config.tls)
         await endpoint.start()
         await server.start()
-        log.info("serving", listen=config.listen, advertise=config.advertise, http=config.http)
+        log.info(
+            "the MDS started and is serving requests",
+            listen=config.listen,
+            advertise=config.advertise,
+            http=config.http,
+        )
         tasks = [
             asyncio.create_task(work) for work in (self._lead(), self._watch_candidates(), self._collect_metrics())
         ]
@@ -159,7 +164,7 @@ class MdsDaemon:
             await asyncio.gather(
                 server.stop(0.2), endpoint.stop(), self._transport.close(), self._etcd.close(), relay.close()
             )
-            log.info("stopped")
+            log.info("the MDS has stopped")
 
     async def _shut_down(self, tasks: list[asyncio.Task[None]]) -> None:
         """Stop serving as leader and resign, so that another MDS can take over immediately."""
@@ -210,7 +215,12 @@ class MdsDaemon:
             self._known_leader = Candidate(self._config.name, self._config.advertise, self._election.term)
             self._metrics.became_leader()
             took = round(self._clock.monotonic() - started, 3)
-            log.info("leading", term=self._election.term, records=records, load_seconds=took)
+            log.info(
+                "this MDS loaded the metadata and is now the leader",
+                term=self._election.term,
+                records=records,
+                load_seconds=took,
+            )
             lost = asyncio.create_task(self._election.wait_lost())
             ended = asyncio.create_task(term.ended.wait())
             try:

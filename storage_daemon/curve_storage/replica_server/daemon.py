@@ -224,7 +224,8 @@ class ReplicaDaemon:
         """Mark the server's startup as complete, so that it can report ready, and log how many replicas it serves."""
         self.status = ""
         log.info(
-            "serving", address=self.address, chunkserver=self.identity.chunkserver_id,
+            "the server started and is serving its replicas",
+            address=self.address, chunkserver=self.identity.chunkserver_id,
             copysets=len(copysets.by_group), damaged=len(copysets.damaged),
         )  # fmt: skip
 
@@ -342,7 +343,7 @@ class ReplicaDaemon:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self.closing.aclose()
-        log.info("stopped")
+        log.info("the server has stopped")
 
     async def _transfer_leaderships(self) -> None:
         host = self.host

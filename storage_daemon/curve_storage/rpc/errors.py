@@ -78,7 +78,7 @@ def to_metadata(error: CurveError) -> tuple[tuple[str, bytes], ...]:
 
 async def abort(context: aio.ServicerContext, error: CurveError) -> NoReturn:  # type: ignore[type-arg]
     await context.abort(grpc_code(error), str(error)[:_MAX_TEXT], to_metadata(error))
-    raise AssertionError("abort returned")
+    raise AssertionError("gRPC's context.abort() returned instead of raising an exception")
 
 
 def from_status(

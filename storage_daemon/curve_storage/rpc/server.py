@@ -139,12 +139,16 @@ def listen(server: aio.Server, address: str, tls: TlsFiles | None = None) -> int
         else:
             port = server.add_secure_port(address, _server_credentials(tls))
     except (RuntimeError, ValueError) as error:
-        raise Unavailable("cannot listen", where=address, todo="Choose another `listen` address") from error
+        raise Unavailable(
+            "cannot listen for gRPC requests on this address", where=address, todo="Choose another `listen` address"
+        ) from error
     if address.startswith("unix:"):
         os.chmod(address[len("unix:") :], 0o600)
         return 0
     if port == 0:
-        raise Unavailable("cannot listen", where=address, todo="Choose another `listen` address")
+        raise Unavailable(
+            "cannot listen for gRPC requests on this address", where=address, todo="Choose another `listen` address"
+        )
     return port
 
 

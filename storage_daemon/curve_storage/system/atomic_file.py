@@ -61,7 +61,11 @@ def unseal(magic: bytes, data: bytes, *, where: str) -> bytes:
     found, length, checksum = _SEAL.unpack_from(data)
     body = data[_SEAL.size : _SEAL.size + length]
     if found != magic:
-        raise Corruption(f"wrong magic {found!r}, expected {magic!r}", where=where, todo="The replica must be rebuilt")
+        raise Corruption(
+            f"the file header has the wrong magic {found!r}, expected {magic!r}",
+            where=where,
+            todo="The replica must be rebuilt",
+        )
     if len(body) != length or crc32c(body) != checksum:
         raise Corruption("the checksum does not match", where=where, todo="The replica must be rebuilt")
     return body

@@ -79,7 +79,7 @@ class VolumeHostDaemon:
                 await asyncio.sleep(_POLL_INTERVAL)
             is_active = not self._should_exit() and self._active_lock.try_acquire(request_handover=not self._was_active)
         await http.stop()
-        _log.info("stopped", data_processes=len(self._children()))
+        _log.info("the volume host has stopped", data_processes=len(self._children()))
 
     def _readiness_problem(self) -> str | None:
         """Return why the pod is not ready, or None if it is ready.
@@ -162,7 +162,11 @@ class VolumeHostDaemon:
         listen(server, f"unix:{self._config.socket}")
         await server.start()
         self._started = True
-        _log.info("serving", socket=str(self._config.socket), volumes=len(host.attachments))
+        _log.info(
+            "the volume host is active and serving requests",
+            socket=str(self._config.socket),
+            volumes=len(host.attachments),
+        )
         replacing = asyncio.create_task(host.replace_inherited()) if self._config.hand_over else None
         await self._wait_until(lambda: self._should_exit() or self._active_lock.is_handover_requested())
         if replacing is not None:

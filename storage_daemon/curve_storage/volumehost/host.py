@@ -177,7 +177,10 @@ class VolumeHost:
                 return
             except CurveError as error:
                 if self.keeper_problem != str(error):
-                    _log.warning("waiting for the keeper", reason=str(error))
+                    _log.warning(
+                        "waiting for the keeper (the process that holds the FUSE descriptors) to respond",
+                        reason=str(error),
+                    )
                     self.keeper_problem = str(error)
                 await asyncio.sleep(0.2)
 
@@ -223,7 +226,7 @@ class VolumeHost:
                     except BaseException:
                         del self.attachments[volume_id]
                         raise
-                _log.info("attached", volume=volume_id, path=path, epoch=epoch, backend=backend)
+                _log.info("attached a volume to this node", volume=volume_id, path=path, epoch=epoch, backend=backend)
                 return attachment
             async with attachment.lock:
                 if self.attachments.get(volume_id) is not attachment:
@@ -264,7 +267,9 @@ class VolumeHost:
     async def _detach_locked(self, attachment: Attachment, *, force: bool) -> None:
         await attachment.detach(force=force)
         del self.attachments[attachment.volume_id]
-        _log.info("detached", volume=attachment.volume_id, path=attachment.state.path, force=force)
+        _log.info(
+            "detached a volume from this node", volume=attachment.volume_id, path=attachment.state.path, force=force
+        )
 
     async def resize(self, volume_id: int, size: int) -> Attachment:
         """Apply a volume's new size to its device. Raises OutOfRange if the volume is smaller than `size` bytes."""

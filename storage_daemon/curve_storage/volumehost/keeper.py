@@ -144,7 +144,7 @@ def serve(path: str, keeper: Keeper) -> None:
     selector = selectors.DefaultSelector()
     selector.register(listener, selectors.EVENT_READ)
     selector.register(wake_read, selectors.EVENT_READ)
-    _log("serving", socket=path, pid=os.getpid())
+    _log("the keeper started and is serving requests", socket=path, pid=os.getpid())
     while not stopping:
         for key, _ in selector.select():
             if key.fileobj is listener:
@@ -160,7 +160,7 @@ def serve(path: str, keeper: Keeper) -> None:
                 if not alive:
                     selector.unregister(connection)
                     connection.close()
-    _log("stopped", descriptors=keeper.count)
+    _log("the keeper has stopped", descriptors=keeper.count)
     if keeper.count:
         _log("until the keeper runs again, a crash of a data process breaks its mount")
 
@@ -169,7 +169,7 @@ def _accept(listener: socket.socket, selector: selectors.BaseSelector) -> None:
     try:
         connection, _ = listener.accept()
     except OSError as error:
-        _log("accept failed", reason=repr(error))
+        _log("the keeper failed to accept a connection on its socket", reason=repr(error))
         # The process is probably out of descriptors. Pause to avoid a busy loop.
         time.sleep(0.05)
         return

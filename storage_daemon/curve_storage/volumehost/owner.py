@@ -74,7 +74,11 @@ def _write_record(config: VolumeHostConfig, mds: Sequence[str]) -> None:
         try:
             write_atomic(config.root / FILE_NAME, data)
         except OSError as error:
-            _log.warning("cannot record the cluster in the root directory", root=str(config.root), reason=str(error))
+            _log.warning(
+                "cannot record which cluster owns the volume host's root directory; continuing",
+                root=str(config.root),
+                reason=str(error),
+            )
         return
     for directory in (config.volumes, config.mounts, config.salvage):
         if directory.is_dir() and os.listdir(directory):

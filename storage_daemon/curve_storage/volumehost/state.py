@@ -83,7 +83,7 @@ class VolumeState:
                 "cannot be attached or detached",
             )
         if version != _VERSION:
-            raise ValueError("unknown version")
+            raise ValueError("the volume's state file has an unknown version of the format")
         names = {each.name for each in fields(cls)} - {"newer"}
         try:
             state = cls(
@@ -129,10 +129,12 @@ class StateStore:
         try:
             body, repaired = mirrored_file.load(path, write_atomic)
             for message in repaired:
-                _log.warning("volume state repaired", volume=volume_id, what=message)
+                _log.warning(
+                    "repaired a copy of the volume's state file from the intact copy", volume=volume_id, what=message
+                )
             state = VolumeState.from_body(body)
             if state.volume_id != volume_id:
-                raise ValueError(f"the file belongs to volume {state.volume_id}")
+                raise ValueError(f"the state file belongs to volume {state.volume_id}, not to the requested volume")
         except NewerVersion as error:
             error.where = str(path)
             raise

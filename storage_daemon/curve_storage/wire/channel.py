@@ -267,7 +267,9 @@ class _Connector:
             reason = getattr(error, "reason", None) or error.strerror or str(error)
             self._attempt_failed(self._unreachable(str(reason)), link)
         except Exception as error:
-            log.exception("cannot connect", address=self.address)
+            log.exception(
+                "cannot connect to a data-plane server because of an unexpected exception", address=self.address
+            )
             self._attempt_failed(self._unreachable(f"{type(error).__name__}: {error}"), link)
         else:
             self._connecting = None
@@ -500,7 +502,7 @@ def split_address(address: str) -> tuple[str, int]:
     """Split "host:port" or "[IPv6]:port" into host and port. Raises InvalidArgument."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isdigit() or not 0 <= int(port) < 65536 or not host:
-        raise InvalidArgument(f"{address!r} is not an address", todo="Use host:port")
+        raise InvalidArgument(f"{address!r} is not an address of the form host:port", todo="Use host:port")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 

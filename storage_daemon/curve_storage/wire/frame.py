@@ -57,7 +57,10 @@ def declare(message_type: int, *, meta: int = DEFAULT_MAX_META, payload: int = 0
     Both servers and clients must do this before they connect. A client closes the connection on an unknown type.
     """
     if message_type < OTHER_SERVICES:
-        raise InvalidArgument(f"message type {message_type} is taken", todo=f"Use one from {OTHER_SERVICES} on")
+        raise InvalidArgument(
+            f"cannot register message type {message_type}: the number is reserved for built-in types",
+            todo=f"Use one from {OTHER_SERVICES} on",
+        )
     MAX_META[message_type], MAX_PAYLOAD[message_type] = meta, payload
     KNOWN_LIMITS[message_type] = limits(message_type)
 

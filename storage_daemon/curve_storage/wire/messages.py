@@ -153,7 +153,7 @@ def unpack_vector(meta: bytes | bytearray | memoryview) -> tuple[VectorMeta, lis
     head = VectorMeta._make(VECTOR.unpack_from(meta))
     extents: list[Extent] = list(EXTENT.iter_unpack(memoryview(meta)[VECTOR.size :]))
     if not 0 < len(extents) <= MAX_EXTENTS:
-        raise StructError(f"a vector of {len(extents)} requests")
+        raise StructError(f"a vectored request has an invalid number of extents: {len(extents)}")
     return head, extents
 
 

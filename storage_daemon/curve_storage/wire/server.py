@@ -420,7 +420,9 @@ class Server:
                 `request.identity.check` for the specific object.
         """
         if type in (_HELLO, _PING):
-            raise InvalidArgument("HELLO and PING are answered by the server itself")
+            raise InvalidArgument(
+                "cannot register a handler for HELLO or PING: the server handles these message types internally"
+            )
         self.routes[int(type)] = _Route(handler, scope)
         self.limits[int(type)] = limits(type)
 

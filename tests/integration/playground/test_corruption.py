@@ -44,13 +44,13 @@ async def end(playground: Playground, name: str, number: signal.Signals) -> None
 async def restart(playground: Playground, cluster: Cluster, name: str) -> float:
     """Restart the process and wait until the cluster stays healthy. Return the seconds until it became healthy."""
     log = playground.layout().logs / f"{name}.log"
-    served = log.read_text(errors="replace").count('"event": "serving"')
+    served = log.read_text(errors="replace").count("started and is serving")
     started = time.monotonic()
     await playground.up(PlaygroundOptions(), timeout=150)
     since, last = 0.0, "it does not serve"
     while time.monotonic() < started + 150:
         await asyncio.sleep(0.2)
-        if log.read_text(errors="replace").count('"event": "serving"') <= served:
+        if log.read_text(errors="replace").count("started and is serving") <= served:
             continue
         try:
             status = await cluster.mds.admin.GetStatus(mds_pb2.Empty(), timeout=3)

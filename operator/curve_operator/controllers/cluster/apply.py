@@ -77,7 +77,7 @@ async def apply_plan(
     changed = False
     for action in plan.actions:
         log.info(
-            "applying an action",
+            "applying a planned change to reconcile the cluster",
             cluster=f"{settings.namespace}/{settings.name}",
             action=_describe(action),
             reason=action.reason,

@@ -64,7 +64,11 @@ async def apply_plan(
         return [], True
     errors, changed = [], False
     for action in plan.actions:
-        log.info("applying an action", filesystem=f"{namespace}/{name}", reason=action.reason)
+        log.info(
+            "applying a planned Kubernetes change to reconcile the file system",
+            filesystem=f"{namespace}/{name}",
+            reason=action.reason,
+        )
         try:
             match action:
                 case Apply(manifest=manifest):
@@ -95,7 +99,12 @@ async def apply_plan(
     for call in plan.calls:
         assert observed.cluster is not None
         title = f"{_CALL_DESCRIPTIONS[type(call)]} file system {call.name}"
-        log.info("applying an action", filesystem=f"{namespace}/{name}", action=title, reason=call.reason)
+        log.info(
+            "calling the storage cluster to reconcile the file system",
+            filesystem=f"{namespace}/{name}",
+            action=title,
+            reason=call.reason,
+        )
         try:
             await with_timeout(
                 TIMEOUT, "cluster and store", _call(await connect(kube, mds, observed.cluster), observed, call)

@@ -55,7 +55,9 @@ async def with_timeout(seconds: float, target: str, work: Awaitable[T]) -> T:
         async with asyncio.timeout(seconds):
             return await work
     except TimeoutError:
-        raise DeadlineExceeded(f"no reply within {seconds:g} s", where=target) from None
+        raise DeadlineExceeded(
+            f"a call to reconcile the file system got no reply within {seconds:g} s", where=target
+        ) from None
 
 
 async def connect(kube: KubeClient, mds: MdsConnection, cluster: ClusterSettings) -> Cluster:

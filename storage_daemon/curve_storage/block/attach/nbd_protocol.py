@@ -197,7 +197,7 @@ class Negotiation:
             export = self._find(body)
             if export is None:
                 # This option has no error reply; the protocol requires closing the connection.
-                raise InvalidArgument("no such export")
+                raise InvalidArgument("the NBD client requested an export that does not exist")
             out += export.size.to_bytes(8, "big") + export.flags.to_bytes(2, "big")
             if not (self._flags or 0) & 0b10:
                 out += bytes(124)

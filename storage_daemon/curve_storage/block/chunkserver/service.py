@@ -213,7 +213,11 @@ class ChunkService:
             return
         for chunk in chunks:
             if self._pending.is_foreign(group, chunk, volume):
-                raise Unavailable(f"another volume is changing chunk {chunk}", where=f"volume {volume}", todo="Retry")
+                raise Unavailable(
+                    f"cannot modify chunk {chunk} yet: a request of another volume for the same chunk is in progress",
+                    where=f"volume {volume}",
+                    todo="Retry",
+                )
         self._pending.add(group, chunks, volume)
         try:
             self._host.submit(group, header, payload, partial(self._on_command_done, group, chunks, on_done))
@@ -546,7 +550,11 @@ class ChunkService:
         copyset = await ensure_durable(self._group(meta.group), meta)
         where = f"chunkserver {self._host.member_id} chunk {meta.chunk}"
         if copyset.applied < meta.applied:
-            raise Unavailable("this replica is behind", where=where, todo="Retry in a moment")
+            raise Unavailable(
+                "cannot supply data for a repair: this replica is behind in applying the Raft log",
+                where=where,
+                todo="Retry in a moment",
+            )
         first, count = meta.offset // BLOCK_SIZE, meta.length // BLOCK_SIZE
         if copyset.has_deferred_writes and meta.chunk in copyset.deferred:
             request.reply(*await read_deferred_for_peer(copyset, meta, where))
@@ -561,7 +569,9 @@ class ChunkService:
                 return
             data, bad = await read_checked(copyset, chunk, meta.offset, meta.length)
             if data is not None and bad:
-                raise Corruption(f"blocks {bad[:8]} are bad on this replica too", where=where)
+                raise Corruption(
+                    f"cannot supply data for a repair: blocks {bad[:8]} are bad on this replica too", where=where
+                )
             # Do not await from here on: a write in between would make the checksums differ from the data.
             if data is not None:
                 request.reply(chunk.entries(first, count), data)

@@ -172,7 +172,11 @@ class VolumeSession:
                 mds_pb2.CloseVolumeRequest(volume_id=self.volume_id, session=self._id), timeout=2.0
             )
         except CurveError as error:
-            _log.info("session_not_closed", volume=self.volume.path, error=str(error))
+            _log.info(
+                "failed to close the volume's session at the MDS; it will expire",
+                volume=self.volume.path,
+                error=str(error),
+            )
 
     def _update_volume(self, volume: mds_pb2.Volume) -> None:
         if volume.size:
@@ -214,7 +218,7 @@ class VolumeSession:
                 failing = True
             else:
                 if failing:
-                    _log.info("session_renewed", volume=self.volume.path)
+                    _log.info("renewed the volume's session at the MDS after earlier failures", volume=self.volume.path)
                 failing = False
 
 

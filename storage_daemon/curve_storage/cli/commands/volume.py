@@ -74,7 +74,7 @@ def parse_labels(labels: list[str]) -> dict[str, str]:
     for label in labels:
         key, equals, value = label.partition("=")
         if not equals or not key:
-            raise InvalidArgument(f"{label!r} is not a label", todo="Use --label KEY=VALUE")
+            raise InvalidArgument(f"{label!r} is not a label of the form KEY=VALUE", todo="Use --label KEY=VALUE")
         found[key] = value
     return found
 

@@ -32,7 +32,7 @@ def decode(data: bytes) -> int:
     """Parse the file that counts the server's starts, and return the count. Raises ValueError if damaged."""
     number = int(data.split()[0]) if data.strip() else -1
     if number < 0 or encode(number) != data:
-        raise ValueError("the checksum does not match")
+        raise ValueError("the server's start counter is damaged: the checksum does not match")
     return number
 
 

@@ -254,7 +254,7 @@ class SnapshotSender:
         host.metrics.snapshot_bytes.labels("sent").inc(size)
         raft = group.raft
         if raft is None or not group.leading:
-            raise Aborted("leadership was lost", where=f"group {group.id}")
+            raise Aborted("stopped sending the Raft snapshot because leadership was lost", where=f"group {group.id}")
         raft.snapshot_progress(member_id, host.clock.monotonic())
 
     async def _call(
@@ -301,7 +301,7 @@ class SnapshotSender:
                 # the first piece, but keep chunks that are now stale or deleted.
                 if reply.held != held:
                     raise Aborted(
-                        "the receiver has restarted",
+                        "stopped sending the Raft snapshot because the receiver has restarted",
                         where=f"member {member_id}",
                         todo="The transfer is retried automatically",
                     )

@@ -67,7 +67,10 @@ class GroupLog:
 
     def append_position(self, index: int, term: int, segment: int, offset: int, length: int) -> None:
         if index != self.last_index + 1:
-            raise Internal(f"group {self.group}: entry {index} does not follow {self.last_index}", where="log")
+            raise Internal(
+                f"cannot append to the log of Raft group {self.group}: entry {index} does not follow {self.last_index}",
+                where="log",
+            )
         self._positions.append(segment << 32 | offset)
         self._lengths.append(length)
         if term != self.last_term or not self.runs:
@@ -134,7 +137,9 @@ class GroupLog:
         if index == self.base_index:
             return self.base_term
         if not self.base_index < index <= self.last_index:
-            raise Internal(f"group {self.group}: no entry {index}", where="log")
+            raise Internal(
+                f"cannot look up a term: the log of Raft group {self.group} has no entry {index}", where="log"
+            )
         return self.runs[bisect_right(self.runs, (index, 1 << 62)) - 1][1]
 
     def reached(self, index: int, term: int) -> bool:

@@ -456,14 +456,16 @@ class _Replay:
                 self._copies[group] = _Copies(index, record.term, segment.sequence)
         elif record.type == COPIED:
             if copies is None or copies.next != index:
-                raise Corruption(f"the copy of entry {index} does not follow the one before it")
+                raise Corruption(f"the relocated copy of Raft entry {index} is out of sequence in the write-ahead log")
             copies.entries.append((record.term, segment.sequence << 32 | offset, record.length))
             segment.last[group] = max(segment.last.get(group, 0), index)
         # If no copies were read, they were in segments that have been reclaimed.
         elif copies is not None:
             del self._copies[group]
             if copies.next != index + 1:
-                raise Corruption(f"copies end with entry {copies.next - 1}, not with {index}")
+                raise Corruption(
+                    f"relocated Raft entries in the write-ahead log end at index {copies.next - 1}, expected {index}"
+                )
             log.take_copies(copies.first, copies.previous_term, copies.entries)
             release_copied(self._result.segments, group, copies.first, index, copies.sequence)
 

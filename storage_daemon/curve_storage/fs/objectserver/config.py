@@ -54,5 +54,5 @@ class ObjectServerConfig(ConfigModel):
         if (self.data is None) == (self.volume is None):
             raise ValueError("set either `data` or `volume`, but not both")
         if self.volume is not None and not self.advertise:
-            raise ValueError("`volume` needs `advertise`")
+            raise ValueError("the setting `volume` needs `advertise` to be set as well")
         return self

@@ -88,7 +88,11 @@ class ObjectServer:
         http = HttpEndpoint(host, port, metrics.registry(), liveness, readiness)
         self.http_port = await http.start()
         self._closing.push_async_callback(http.stop)
-        log.info("serving", port=self.port, data=config.volume.path if config.volume else str(config.data))
+        log.info(
+            "the object server started and is serving requests",
+            port=self.port,
+            data=config.volume.path if config.volume else str(config.data),
+        )
 
     def _create_failover(self, volume: VolumeConfig, keyring: Keyring | None, clock: ClusterClock) -> FailoverBackend:
         cluster = self._cluster(ClientConfig(mds=volume.mds, tls=self._config.tls))

@@ -219,7 +219,9 @@ class FailoverBackend:
         if kind == protocol.RELIEVE and name != self.name:
             await self._ensure_active(relieve=name)
         elif kind == protocol.RELIEVE or name != self.name or not (self.is_active or self._damage):
-            raise NotLeader("this object server is not the holder that the request expects", where=self.name)
+            raise NotLeader(
+                "failover request refused: this object server is not the expected holder of the volume", where=self.name
+            )
         elif kind == protocol.SUPERSEDED:
             self._end_term()
         return protocol.encode(self._unreachable)
@@ -399,7 +401,11 @@ class FailoverBackend:
                 )
             return term
         except _HeldByOther as found:
-            raise NotLeader("another object server has the volume", leader=str(found), where=self.name) from None
+            raise NotLeader(
+                "cannot become active: another object server has the volume attached",
+                leader=str(found),
+                where=self.name,
+            ) from None
         # This includes NotFound and NoSpace, which a client would wrongly attribute to its own object.
         except CurveError as error:
             log.warning("failed to take over the object store volume", volume=self._volume.path, error=str(error))

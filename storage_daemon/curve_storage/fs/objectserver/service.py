@@ -249,7 +249,11 @@ async def _refuse_released(store: ObjectStore, session: int) -> None:
     except (Corruption, Unavailable) as error:
         failure = error.what
     else:
-        raise PermissionDenied("the mount was released", where=where, todo="Mount the file system again")
+        raise PermissionDenied(
+            "object request refused: the mount was released, so its session is no longer valid",
+            where=where,
+            todo="Mount the file system again",
+        )
     await _check_marker(store)
     raise Unavailable(f"cannot check whether the mount was released: {failure}", where=where)
 

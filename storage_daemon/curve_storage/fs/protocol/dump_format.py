@@ -99,7 +99,7 @@ class DumpReader:
     def _parse_header(self, data: bytes) -> int:
         magic, version, count = _HEADER.unpack_from(data)
         if magic != MAGIC or version == 0:
-            raise self._corruption("the header is invalid")
+            raise self._corruption("the header is invalid (wrong magic number or format version)")
         if version > VERSION:
             raise NewerVersion(
                 f"cannot read a CURVEFS dump of format version {version}",

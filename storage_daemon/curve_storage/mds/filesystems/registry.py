@@ -301,7 +301,9 @@ class FilesystemRegistry:
                 return record, mount
             if again or mount is not None:
                 raise NotFound(
-                    "this mount was released", where=f"{name} at {requested.path}", todo="Mount the file system again"
+                    "cannot resume the mount's session: this mount was released",
+                    where=f"{name} at {requested.path}",
+                    todo="Mount the file system again",
                 )
             _check_mount_owner(requested.node, node)
             check_published(record, node)

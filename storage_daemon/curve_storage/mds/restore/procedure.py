@@ -348,7 +348,9 @@ class RestoreProcedure:
                 if self._namespace.lookup(names) is None:
                     parent = await self._namespace.resolve_parent(names, True, entry.owner)
                     return replace(entry, parent=parent.id, name=names[-1], original_path="", deleted_ms=0), wanted
-        raise Unavailable(f"no path is free for volume {entry.id}", where=restore_findings.LOST_AND_FOUND)
+        raise Unavailable(
+            f"cannot restore volume {entry.id}: no path is free to place it at", where=restore_findings.LOST_AND_FOUND
+        )
 
     async def _store_segments(
         self, entry: EntryRecord, traces: VolumeTraces, claimed_segments: Sequence[SegmentRecord] = ()

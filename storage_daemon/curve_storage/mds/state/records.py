@@ -480,7 +480,7 @@ def decode(key: str, value: bytes) -> EtcdRecord:
 
     table = key.removeprefix(PREFIX).split("/", 1)[0]
     if len(value) < _ENVELOPE.size:
-        raise corrupt(f"the value is only {len(value)} bytes long")
+        raise corrupt(f"the value is only {len(value)} bytes long, shorter than a record header")
     magic, version, crc = _ENVELOPE.unpack_from(value)
     if magic != _MAGIC:
         raise corrupt("the magic byte is wrong")
@@ -500,5 +500,5 @@ def decode(key: str, value: bytes) -> EtcdRecord:
     except msgspec.MsgspecError as error:
         raise corrupt(str(error)) from error
     if record.key != key:
-        raise corrupt(f"the value belongs to the key {record.key}")
+        raise corrupt(f"the record is stored under the wrong etcd key; it belongs to the key {record.key}")
     return record

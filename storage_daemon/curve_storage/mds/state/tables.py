@@ -399,7 +399,9 @@ class ClusterState:
         if not puts and not deletes:
             return
         if len(puts) + len(deletes) > MAX_CHANGES:
-            raise ValueError(f"{len(puts) + len(deletes)} changes in one transaction, at most {MAX_CHANGES}")
+            raise ValueError(
+                f"cannot commit {len(puts) + len(deletes)} changes in one etcd transaction: the limit is {MAX_CHANGES}"
+            )
         if self._abandoned is not None:
             raise NotLeader(
                 "this MDS is giving up leadership", todo="Retry the request; the next leader will handle it"

@@ -374,7 +374,9 @@ class TopologyRegistry:
                     todo=f"Run `curve chunkserver drain {record.id}`: it is retired when it is empty",
                 )
             if admin not in (READWRITE, PENDING, RETIRED):
-                raise InvalidArgument(f"state {admin} is not known", where=record.address, todo="")
+                raise InvalidArgument(
+                    f"the requested chunkserver state {admin} is not known", where=record.address, todo=""
+                )
             if admin == READWRITE:
                 record = msgspec.structs.replace(failing_disks.clear_failures(record), kept_ms=0)
             await self._context.state.commit(msgspec.structs.replace(record, admin=admin))
@@ -438,7 +440,9 @@ class TopologyRegistry:
                 todo="Use 1 to 7 replicas, and between 1 and that many zones",
             )
         if copysets > MAX_COPYSETS:
-            raise InvalidArgument(f"{copysets} copysets are too many", where=name, todo=f"At most {MAX_COPYSETS}")
+            raise InvalidArgument(
+                f"cannot create the pool: {copysets} copysets are too many", where=name, todo=f"At most {MAX_COPYSETS}"
+            )
         async with self._context.topology_lock:
             pool = next((p for p in self._context.tables.pools.values() if p.name == name), None)
             if pool is not None:

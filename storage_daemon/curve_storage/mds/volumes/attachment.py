@@ -328,7 +328,11 @@ class Attachments:
                 todo="Attach the volume again to get the current epoch",
             )
         if epoch > entry.epoch:
-            raise InvalidArgument(f"the volume never had epoch {epoch}, it is at {entry.epoch}", where=where, todo="")
+            raise InvalidArgument(
+                f"the volume never had epoch {epoch}; its current attachment epoch is {entry.epoch}",
+                where=where,
+                todo="",
+            )
 
     def _issue_token(self, entry: EntryRecord, session: SessionRecord) -> OpenedVolume:
         expires = self._context.clock.wall() + self._context.config.token_ttl

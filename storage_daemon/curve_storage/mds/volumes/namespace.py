@@ -142,7 +142,9 @@ class Namespace:
             existing = self._child(parent, name)
             if existing is not None:
                 if not existing.directory:
-                    raise AlreadyExists("a volume has this path", where=path, todo="Choose another path")
+                    raise AlreadyExists(
+                        "cannot create the directory: a volume has this path", where=path, todo="Choose another path"
+                    )
                 return existing
             entry = EntryRecord(
                 id=await self._context.state.reserve("entry"),
@@ -187,7 +189,9 @@ class Namespace:
     def _check_matches(self, existing: EntryRecord, path: str, *, size: int, owner: str, poolset: str) -> EntryRecord:
         """Return the existing volume if it matches the creation request, or raise AlreadyExists."""
         if existing.directory:
-            raise AlreadyExists("a directory has this path", where=path, todo="Choose another path")
+            raise AlreadyExists(
+                "cannot create the volume: a directory has this path", where=path, todo="Choose another path"
+            )
         differs = [
             f"{what} {have}, not {want}"
             for what, have, want in (
@@ -222,7 +226,7 @@ class Namespace:
             return
         entry = self.find(path, entry_id)
         if entry.id in (ROOT_ID, RECYCLE_ID):
-            raise InvalidArgument("this directory cannot be deleted", where=path, todo="")
+            raise InvalidArgument("the root directory and the recycle bin cannot be deleted", where=path, todo="")
         inside = (entry.parent, entry.id) if entry.directory else (entry.parent,)
         async with self._context.locks.hold(entry.id), self._context.directories.hold(*inside):
             entry = self._reload(entry)

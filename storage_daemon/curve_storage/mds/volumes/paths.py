@@ -20,9 +20,9 @@ def split(path: str) -> list[str]:
         )
 
     if not path.startswith("/"):
-        raise bad("it must start with /")
+        raise bad("the path must start with /")
     if len(path.encode()) > MAX_PATH:
-        raise bad(f"it is longer than {MAX_PATH} bytes")
+        raise bad(f"the path is longer than {MAX_PATH} bytes")
     names = path.strip("/").split("/") if path.strip("/") else []
     for name in names:
         if not name:
@@ -40,7 +40,9 @@ def split_new(path: str) -> list[str]:
     """Split the path of a new volume or directory, rejecting the root and the recycle bin."""
     names = split(path)
     if not names:
-        raise InvalidArgument("the root directory always exists", where=path, todo="Give a name: /volume")
+        raise InvalidArgument(
+            "cannot use / as a new path: the root directory always exists", where=path, todo="Give a name: /volume"
+        )
     if names[0] == RECYCLE_NAME:
         raise InvalidArgument(
             f"/{RECYCLE_NAME} is reserved for deleted volumes", where=path, todo="Choose a path outside of it"

@@ -106,7 +106,9 @@ class Segments:
         known = await self._sessions.renew(entry, session)
         if not known.write:
             raise PermissionDenied(
-                "this session may only read", where=self._context.tables.path(entry), todo="Open the volume for writing"
+                "cannot allocate a segment: this session may only read",
+                where=self._context.tables.path(entry),
+                todo="Open the volume for writing",
             )
         if known.epoch != epoch:
             raise Fenced(

@@ -79,5 +79,10 @@ async def register(
     )
     if registered != identity:
         identity_file.save(config.data, registered)
-    log.info("registered", chunkserver=registered.chunkserver_id, cluster=registered.cluster_id, address=address)
+    log.info(
+        "registered this server with the MDS",
+        chunkserver=registered.chunkserver_id,
+        cluster=registered.cluster_id,
+        address=address,
+    )
     return registered

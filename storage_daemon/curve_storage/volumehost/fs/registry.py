@@ -125,7 +125,7 @@ class MountRegistry:
         mount = self._add(MountState(secrets.randbits(63) or 1, filesystem, path, read_only))
         async with mount.lock:
             await mount.mount()
-        _log.info("mounted", filesystem=filesystem, path=path, mount=mount.state.name)
+        _log.info("mounted a file system", filesystem=filesystem, path=path, mount=mount.state.name)
         return mount
 
     async def _wait_for_predecessors(self, filesystem: str) -> None:
@@ -174,7 +174,7 @@ class MountRegistry:
 
     def _on_mount_removed(self, mount: FileMount) -> None:
         self.by_id.pop(mount.state.id, None)
-        _log.info("unmounted", filesystem=mount.state.filesystem, path=mount.state.path)
+        _log.info("unmounted a file system", filesystem=mount.state.filesystem, path=mount.state.path)
         if not mount.released:
             self._release_in_background(mount.state.id)
 

@@ -31,9 +31,9 @@ async def request(
             await _wait_readable(connection, timeout, path)
             received = packet.receive(connection)
         except (OSError, ValueError) as error:
-            raise Unavailable(f"no answer: {error}", where=str(path)) from error
+            raise Unavailable(f"the request on the control socket got no answer: {error}", where=str(path)) from error
         if received is None:
-            raise Unavailable("the connection was closed without an answer", where=str(path))
+            raise Unavailable("the control socket connection was closed without an answer", where=str(path))
         reply, found = received
         if not reply.get("ok"):
             for descriptor in found:
@@ -52,7 +52,9 @@ async def _wait_readable(connection: socket.socket, timeout: float, path: Path) 
         async with asyncio.timeout(timeout):
             await ready
     except TimeoutError as error:
-        raise DeadlineExceeded(f"no answer within {timeout:g} s", where=str(path)) from error
+        raise DeadlineExceeded(
+            f"the request on the control socket got no answer within {timeout:g} s", where=str(path)
+        ) from error
     finally:
         loop.remove_reader(connection.fileno())
 

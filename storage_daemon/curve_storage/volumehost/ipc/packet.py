@@ -36,10 +36,10 @@ def receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]] | Non
         if not data and not descriptors:
             return None
         if flags & (socket.MSG_TRUNC | socket.MSG_CTRUNC) or len(data) > MAX_PACKET:
-            raise ValueError("the message is too large")
+            raise ValueError("the received control message is too large")
         message = json.loads(data)
         if not isinstance(message, dict):
-            raise ValueError("not a JSON object")
+            raise ValueError("the received control message is not a JSON object")
     except ValueError:
         for descriptor in descriptors:
             os.close(descriptor)

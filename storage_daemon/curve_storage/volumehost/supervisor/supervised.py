@@ -415,12 +415,19 @@ class SupervisedProcess(ABC):
         new.report = await new.call("go", timeout=STOP_TIMEOUT)
         stall = self._clock.monotonic() - stopped
         await old.wait_or_kill(CLOSE_TIMEOUT)
-        self._log.info("upgraded", old_pid=old.pid, new_pid=new.pid, stall_ms=round(stall * 1e3, 1))
+        self._log.info(
+            "upgraded a data process by handing over to a new one",
+            old_pid=old.pid,
+            new_pid=new.pid,
+            stall_ms=round(stall * 1e3, 1),
+        )
         return UpgradeResult(old.pid, new.pid, stall)
 
     def _require_process(self) -> DataProcess:
         """Return the running data process. Raises FailedPrecondition if there is none."""
         if self.process is None or not self.process.alive:
             condition, message = self.condition()
-            raise FailedPrecondition(f"{condition.value}: {message}", where=self.where, todo="Try again")
+            raise FailedPrecondition(
+                f"no data process is running ({condition.value}): {message}", where=self.where, todo="Try again"
+            )
         return self.process

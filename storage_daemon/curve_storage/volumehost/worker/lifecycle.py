@@ -189,7 +189,7 @@ class Worker(ABC):
     def _mark_serving(self) -> None:
         self._stage = WorkerStage.SERVING
         self._ready.set()
-        _log.info("serving", path=self._where, takeover=self._arguments.takeover)
+        _log.info("the data process started serving I/O requests", path=self._where, takeover=self._arguments.takeover)
 
     def _fail(self, error: CurveError) -> None:
         _log.error(f"failed to start serving {self._what}; the data process exits", reason=str(error))

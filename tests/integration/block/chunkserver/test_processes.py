@@ -330,6 +330,6 @@ async def test_chunkserver_transfers_leadership_on_graceful_shutdown(cluster: An
     leader = cluster.mds.leader(1)
     process = cluster.processes[leader - 1]
     assert process.kill(signal.SIGTERM) == 0
-    assert '"stopped"' in process.text()
+    assert '"the server has stopped"' in process.text()
     await client.write(1, 1, block(2))
     await client.verify()

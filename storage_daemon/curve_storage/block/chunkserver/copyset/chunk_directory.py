@@ -443,7 +443,9 @@ class ChunkDirectory:
         """Raise Unavailable if the replica was removed."""
         if self.removed:
             raise Unavailable(
-                "this replica was removed", where=str(self.path), todo="Ask the copyset's other chunkservers"
+                "cannot access the chunk files: this replica was removed",
+                where=str(self.path),
+                todo="Ask the copyset's other chunkservers",
             )
 
     @property

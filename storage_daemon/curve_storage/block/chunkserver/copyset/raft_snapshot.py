@@ -222,7 +222,11 @@ class CopysetSource:
         loop = asyncio.get_running_loop()
         for first, count in self._runs_to_send(chunk, runs):
             if self._closed:
-                raise Aborted("the snapshot was closed", where=self._copyset.path.name, todo="Start it again")
+                raise Aborted(
+                    "cannot send the remaining chunks: the Raft snapshot was closed",
+                    where=self._copyset.path.name,
+                    todo="Start it again",
+                )
             offset, length = first * BLOCK_SIZE, count * BLOCK_SIZE
             data = chunk.read_cached(offset, length)
             if data is None:

@@ -161,11 +161,13 @@ async def read_deferred_for_peer(copyset: Copyset, request: FetchRequest, where:
     if chunk is not None:
         data, bad = await read_checked(copyset, chunk, request.offset, request.length)
     if data is None:
-        raise Unavailable("the chunk was closed while it was read", where=where, todo="Retry")
+        raise Unavailable("the read was interrupted: the chunk was closed while it was read", where=where, todo="Retry")
     # Do not await from here on, so that the checksums match the data.
     data, unknown = copyset.deferred.overlay(request.chunk, request.offset, data, bad)
     if unknown:
-        raise Corruption(f"blocks {unknown[:8]} are bad on this replica too", where=where)
+        raise Corruption(
+            f"cannot supply data for a repair: blocks {unknown[:8]} are bad on this replica too", where=where
+        )
     entries = array("I", chunk.entries(first, count) if chunk is not None else bytes(4 * count))
     written = {
         block: change.data is not None
