@@ -14,6 +14,7 @@ The class names only group the lines. They are not public.
 
 from __future__ import annotations
 
+import argparse
 import ast
 import re
 from collections.abc import Iterator
@@ -118,5 +119,10 @@ def _find_model_fields(module: str) -> Iterator[str]:
             yield from (f"field {model.__name__}.{field.encode_name}" for field in msgspec.structs.fields(model))
 
 
-if __name__ == "__main__":
+def main() -> None:
+    argparse.ArgumentParser(description="Regenerate the list of public names.").parse_args()
     LIST_FILE.write_text("\n".join([HEADER, *collect_names()]) + "\n")
+
+
+if __name__ == "__main__":
+    main()
