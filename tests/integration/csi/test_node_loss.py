@@ -139,7 +139,7 @@ class NodeLossHarness:
         self.before_delete: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
     async def merge(self, path: str, changes: Any) -> None:
-        await self.api._ask("PATCH", path, changes, headers={"Content-Type": "application/merge-patch+json"})
+        await self.api._call("PATCH", path, changes, headers={"Content-Type": "application/merge-patch+json"})
 
     async def kubelets(self) -> None:
         for name in NODES:

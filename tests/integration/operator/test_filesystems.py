@@ -433,7 +433,9 @@ async def test_s3_credentials_are_read_from_secret_and_follow_its_updates(
     s3 = {"bucket": "bucket", "endpoint": f"http://127.0.0.1:{port}", "secretRef": {"name": "keys"}}
     await site.apply(FILESYSTEM, "far", spec={"clusterName": "files", "s3": s3})
     with s3_server(bucket.parent, port, "first-secret"):
-        await site.until(FILESYSTEM, "far", says(f"Secret {site.namespace}/keys: it does not exist"))
+        await site.until(
+            FILESYSTEM, "far", says(f"Secret {site.namespace}/keys: the S3 credentials Secret does not exist")
+        )
         await keys("wrong-secret")
         status = await site.until(FILESYSTEM, "far", says("Check endpoint, bucket and credentials"))
         assert "wrong-secret" not in json.dumps(status)

@@ -151,19 +151,21 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
             (site.api("curve-csi-node"), "not bound to a pod"),
         ):
             with pytest.raises(PermissionDenied, match=why):
-                await asyncio.wait_for(site.plugin(api, "n1").look(), 60)
+                await asyncio.wait_for(site.plugin(api, "n1").renew_if_needed(), 60)
         site.plane.kubectl(
             "create", "clusterrolebinding", "anybody-asks", f"--clusterrole={NAMESPACE}-curve-csi-node",
             f"--serviceaccount={NAMESPACE}:curve-csi-controller",
         )  # fmt: skip
         with pytest.raises(PermissionDenied, match="curve-csi-controller, but only"):
-            await asyncio.wait_for(site.plugin(site.api("curve-csi-controller", "controller"), "n1").look(), 60)
+            await asyncio.wait_for(
+                site.plugin(site.api("curve-csi-controller", "controller"), "n1").renew_if_needed(), 60
+            )
         second = site.api("curve-csi-node", "plugin-1")
-        of_etcd = asyncio.create_task(site.plugin(second, "n1", f"{SIGNER}-etcd").look())
-        foreign = asyncio.create_task(site.plugin(second, "n1", "example.com/other").look())
+        of_etcd = asyncio.create_task(site.plugin(second, "n1", f"{SIGNER}-etcd").renew_if_needed())
+        foreign = asyncio.create_task(site.plugin(second, "n1", "example.com/other").renew_if_needed())
         await wait_for_csrs(site, f"{SIGNER}-etcd", "example.com/other")
         # The operator handles requests in order, so by the time it signs this one it has skipped the two above.
-        await asyncio.wait_for(site.plugin(first, "n0", days=31).look(), 60)
+        await asyncio.wait_for(site.plugin(first, "n0", days=31).renew_if_needed(), 60)
         assert not any(each.get("status") for each in await wait_for_csrs(site, f"{SIGNER}-etcd", "example.com/other"))
         assert node_certificate.read(site.folder / "n0") not in (held, (b"", b"")), "it was due"
         assert not of_etcd.done() and not foreign.done()
@@ -175,10 +177,10 @@ async def test_a_node_gets_its_own_certificate_and_no_other(site: CertificateHar
 
     nowhere = KubeApi(from_service_account("https://127.0.0.1:1", site.folder), short_lived=True)
     # A restarted plugin with a valid certificate does not need the API server.
-    await site.plugin(nowhere, "n0").look()
+    await site.plugin(nowhere, "n0").renew_if_needed()
     late = site.plugin(nowhere, "n0", days=85)
     with pytest.raises(Unavailable):
-        await late.look()
+        await late.renew_if_needed()
     assert late.problem is None
 
     requests = json.loads(site.plane.kubectl("get", "csr", "-o", "json").stdout)["items"]
