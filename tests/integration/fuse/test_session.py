@@ -214,7 +214,7 @@ async def test_session_takeover_answers_each_request_exactly_once(tmp_path: Path
         assert ops.writes == [], "an abandoned request was carried out"
         before, ops.asked = ops.asked, []
         ops.gate.set()
-        second = found.make(ops, facts=first.parameters)
+        second = found.make(ops, parameters=first.parameters)
         second.start(takeover=True)
         assert await asyncio.wait_for(asyncio.gather(*writers), 60) == [65536] * 8
         assert sorted(ops.writes) == [index * 65536 for index in range(8)]
@@ -250,10 +250,10 @@ async def test_takeover_without_kernel_resend_fails_in_flight_requests_with_eio(
         await until(lambda: first.inflight == 0)
         ops.gate.set()
         assert first.parameters is not None
-        facts = SessionParameters(
+        parameters = SessionParameters(
             first.parameters.minor, first.parameters.flags & ~int(abi.Init.HAS_RESEND), first.parameters.max_write
         )
-        second = found.make(ops, facts=facts)
+        second = found.make(ops, parameters=parameters)
         second.start(takeover=True)
         await asyncio.to_thread(os.statvfs, found.folder)
         assert await asyncio.wait_for(asyncio.gather(*lost), 60) == [-errno.EIO] * 3
@@ -270,7 +270,7 @@ async def test_drain_waits_for_in_flight_requests(tmp_path: Path) -> None:
         found.session.stop_reading()
         asyncio.get_running_loop().call_later(0.1, ops.gate.set)
         assert await found.session.drain(60) == 0
-        found.make(ops, facts=found.session.parameters).start(takeover=True)
+        found.make(ops, parameters=found.session.parameters).start(takeover=True)
         assert await asyncio.wait_for(reading, 60) == bytes(MiB)
 
 
