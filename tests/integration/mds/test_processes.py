@@ -243,7 +243,7 @@ async def test_leader_resumes_without_reloading_state_if_its_lease_survives_etcd
 
         async def refuses() -> bool:
             try:
-                await client.ask(leader.address, "/curve.mds.v1.Admin/GetStatus", b"", 5)
+                await client.call_instance(leader.address, "/curve.mds.v1.Admin/GetStatus", b"", 5)
             except NotLeader:
                 return True
             return False
