@@ -29,6 +29,8 @@ BUILD = ROOT / "build"
 CLEANUP_TIMEOUT = 120.0
 RETRY_TIMEOUT = 1800.0
 """Seconds allowed for retrying a stage's failed tests, in addition to the stage's own limit."""
+BACKGROUND_TEST_TIMEOUT = 1200
+"""Seconds that a test in a background stage may take, unless its own mark sets a timeout."""
 COMPILED = {"PYTHONPATH": str(BUILD / "compiled"), "CURVE_EXPECT_COMPILED": "1"}
 SIM_SECONDS = float(os.environ.get("SIM_SECONDS", "1200"))
 """Seconds after which no further seed is started. Normally all `seeds.COUNT` seeds finish earlier."""
@@ -180,6 +182,9 @@ def run_tests(
     report = BUILD / f"test-{what}.xml"
     report.unlink(missing_ok=True)
     command = [sys.executable, "-m", "pytest", "-q", *tests, f"--junitxml={report}", "--durations=10"]
+    if stage.in_background:
+        # This stage gets only the CPU time that the others leave, so the default timeout per test is too short.
+        command.append(f"--timeout={BACKGROUND_TEST_TIMEOUT}")
     if stage.workers:
         command += ["-n", str(stage.workers), "--dist", "loadfile" if stage.whole else "load"]
     environment = {**os.environ, **(COMPILED if stage.compiled else {})}
