@@ -38,10 +38,10 @@ COPYSETS = 24
 PROGRAM = """
 import sys
 from curve_operator import main
-try:
-    from curve_operator.model.settings import ClusterSettings
-except ModuleNotFoundError:  # Release 0.1.0 has another layout.
+try:  # Try the layout of release 0.1.0 first, because an editable installation supplies the present one to any release.
     from curve_operator.settings import Settings as ClusterSettings
+except ModuleNotFoundError:
+    from curve_operator.model.settings import ClusterSettings
 host = sys.argv.pop(1)
 ClusterSettings.mds_host = lambda self, index: host
 main.main()
