@@ -59,7 +59,7 @@ sys.path.insert(0, {tests!r})
 from tests.runner import suite
 suite.BUILD = Path({folder!r})
 suite.STAGES = (
-    suite.Stage("first", "computes", ({folder!r} + "/test_first.py",), 100, beside=True),
+    suite.Stage("first", "computes", ({folder!r} + "/test_first.py",), 100, in_background=True),
     suite.Stage("second", "waits", ({folder!r} + "/test_second.py",), 100),
 )
 sys.argv = ["suite.py", "--all"]

@@ -69,7 +69,7 @@ async def parts() -> AsyncIterator[SimpleNamespace]:
 
 
 def test_chunkserver_message_types_cannot_be_redeclared() -> None:
-    with pytest.raises(InvalidArgument, match="taken"):
+    with pytest.raises(InvalidArgument, match="reserved for built-in types"):
         declare(OTHER_SERVICES - 1)
 
 
