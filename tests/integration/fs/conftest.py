@@ -10,6 +10,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -25,6 +26,9 @@ from e2e.testcluster.paths import ClusterPaths
 from tests.integration.fs.cluster import KEYS, LOG_SIZE, UP_TIMEOUT, FsPlayground, MountedFilesystem, until
 
 _numbers = itertools.count(1)
+_host_roots: list[Path] = []
+"""The volume host directories of the running playgrounds."""
+_MNT_FORCE = 1
 
 
 @cache
@@ -45,17 +49,41 @@ def _running() -> Iterator[FsPlayground]:
     # Some tests access the mounts as other users.
     directory.chmod(0o755)
     playground = Playground(directory / "pg")
+    _host_roots.append(playground.directory / "volumehost")
     try:
         options = PlaygroundOptions(pool_size=GiB, log_size=LOG_SIZE, files=True)
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
         yield FsPlayground(playground, directory)
     finally:
+        _host_roots.remove(playground.directory / "volumehost")
         processes = playground.processes() if playground.exists else []
         problems = asyncio.run(playground.down(delete=True))
         assert not problems
         assert not [known for known in processes if is_alive(known)]
         assert not cleanup.fuse_mounts(playground.directory / "volumehost")
         shutil.rmtree(directory, ignore_errors=True)
+
+
+def _abort_mounts() -> None:
+    """Fail all requests in flight on the playgrounds' FUSE mounts, as `umount --force` does."""
+    for root in _host_roots:
+        for mounted in cleanup.fuse_mounts(root):
+            ctypes.CDLL(None).umount2(os.fsencode(mounted.target), _MNT_FORCE)
+
+
+@pytest.fixture(autouse=True)
+def _abort_mounts_after_timeout(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Unblock a test that has exceeded its timeout.
+
+    No signal, not even SIGKILL, interrupts a request that a FUSE server has read. Without this, a test that is blocked
+    on a mount would hang the whole test run.
+    """
+    mark = request.node.get_closest_marker("timeout")
+    timeout = float(mark.args[0] if mark else request.config.getini("timeout"))
+    timer = threading.Timer(timeout + 10, _abort_mounts)
+    timer.start()
+    yield
+    timer.cancel()
 
 
 @pytest.fixture(scope="package")

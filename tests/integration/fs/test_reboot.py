@@ -10,6 +10,7 @@ import struct
 import subprocess
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from curve_storage.units import MiB
 from tests.integration.fs.cluster import METASERVERS, FsPlayground, MountedFilesystem, until
 from tests.integration.fs.test_leases import FileCreator, whole_files
 from tests.integration.fs.test_passthrough import Cached, folder_of
+from tests.support.waiting import WaitTimeout
 
 pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(600)]
 
@@ -87,6 +89,33 @@ def lose_mount(files: FsPlayground, pid: int, *others: str) -> None:
     files.kill("volumehost", "keeper", pid, *others)
 
 
+def create_files_and_leave_them_unsent(files: FsPlayground, directory: Path, first: int) -> int:
+    """Stop the metaservers, create ten numbered files under the mount's lease, and return the next free number.
+
+    The mount's quota reservation expires within a second, after which a write waits for the metaservers. If that
+    happens, resume them and try again with the next ten numbers.
+    """
+
+    def create(numbers: range) -> None:
+        for number in numbers:
+            (directory / str(number)).write_bytes(b"%d" % number)
+
+    def signal_metaservers(number: signal.Signals) -> None:
+        for name in METASERVERS:
+            os.kill(files.playground.identity(name).pid, number)
+
+    with ThreadPoolExecutor(1) as writer:
+        for start in range(first, first + 100, 10):
+            signal_metaservers(signal.SIGSTOP)
+            creation = writer.submit(create, range(start, start + 10))
+            if wait([creation], timeout=2).done:
+                creation.result()
+                return start + 10
+            signal_metaservers(signal.SIGCONT)
+            creation.result()
+    raise WaitTimeout("the mount could not create files without the metaservers in ten attempts")
+
+
 def test_unsent_writes_of_lost_mount_are_recovered_in_background(
     files: FsPlayground, mounted: MountedFilesystem
 ) -> None:
@@ -101,12 +130,8 @@ def test_unsent_writes_of_lost_mount_are_recovered_in_background(
         directory.mkdir(parents=True)
         for number in range(50):
             (directory / str(number)).write_bytes(b"%d" % number)
-        servers = [files.playground.identity(name).pid for name in METASERVERS]
         try:
-            for server in servers:
-                os.kill(server, signal.SIGSTOP)
-            for number in range(50, 60):
-                (directory / str(number)).write_bytes(b"%d" % number)
+            created = create_files_and_leave_them_unsent(files, directory, 50)
             lose_mount(files, pid, *METASERVERS)
         finally:
             files.kill(*METASERVERS)
@@ -125,7 +150,7 @@ def test_unsent_writes_of_lost_mount_are_recovered_in_background(
     until(lambda: find_salvage_pid(files) != second)
     files.heal()
     until(lambda: not unsaved(files))
-    assert whole_files(mounted.other / "a" / "b") == 60
+    assert whole_files(mounted.other / "a" / "b") == created
     assert (mounted.other / "mine").read_bytes() == DATA
     assert (mounted.other / "contested").read_bytes() == b"theirs"
     assert any(
