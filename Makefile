@@ -10,10 +10,10 @@ PYTHON ?= $(shell /usr/bin/python3 -c '$(COMPLETE)' 2>/dev/null && echo /usr/bin
 unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
 export PATH := $(BIN):$(PATH)
-# ALL=1 runs all slow tests instead of one shard. It applies to test, unit, sim, integration and e2e.
+# ALL=1 runs all slow tests instead of one shard. It applies to test-long, sim, integration and e2e.
 SUITE := python -m tests.runner.suite $(if $(ALL),--all)
 
-.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test packages tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
+.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
 
 help: ## Show this list
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -77,8 +77,11 @@ integration: tools ## Run the tests with real processes: etcd, FUSE, loop device
 e2e: tools ## Run the end-to-end tests on a local three-node Kubernetes cluster
 	$(SUITE) e2e
 
-test: check tools compiled ## Run everything that CI runs; ALL=1 runs all slow tests instead of one shard
-	$(SUITE)
+test: check tools ## Run the static checks, the unit tests, a few simulations and the main integration tests
+	$(SUITE) unit seeds main
+
+test-long: tools compiled ## Run one shard of the simulations and of the other integration tests; ALL=1 runs them all
+	$(SUITE) simulation compiled services integration files
 
 up: setup ## Start a local Kubernetes cluster, install Curve and run the smoke test
 	python -m e2e.smoke up

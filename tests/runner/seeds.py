@@ -14,7 +14,7 @@ from pathlib import Path
 KINDS = ("consensus", "log", "copyset", "cluster", "files")
 COUNT = 120
 """Seeds per kind of simulation in a full run. They take a few minutes with two workers on two cores."""
-SHARDED_COUNT = 40
+SHARDED_COUNT = 20
 """Seeds per kind of simulation in a sharded run. These are the first seeds of the full run."""
 CODE = ("storage_daemon/curve_storage", "tests/simulation")
 

@@ -1,7 +1,8 @@
-"""A pytest plugin that shards slow tests, so that each `make test` runs only one in n of them.
+"""A pytest plugin that shards slow tests, so that each run includes only one in n of them.
 
 On a function, `@pytest.mark.shard(n)` shards its parametrized cases. As a module's `pytestmark`, it keeps the module's
-tests together so that they can share fixtures. `suite.Stage.shards` sets n for the unmarked modules of a stage.
+tests together so that they can share fixtures. If both are marked, the function's cases take turns within the runs of
+its module. `suite.Stage.shards` multiplies n, and shards unmarked modules. `shard(1)` exempts a test from sharding.
 
 The shard is derived from a hash of the code, so the same code always runs the same tests, and each change selects
 again. Tests that the change affects always run. The mark can list additional files and directories after n whose
@@ -25,7 +26,7 @@ import pytest
 
 from tests.runner import seeds
 
-VARIABLE = "CURVE_TEST_TURN"
+VARIABLE = "CURVE_TEST_SHARD"
 """The environment variable with the path of the file that `Shard.save` wrote for this pytest run."""
 CODE = ("storage_daemon", "operator", "csi")
 """The code that selects the shard. Tests are left out, so that the fix for a failed test runs that test again."""
@@ -43,7 +44,7 @@ class Shard:
     Attributes:
         number: Selects the shard, modulo the number of shards.
         changed: The changed files, relative to the repository root.
-        every: The number of shards for tests without a mark.
+        every: The number of shards for tests without a mark, and the factor for those with one.
     """
 
     number: int
@@ -133,12 +134,14 @@ class Case(NamedTuple):
         unit: The ID of the marked test or module. Tests of the same unit run together.
         every: The number of shards from the mark, or None without a mark.
         named: The paths that the mark lists.
+        module: The case of the test's module, if both the module and the test are marked.
     """
 
     file: str
     unit: str
     every: int | None = None
     named: tuple[str, ...] = ()
+    module: Case | None = None
 
 
 def select_tests(tests: Sequence[Case], shard: Shard) -> list[bool]:
@@ -148,26 +151,37 @@ def select_tests(tests: Sequence[Case], shard: Shard) -> list[bool]:
     cover everything.
     """
     places: dict[int, dict[str, int]] = defaultdict(dict)
-    run = []
-    for test in tests:
-        every = test.every or shard.every
+
+    def count(test: Case) -> int:
+        return 1 if test.every == 1 else (test.every or 1) * shard.every
+
+    def is_due(test: Case, every: int, number: int) -> bool:
         place = places[every].setdefault(test.unit, len(places[every]))
-        run.append(place % every == shard.number % every or shard.affects(test.file, test.named))
-    return run
+        return place % every == number % every or shard.affects(test.file, test.named)
+
+    def is_selected(test: Case) -> bool:
+        if test.module is None:
+            return is_due(test, count(test), shard.number)
+        # Evaluate both, so that the test gets the same place in every shard.
+        due = is_due(test, test.every or 1, shard.number // count(test.module))
+        return is_selected(test.module) and due
+
+    return [is_selected(test) for test in tests]
 
 
 def _case(item: pytest.Item) -> Case:
-    """Read a test's `shard` mark, and raise UsageError if it has no valid n or lists a path that does not exist."""
+    """Read a test's `shard` marks, and raise UsageError if one has no valid n or lists a path that does not exist."""
     file = item.path.relative_to(item.config.rootpath).as_posix()
-    node, mark = next(item.iter_markers_with_node("shard"), (item, None))
-    if mark is None:
-        return Case(file, file)
-    match mark.args:
-        case (int(every), *named) if every > 0 and not mark.kwargs:
-            if missing := [name for name in named if not (item.config.rootpath / str(name)).exists()]:
-                raise pytest.UsageError(f"{item.nodeid}: its mark `shard` names {missing[0]}, which is not there")
-            return Case(file, node.nodeid, every, tuple(named))
-    raise pytest.UsageError(f"{item.nodeid}: say how many turns there are: @pytest.mark.shard(3)")
+    case = None
+    for node, mark in reversed(list(item.iter_markers_with_node("shard"))):
+        match mark.args:
+            case (int(every), *named) if every > 0 and not mark.kwargs:
+                if missing := [name for name in named if not (item.config.rootpath / str(name)).exists()]:
+                    raise pytest.UsageError(f"{item.nodeid}: the shard mark names {missing[0]}, which does not exist")
+                case = Case(file, node.nodeid, every, tuple(named), case)
+            case _:
+                raise pytest.UsageError(f"{item.nodeid}: give the number of shards, as in @pytest.mark.shard(3)")
+    return case or Case(file, file)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

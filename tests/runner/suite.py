@@ -1,5 +1,6 @@
-"""Run the test suite stage by stage (`make test`), continuing after failures, and print the totals.
+"""Run the test suite stage by stage, continuing after failures, and print the totals.
 
+The Makefile assigns the stages to `make test`, `make test-long` and `make e2e`.
 Slow tests are sharded (see `sharding`) unless `--all` is given.
 """
 
@@ -14,7 +15,7 @@ import sys
 import time
 import xml.etree.ElementTree as ET
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
@@ -44,10 +45,11 @@ class Stage:
         limit: Seconds after which the stage is aborted.
         workers: The number of xdist workers, or 0 for stages that need the whole machine.
         whole: Whether all tests of a file run on the same worker.
-        seeds: Whether new simulation seeds run after the tests.
+        seeds: The number of new seeds for each kind of simulation that run after the tests.
+        all_seeds: The same number for a run with `--all`.
         compiled: Whether to use the compiled modules from `make compiled`.
         retry_timeouts: Whether tests that fail with a timeout are retried.
-        shards: The number of shards for test files that have no `shard` mark.
+        shards: Each run includes one in this many of the stage's tests; `shard` marks multiply it. 0 runs all tests.
         in_background: Whether the stage runs at low priority alongside later stages. It must not depend on real time.
     """
 
@@ -57,7 +59,8 @@ class Stage:
     limit: int
     workers: int = 0
     whole: bool = False
-    seeds: bool = False
+    seeds: int = 0
+    all_seeds: int = 0
     compiled: bool = False
     retry_timeouts: bool = False
     shards: int = 1
@@ -78,15 +81,27 @@ SERVICES = tuple(
     f"tests/integration/{part}" for part in ("block", "consensus", "coordination", "csi", "fuse", "mds", "operator")
 )
 PLAYGROUNDS = tuple(f"tests/integration/{part}" for part in ("chaos", "docs", "playground", "versions", "volumehost"))
+MAIN_PATHS = (
+    "tests/integration/csi/test_devices.py",
+    "tests/integration/operator/test_api_server.py::test_operator_process_reconciles_every_kind_with_chart_rbac",
+    "tests/integration/playground/test_cli.py::test_ext4_on_attached_volume_survives_crash_resize_and_reattach",
+    "tests/integration/playground/test_fencing.py",
+    "tests/integration/fs/test_coherence.py",
+    "tests/integration/fs/test_sqlite.py",
+)
 STAGES = (
     Stage("unit", "fast tests, without root", ("tests/unit",), 1500, 2),
+    Stage("seeds", "a few new seeds of each simulation", (), 0, seeds=4, all_seeds=4, in_background=True),
+    Stage("main", "the main paths, with real processes", MAIN_PATHS, 900, retry_timeouts=True, shards=0),
     Stage(
         "simulation",
         "simulations, crash sweeps, mutation tests, new seeds",
         ("tests/simulation",),
-        4200,
+        3000,
         2,
-        seeds=True,
+        seeds=new_seeds.SHARDED_COUNT,
+        all_seeds=new_seeds.COUNT,
+        shards=3,
         in_background=True,
     ),
     Stage(
@@ -100,15 +115,27 @@ STAGES = (
         retry_timeouts=True,
         shards=3,
     ),
-    Stage("services", "etcd, MDS, chunkservers, FUSE, csi-sanity", SERVICES, 2400, 2, whole=True, retry_timeouts=True),
-    Stage("integration", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 3000, retry_timeouts=True),
+    Stage(
+        "services",
+        "etcd, MDS, chunkservers, FUSE, csi-sanity",
+        SERVICES,
+        1800,
+        2,
+        whole=True,
+        retry_timeouts=True,
+        shards=3,
+    ),
+    Stage(
+        "integration", "playgrounds, volumes on loop devices, chaos", PLAYGROUNDS, 1800, retry_timeouts=True, shards=3
+    ),
     Stage(
         "files",
         "the shared file system, in two mounts",
         ("tests/integration/fs",),
-        2700,
+        1800,
         compiled=True,
         retry_timeouts=True,
+        shards=3,
     ),
     Stage("e2e", "a real Kubernetes of three nodes", ("e2e/tests",), 2400, retry_timeouts=True),
 )
@@ -147,7 +174,9 @@ def end(process: subprocess.Popen[bytes]) -> None:
     except subprocess.TimeoutExpired:
         print(f"not cleaned up after {CLEANUP_TIMEOUT:g} s, killed", flush=True)
         process.kill()
-        process.wait()
+        # A process that is blocked on a FUSE mount survives SIGKILL.
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(CLEANUP_TIMEOUT)
 
 
 def finish(process: subprocess.Popen[bytes], what: str, limit: float) -> int:
@@ -198,7 +227,17 @@ def run_tests(
 def run(stage: Stage, shard: Shard | None = None) -> Outcome:
     """Run one stage, including its retries and new seeds. With no shard, all tests run."""
     print(f"\n==== {stage.name}: {stage.what}", flush=True)
-    saved = BUILD / f"turn-{stage.name}.json" if shard else None
+    outcome = Outcome(stage, 0, 0.0)
+    if stage.paths:
+        outcome = run_shard(stage, shard if stage.shards else None)
+    if stage.seeds and outcome.code in (0, 1):
+        run_new_seeds(outcome, stage.all_seeds if shard is None else stage.seeds)
+    return outcome
+
+
+def run_shard(stage: Stage, shard: Shard | None) -> Outcome:
+    """Run a stage's tests in one shard, or all of them, and retry those that timed out."""
+    saved = BUILD / f"shard-{stage.name}.json" if shard else None
     if shard and saved:
         replace(shard, every=stage.shards).save(saved)
     started = time.monotonic()
@@ -218,8 +257,6 @@ def run(stage: Stage, shard: Shard | None = None) -> Outcome:
         outcome.failed = 1
     if stage.retry_timeouts and code == 1 and report.exists():
         retry_failures(outcome, report)
-    if stage.seeds and code in (0, 1):
-        run_new_seeds(outcome, new_seeds.COUNT if shard is None else new_seeds.SHARDED_COUNT)
     return outcome
 
 
@@ -259,7 +296,7 @@ def run_new_seeds(outcome: Outcome, count: int = new_seeds.COUNT) -> None:
     outcome.code = outcome.code or code
     outcome.passed += code == 0
     outcome.failed += code != 0
-    outcome.left += (new_seeds.COUNT - count) * len(new_seeds.KINDS)
+    outcome.left += (outcome.stage.all_seeds - count) * len(new_seeds.KINDS)
 
 
 def run_all(stages: Sequence[Stage], shard: Shard | None) -> list[Outcome]:
@@ -315,7 +352,7 @@ def main() -> None:
     BUILD.mkdir(exist_ok=True)
     shard = None if arguments.all else announce_shard()
     began = time.monotonic()
-    longer = 2 if arguments.all else 1
+    longer = 4 if arguments.all else 1
     outcomes = run_all([replace(known[name], limit=known[name].limit * longer) for name in wanted], shard)
     print("\n==== summary")
     for outcome in outcomes:

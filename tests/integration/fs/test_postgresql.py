@@ -17,7 +17,7 @@ import pytest
 from tests.integration.fs.cluster import FsPlayground, until
 from tests.integration.fs.space import Claim, claim
 
-pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.etcd, pytest.mark.root, pytest.mark.timeout(900), pytest.mark.shard(1)]
 
 ROWS = 400
 """Rows that each transaction inserts."""

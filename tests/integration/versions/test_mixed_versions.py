@@ -187,14 +187,7 @@ async def versions(tmp_path: Path, etcd: EtcdCluster) -> AsyncIterator[MixedVers
 
 
 @pytest.mark.etcd
-@pytest.mark.shard(
-    2,
-    "storage_daemon/curve_storage/feature_level.py", "storage_daemon/curve_storage/mds/feature_level.py",
-    "storage_daemon/curve_storage/mds/state/records.py", "storage_daemon/curve_storage/proto/mds.proto",
-    "storage_daemon/curve_storage/block/chunkserver/copyset/commands.py",
-    "storage_daemon/curve_storage/block/chunkserver/copyset/checkpoint.py",
-    "storage_daemon/curve_storage/consensus/wal/record.py", "storage_daemon/curve_storage/consensus/host/codec.py",
-)  # fmt: skip
+@pytest.mark.shard(1)
 @pytest.mark.timeout(400)
 async def test_upgrade_rollback_and_second_upgrade_keep_data_under_load(versions: MixedVersionCluster) -> None:
     mds, disks = versions.mds, versions.disks

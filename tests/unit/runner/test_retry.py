@@ -69,6 +69,7 @@ def test_one_other_failure_or_many_timeouts_prevent_the_retry() -> None:
 
 def test_only_stages_with_real_processes_allow_retries() -> None:
     assert [stage.name for stage in suite.STAGES if stage.retry_timeouts] == [
+        "main",
         "compiled",
         "services",
         "integration",

@@ -20,8 +20,8 @@ FILE = "tests/integration/fuse/test_a.py"
 def test_full_rotation_runs_every_test_once(every: int) -> None:
     tests = [sharding.Case(FILE, f"{number}", every if number % 3 else None) for number in range(50)]
     parts = [sharding.select_tests(tests, Shard(1000 + number, ())) for number in range(every)]
-    for (_, _, marked, _), runs in zip(tests, zip(*parts, strict=True), strict=True):
-        assert sum(runs) == (1 if marked else every)
+    for test, runs in zip(tests, zip(*parts, strict=True), strict=True):
+        assert sum(runs) == (1 if test.every else every)
     sizes = [sum(part) for part in parts]
     assert max(sizes) - min(sizes) <= 1, "each has a fair share"
 
@@ -199,8 +199,18 @@ def test_function_marker_shards_cases_and_module_marker_keeps_module_whole(colle
     assert collected(Shard(4, ("test_b.py",)), **files)[:4] == ["test_a", "test_b"] * 2, "changed"
 
 
-def test_marker_overrides_shard_count_of_stage(collected: Callable[..., list[str]]) -> None:
-    assert collected(Shard(1, (), every=2), test_slow=SLOW) == ["test_slow[1]", "test_slow[4]"]
+def test_shard_count_of_stage_multiplies_that_of_marker(collected: Callable[..., list[str]]) -> None:
+    assert collected(Shard(1, (), every=2), test_slow=SLOW) == ["test_slow[1]"]
+
+
+def test_marked_cases_take_turns_within_the_runs_of_a_marked_module(collected: Callable[..., list[str]]) -> None:
+    module = SLOW + "pytestmark = pytest.mark.shard(2)"
+    assert [collected(Shard(number, ()), test_slow=module) for number in range(4)] == [
+        ["test_slow[0]", "test_slow[3]", "test_always"],
+        [],
+        ["test_slow[1]", "test_slow[4]", "test_always"],
+        [],
+    ]
 
 
 @pytest.mark.parametrize("mark", ["shard", "shard(0)", "shard('often')", "shard(2, 'gone.py')"])
@@ -234,7 +244,7 @@ def test_sharded_run_counts_skipped_tests_and_retries_failures(
 def test_all_option_runs_every_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(suite, "start", lambda *_: None)
     monkeypatch.setattr(suite, "finish", lambda *_: 0)
-    outcome = suite.Outcome(suite.STAGES[1], 0, 0.0)
+    outcome = suite.Outcome(next(stage for stage in suite.STAGES if stage.name == "simulation"), 0, 0.0)
     suite.run_new_seeds(outcome)
     assert outcome.left == 0
     suite.run_new_seeds(outcome, suite.new_seeds.SHARDED_COUNT)
