@@ -13,10 +13,10 @@ export PATH := $(BIN):$(PATH)
 # ALL=1 runs all slow tests instead of one shard. It applies to test-long, sim, integration and e2e.
 SUITE := python -m tests.runner.suite $(if $(ALL),--all)
 
-.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
+.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools-packaged tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
 
 help: ## Show this list
-	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
 setup: .venv/ready ## Create the Python environment from the lock file
 
@@ -56,6 +56,10 @@ unit: setup ## Run the unit tests
 
 packages: setup ## Install missing Debian packages for the test cluster and the integration tests
 	python -m e2e.testcluster packages
+
+tools-packaged: setup ## Install what the tests need and no compiler has to build: Debian packages, etcd, Kubernetes and Helm
+	python -m e2e.testcluster packages --tests
+	python -m e2e.testcluster tools etcd etcdctl helm kubectl kube-apiserver kube-controller-manager
 
 tools: setup packages ## Build and cache the test cluster's Go programs (etcd, containerd, Kubernetes and others)
 	python -m e2e.testcluster tools

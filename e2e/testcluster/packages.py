@@ -13,16 +13,29 @@ from curve_storage.errors import FailedPrecondition, PermissionDenied
 from e2e.testcluster.command import CommandFailed, run
 from e2e.testcluster.progress import Progress
 
-PACKAGES = {
+_COMMON = {
+    "iproute2": "network namespaces, bridges, cables",
+    "nftables": "kube-proxy's rules, and network faults",
+    "util-linux": "unshare, nsenter, losetup, blkid, findmnt",
+    "ca-certificates": "TLS roots for the module and package downloads",
+}
+FOR_CLUSTER = {
+    **_COMMON,
     "runc": "starts containers under containerd",
     "containernetworking-plugins": "bridge, host-local and portmap for pod networks",
-    "iproute2": "network namespaces, bridges, cables",
     "iptables": "the portmap plugin's rules",
-    "nftables": "kube-proxy's rules",
     "conntrack": "kube-proxy clears stale connections with it",
-    "util-linux": "unshare, nsenter, losetup, blkid, findmnt",
     "buildah": "builds the Dockerfile without a daemon or a registry",
     "mmdebstrap": "makes the base image from the machine's own package sources",
+}
+FOR_COMPILING = {
+    "gcc": "compiles the hot modules of the data path",
+    "libc6-dev": "headers for it",
+    "ccache": "compiles only what has changed of them",
+}
+FOR_TESTS = {
+    **_COMMON,
+    **FOR_COMPILING,
     "e2fsprogs": "mkfs.ext4 and its checks",
     "xfsprogs": "mkfs.xfs, xfs_growfs",
     "fuse3": "fusermount3",
@@ -31,13 +44,10 @@ PACKAGES = {
     "procps": "pgrep finds the processes of that database",
     "libnbd-bin": "nbdinfo and nbdcopy check the NBD server",
     "qemu-utils": "qemu-img checks the NBD server",
-    "gcc": "compiles the hot modules of the data path",
-    "libc6-dev": "headers for it",
-    "ccache": "compiles only what has changed of them",
     "strace": "looks into a stuck process",
     "jq": "reads JSON in scripts of the documentation",
-    "ca-certificates": "TLS roots for the module and package downloads",
 }
+PACKAGES = {**FOR_CLUSTER, **FOR_TESTS}
 ATTEMPTS = 5
 LOCK_WAIT = "120"
 POSTGRESQL_SETTINGS = Path("/etc/postgresql-common/createcluster.d/curve-tests.conf")
