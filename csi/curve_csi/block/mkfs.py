@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 from curve_csi.host.commands import run
 from curve_storage.errors import Internal
+from curve_storage.system import syscalls
 from curve_storage.units import format_size
 
 # mkfs takes time in proportion to the volume's size, and starts over after an interruption. It is therefore killed only
@@ -77,7 +78,7 @@ def _sparse_file(size: int) -> Iterator[int]:
     mkfs can write 2 GiB, so the file is kept in memory only if the disk's file system does not support that size (above
     16 TiB for ext4).
     """
-    with tempfile.TemporaryFile() as on_disk, os.fdopen(os.memfd_create("curve-csi-mkfs"), "wb") as in_memory:
+    with tempfile.TemporaryFile() as on_disk, os.fdopen(syscalls.memfd_create("curve-csi-mkfs"), "wb") as in_memory:
         image = on_disk.fileno()
         try:
             os.truncate(image, size)

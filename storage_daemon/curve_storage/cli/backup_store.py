@@ -19,6 +19,7 @@ from typing import IO
 
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from curve_storage.objectstore.location import open_store
+from curve_storage.system import syscalls
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import MiB
 
@@ -107,7 +108,7 @@ class BackupLocation:
             try:
                 file: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
             except OSError:
-                file = os.fdopen(os.memfd_create("backup"), "w+b")
+                file = os.fdopen(syscalls.memfd_create("backup"), "w+b")
             with file:
                 yield file
 

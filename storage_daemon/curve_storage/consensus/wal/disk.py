@@ -10,11 +10,14 @@ from typing import Final, Protocol
 
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import DiskFailed
+from curve_storage.system import syscalls
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import MiB
 
 _IOV_MAX: Final = 1024
 _ZEROS: Final = bytes(MiB)
+_DSYNC: Final = syscalls.RWF_DSYNC if syscalls.HAS_RW_FLAGS else 0
+"""The flag that makes one write durable, or 0 if Python cannot pass it. A separate sync then follows the write."""
 
 
 class DiskFile(Protocol):
@@ -112,9 +115,9 @@ class RealFile:
             raise _disk_error(error, self._path, "cannot write") from error
 
     def write_synced(self, offset: int, buffers: Sequence[Buffer]) -> None:
-        if len(buffers) <= _IOV_MAX:
+        if _DSYNC and len(buffers) <= _IOV_MAX:
             try:
-                if os.pwritev(self._fd, buffers, offset, os.RWF_DSYNC) == sum(map(len, buffers)):
+                if os.pwritev(self._fd, buffers, offset, _DSYNC) == sum(map(len, buffers)):
                     return
             except OSError as error:
                 if error.errno != errno.EOPNOTSUPP:

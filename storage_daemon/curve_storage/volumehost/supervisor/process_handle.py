@@ -18,6 +18,7 @@ from typing import Any
 
 from curve_storage.clock import Clock
 from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
+from curve_storage.system import syscalls
 from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc import packet
 from curve_storage.volumehost.ipc.client import request
@@ -53,7 +54,7 @@ class DataProcess:
         self._clock = clock
         self._child = child
         self._loop = asyncio.get_running_loop()
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = syscalls.pidfd_open(pid)
         self.exited: asyncio.Future[None] = self._loop.create_future()
         self._loop.add_reader(self._pidfd, self._on_exit)
 
@@ -256,7 +257,7 @@ class DataProcess:
     def signal(self, number: signal.Signals) -> None:
         if self._pidfd >= 0:
             try:
-                signal.pidfd_send_signal(self._pidfd, number)
+                syscalls.pidfd_send_signal(self._pidfd, number)
             except ProcessLookupError:
                 pass
 

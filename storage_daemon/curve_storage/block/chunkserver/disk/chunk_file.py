@@ -33,6 +33,7 @@ from curve_storage.block.chunkserver.disk.crc_combine import combine_checksums
 from curve_storage.consensus.api import Buffer
 from curve_storage.errors import NewerVersion
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
+from curve_storage.system import syscalls
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, KiB
 from curve_storage.wire.buffers import BufferPool
 
@@ -68,7 +69,8 @@ Larger writes create large folios, which make later small writes to the same ran
 _MIN_POOLED_LENGTH: Final = 64 * KiB
 
 _buffers: Final = BufferPool()
-_nowait = os.RWF_NOWAIT
+_HAS_RW_FLAGS: Final = syscalls.HAS_RW_FLAGS
+_nowait = syscalls.RWF_NOWAIT
 
 
 class FileHandle:
@@ -312,7 +314,9 @@ class ChunkFile:
     def _read_nowait(self, position: int, target: Buffer) -> bool:
         global _nowait
         try:
-            return os.preadv(self.fd, [target], position, _nowait) == len(target)
+            if _HAS_RW_FLAGS:
+                return os.preadv(self.fd, [target], position, _nowait) == len(target)
+            return syscalls.pread_with_flags(self.fd, target, position, _nowait) == len(target)
         except BlockingIOError:
             return False
         except OSError as error:
