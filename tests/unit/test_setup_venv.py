@@ -1,0 +1,88 @@
+"""Tests for the script behind `make setup`."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from scripts import setup_venv
+from scripts.setup_venv import Interpreter, SetupError, choose_interpreter, uv_environment
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def python(minor: int, *, ensurepip: bool = True, headers: bool = True) -> Interpreter:
+    return Interpreter(f"python3.{minor}", (3, minor), ensurepip, headers)
+
+
+@pytest.mark.parametrize(
+    ("found", "expected"),
+    [
+        ([python(12), python(11)], 12),
+        ([python(10), python(13)], 13),
+        ([python(11, ensurepip=False), python(12)], 12),
+        ([python(11, headers=False), python(12)], 12),
+        ([python(14), python(11, headers=False)], 11),
+        ([python(14)], 14),
+    ],
+)
+def test_best_python_is_chosen(found: list[Interpreter], expected: int) -> None:
+    assert choose_interpreter(found).version == (3, expected)
+
+
+@pytest.mark.parametrize(
+    ("found", "words"),
+    [([], "no Python was found"), ([python(9)], "python3.9 is 3.9"), ([python(12, ensurepip=False)], "3.12-venv")],
+)
+def test_missing_prerequisite_is_named(found: list[Interpreter], words: str) -> None:
+    with pytest.raises(SetupError, match=words):
+        choose_interpreter(found)
+
+
+def test_installed_python_is_probed(tmp_path: Path) -> None:
+    (found,) = setup_venv.find_interpreters([sys.executable, "no-such-python", "false"], tmp_path)
+    assert found.version == sys.version_info[:2]
+
+
+def test_half_made_environment_is_incomplete(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path], check=True)
+    (tmp_path / "ready").touch()
+    assert not setup_venv.is_complete(tmp_path), "pip is missing"
+    (next(tmp_path.glob("lib/*/site-packages")) / "pip.py").touch()
+    assert setup_venv.is_complete(tmp_path)
+    (tmp_path / "ready").unlink()
+    assert not setup_venv.is_complete(tmp_path), "the installation was interrupted"
+
+
+def test_uv_is_pinned_with_hashes() -> None:
+    first, *hashes = setup_venv.locked_requirement((ROOT / "requirements.lock").read_text(), "uv").splitlines()
+    assert first.startswith("uv==") and hashes and all("--hash=sha256:" in line for line in hashes)
+    assert not hashes[-1].endswith("\\")
+
+
+def test_uv_gets_the_settings_of_pip(tmp_path: Path) -> None:
+    pip_config = "\n".join(
+        [
+            ":env:.index-url='https://mirror.example.com/simple'",
+            f":env:.find-links='{tmp_path} /missing https://example.com/wheels'",
+            "download.proxy='http://other.example.com'",
+            "global.cert='/etc/company ca.pem'",
+            r"global.extra-index-url='\nhttps://a.example.com\nhttps://b.example.com'",
+            "global.index-url='https://overridden.example.com/simple'",
+            "install.timeout='5'",
+        ]
+    )
+    found = uv_environment(pip_config, {"SSL_CERT_FILE": "/etc/general.pem", "UV_HTTP_TIMEOUT": "9"})
+    assert found["UV_INDEX_URL"] == "https://mirror.example.com/simple"
+    assert found["UV_EXTRA_INDEX_URL"] == "https://a.example.com https://b.example.com"
+    assert found["UV_FIND_LINKS"] == f"{tmp_path},https://example.com/wheels"
+    assert found["SSL_CERT_FILE"] == "/etc/company ca.pem"
+    assert found["UV_HTTP_TIMEOUT"] == "9" and "ALL_PROXY" not in found
+
+
+def test_script_can_be_parsed_by_an_old_python() -> None:
+    ast.parse(Path(setup_venv.__file__).read_text(), feature_version=(3, 8))
