@@ -3,9 +3,6 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 CURVE_CACHE ?= $(if $(XDG_CACHE_HOME),$(XDG_CACHE_HOME),$(HOME)/.cache)/curve
 export CURVE_CACHE
-# Prefer the distribution's Python 3.11 if it has ensurepip and headers, because other builds may be less optimized.
-COMPLETE := import ensurepip, sys, sysconfig; assert sys.version_info[:2] == (3, 11); open(sysconfig.get_path("include") + "/Python.h")
-PYTHON ?= $(shell /usr/bin/python3 -c '$(COMPLETE)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
 # Keep bytecode caching on: tests start hundreds of processes, and each would otherwise recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
@@ -18,17 +15,17 @@ SUITE := python -m tests.runner.suite $(if $(ALL),--all)
 help: ## Show this list
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
-setup: .venv/ready ## Create the Python environment from the lock file
+setup: .venv/ready ## Create the Python environment from the lock file; PYTHON=python3.13 chooses its Python
 
-.venv/ready: requirements.lock pyproject.toml
-	@echo "setup: Python environment from requirements.lock (about a minute)"
-	@test -x .venv/bin/python || $(PYTHON) -m venv .venv
-	@.venv/bin/python -m pip install -q --disable-pip-version-check --require-hashes -r requirements.lock
-	@.venv/bin/python -m pip install -q --disable-pip-version-check --no-deps --no-build-isolation -e .
-	@touch $@
+.venv/ready: requirements.lock pyproject.toml .venv/bin/python
+	@$(or $(PYTHON),python3) scripts/setup_venv.py $(if $(PYTHON),--python $(PYTHON))
+
+# With this empty rule, the environment is recreated if the Python that it links to has been removed.
+.venv/bin/python: ;
 
 lock: setup ## Regenerate the lock files from pyproject.toml
-	uv pip compile -q --extra dev --no-emit-index-url --generate-hashes pyproject.toml -o requirements.lock
+	uv pip compile -q --extra dev --no-emit-index-url --generate-hashes pyproject.toml --python-version 3.11 \
+		--custom-compile-command "make lock" -o requirements.lock
 	uv pip compile -q --no-emit-index-url --generate-hashes pyproject.toml -c requirements.lock --python-version 3.11 \
 		--custom-compile-command "make lock" -o requirements.runtime.lock
 
@@ -122,8 +119,15 @@ bench-footprint: tools ## Measure chunkserver memory and the idle CPU usage of a
 bench-kubernetes: setup ## Measure PVC binding and pod startup times on the cluster from `make up`
 	python -m bench.kubernetes
 
-playground: setup ## Start a Curve cluster as local processes, without Kubernetes
-	curve playground up
+.PHONY: etcd demo
+etcd: setup ## Install etcd for the playground, unless it is in PATH or CURVE_ETCD is set
+	@test -n "$$CURVE_ETCD" || command -v etcd >/dev/null || python -m e2e.testcluster tools etcd
+
+playground: etcd ## Start a Curve cluster as local processes, without Kubernetes
+	@curve playground up
+
+demo: etcd ## Start the playground, write data, kill a chunkserver and verify the data; needs no Kubernetes
+	@curve playground demo
 
 # Former names of these targets.
 real: integration

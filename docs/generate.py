@@ -53,8 +53,8 @@ FILES: tuple[tuple[str, str, type[BaseModel], str], ...] = (
         "client",
         ClientConfig,
         "How `curve` and the volume host find the cluster. Looked for in this order: `--config`, the variable "
-        "`CURVE_CLIENT_CONFIG`, `/etc/curve/client.yaml`, the running playground's. Environment variables do not "
-        "override its keys.",
+        "`CURVE_CLIENT_CONFIG`, `/etc/curve/client.yaml` (unless `CURVE_PLAYGROUND` is set), the running playground's. "
+        "Environment variables do not override its keys.",
     ),
 )
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from curve_storage.block.attach.nbd_client import NbdClient
 from curve_storage.errors import Aborted, CurveError
 from curve_storage.units import BLOCK_SIZE
-from e2e.chaos.nbd_client import NbdClient
 from e2e.chaos.shadow import Shadow, Span
 from e2e.chaos.stalls import StallTracker
 

@@ -85,6 +85,7 @@ MAIN_PATHS = (
     "tests/integration/csi/test_devices.py",
     "tests/integration/operator/test_api_server.py::test_operator_process_reconciles_every_kind_with_chart_rbac",
     "tests/integration/playground/test_cli.py::test_ext4_on_attached_volume_survives_crash_resize_and_reattach",
+    "tests/integration/playground/test_demo.py::test_demo_runs_as_the_tutorial_shows",
     "tests/integration/playground/test_fencing.py",
     "tests/integration/fs/test_coherence.py",
     "tests/integration/fs/test_sqlite.py",

@@ -13,7 +13,7 @@ import typer
 from grpc.aio import AioRpcError
 
 from curve_storage.cli.output import Format
-from curve_storage.client.config import load_client_config, playground_directory
+from curve_storage.client.config import PLAYGROUND_VARIABLE, load_client_config, playground_directory
 from curve_storage.errors import CurveError, InvalidArgument, Unavailable
 from curve_storage.proto import mds_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
@@ -71,7 +71,9 @@ def find_host_socket(explicit: Path | None) -> Path:
     """Return `explicit`, or else the first default volume host socket that exists. Raise Unavailable if none does."""
     if explicit is not None:
         return explicit
-    candidates = [playground_directory() / "volumehost" / "host.sock", SYSTEM_HOST_SOCKET]
+    candidates = [playground_directory() / "volumehost" / "host.sock"]
+    if not os.environ.get(PLAYGROUND_VARIABLE):
+        candidates.append(SYSTEM_HOST_SOCKET)
     for candidate in candidates:
         if candidate.exists():
             return candidate

@@ -18,6 +18,7 @@ from curve_storage.errors import ConfigError
 
 SYSTEM_CONFIG = Path("/etc/curve/client.yaml")
 CONFIG_VARIABLE = "CURVE_CLIENT_CONFIG"
+PLAYGROUND_VARIABLE = "CURVE_PLAYGROUND"
 
 
 class ClientConfig(ConfigModel):
@@ -28,7 +29,9 @@ class ClientConfig(ConfigModel):
 
 
 def playground_directory(environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the default directory of the local cluster that `curve playground` runs."""
+    """Return the directory of the local cluster that `curve playground` runs: $CURVE_PLAYGROUND or the default."""
+    if environ.get(PLAYGROUND_VARIABLE):
+        return Path(environ[PLAYGROUND_VARIABLE])
     data_home = environ.get("XDG_DATA_HOME") or str(Path(environ.get("HOME") or "/root") / ".local/share")
     return Path(data_home) / "curve" / "playground"
 
@@ -37,18 +40,20 @@ def find_config_file(explicit: Path | None = None, environ: Mapping[str, str] = 
     """Return the path of the client configuration, or raise ConfigError if there is none.
 
     The order of precedence is `explicit`, $CURVE_CLIENT_CONFIG, /etc/curve/client.yaml, then the playground's file.
+    If $CURVE_PLAYGROUND is set, /etc/curve/client.yaml is ignored, so that experiments never reach a real cluster.
     """
     if explicit is not None:
         return explicit
     if environ.get(CONFIG_VARIABLE):
         return Path(environ[CONFIG_VARIABLE])
     playground = playground_directory(environ) / "client.yaml"
-    for candidate in (SYSTEM_CONFIG, playground):
+    candidates = [playground] if environ.get(PLAYGROUND_VARIABLE) else [SYSTEM_CONFIG, playground]
+    for candidate in candidates:
         if candidate.is_file():
             return candidate
     raise ConfigError(
         "no cluster is configured here",
-        where=f"{SYSTEM_CONFIG}, {playground}",
+        where=", ".join(map(str, candidates)),
         todo=f"Start one with `curve playground up`, or name its client file with --config or {CONFIG_VARIABLE}",
     )
 

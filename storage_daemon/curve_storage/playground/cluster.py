@@ -62,7 +62,8 @@ class PlaygroundOptions:
     """Options for `Playground.up`. None keeps the playground's current setting, or uses the default for a new one.
 
     Attributes:
-        volumehost: Whether to run a volume host. By default it runs if the user is root.
+        sparse: Whether a new playground allocates disk space only when it is written, instead of in advance.
+        volumehost: Whether to run a volume host, as a new playground does by default. Without root it serves only NBD.
         files: Add metaservers for shared file systems. They remain part of the playground.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
@@ -72,6 +73,7 @@ class PlaygroundOptions:
     chunkservers: int | None = None
     pool_size: int | None = None
     log_size: int = state.LOG_SIZE
+    sparse: bool = False
     volumehost: bool | None = None
     files: bool = False
     places: Mapping[str, state.Place] | None = None
@@ -218,14 +220,14 @@ class Playground:
             count = 3 if options.chunkservers is None else options.chunkservers
             size = DEFAULT_POOL_SIZE if options.pool_size is None else options.pool_size
             _check_size(count, size)
-            wanted = options.volumehost if options.volumehost is not None else os.geteuid() == 0
             places = dict(options.places or {})
             known = state.PlaygroundState(
                 mark=state.new_mark(),
                 chunkservers=count,
                 pool_size=size,
                 log_size=options.log_size,
-                volumehost=wanted,
+                sparse=options.sparse,
+                volumehost=options.volumehost is not False,
                 places=places,
             )
             self._check_space(known)
@@ -240,15 +242,10 @@ class Playground:
         adds_files = options.files and not known.metaservers
         known.metaservers = METASERVERS if adds_files else known.metaservers
         layout = PlaygroundLayout(self.directory, known)
-        if known.volumehost:
-            if os.geteuid() != 0:
-                raise FailedPrecondition(
-                    "the volume host mounts FUSE and needs root", todo="Run as root, or with --no-volumehost"
-                )
-            if layout.socket_too_long:
-                raise InvalidArgument(
-                    "the path is too long for Unix sockets", where=str(self.directory), todo="Choose a shorter --dir"
-                )
+        if known.volumehost and layout.socket_too_long:
+            raise InvalidArgument(
+                "the path is too long for Unix sockets", where=str(self.directory), todo="Choose a shorter --dir"
+            )
         running = [name for name in known.processes if is_alive(known.identity(name))]
         if not running:
             self._stop_orphans(known)
@@ -276,10 +273,15 @@ class Playground:
             )
 
     def _check_space(self, wanted: state.PlaygroundState) -> None:
-        """Raise NoSpace if the chunkservers stored in the playground's directory could outgrow its file system."""
+        """Raise NoSpace if the chunkservers stored in the playground's directory could outgrow its file system.
+
+        Sparse pools may be larger than the free space, as long as the logs fit and one pool fits on the file system.
+        """
         local_count = sum(1 for n in range(1, wanted.chunkservers + 1) if not wanted.place(f"chunkserver{n}").data)
         max_bytes = local_count * (wanted.pool_size + wanted.log_size) + GiB // 2
-        free = shutil.disk_usage(self.directory).free
+        total, _, free = shutil.disk_usage(self.directory)
+        if wanted.sparse and wanted.pool_size <= total:
+            max_bytes -= local_count * wanted.pool_size
         if free < max_bytes:
             raise NoSpace(
                 f"not enough disk space: {local_count} chunkservers of {format_size(wanted.pool_size)} may grow to "
@@ -440,7 +442,8 @@ class Playground:
         time is discarded, as in a power failure.
         """
         if not self.exists:
-            if delete and self.directory.is_dir():
+            # The lock file shows that this was a playground. Any other directory must not be emptied.
+            if delete and (self.directory / "lock").is_file():
                 self._delete()
             return []
         with state.exclusive(self.directory):

@@ -58,7 +58,7 @@ def find_etcd() -> str:
     raise NotFound(
         "the etcd program was not found",
         where=f"CURVE_ETCD, PATH, {cache / 'bin'}",
-        todo="Install etcd, or build it with `make tools`, or set CURVE_ETCD to its path",
+        todo="Install etcd, or download it with `make etcd`, or set CURVE_ETCD to its path",
     )
 
 
@@ -161,6 +161,15 @@ class PlaygroundLayout:
         """Return the host:port of a named port, such as "mds1.grpc"."""
         return f"{self.state.place(port.partition('.')[0]).address}:{self.state.ports[port]}"
 
+    def describe(self) -> str:
+        """Return a list of the playground's daemons for the user."""
+        parts = ["etcd", f"{MDS_COUNT} MDS", f"{self.state.chunkservers} chunkservers"]
+        if self.state.metaservers:
+            parts.append(f"{self.state.metaservers} metaservers")
+        if self.state.volumehost:
+            parts.append("volume host")
+        return ", ".join(parts)
+
     def chunkserver_data(self, n: int) -> Path:
         placed = self.state.place(f"chunkserver{n}").data
         return Path(placed) if placed else self.directory / f"chunkserver{n}"
@@ -241,6 +250,8 @@ class PlaygroundLayout:
 
     def _chunkserver(self, n: int) -> dict[str, Any]:
         pool = {"size": self.state.pool_size, "first_batch": READY_CHUNKS, "ready": READY_CHUNKS}
+        if self.state.sparse:
+            pool["sparse"] = True
         return {**self._with_replicas(f"chunkserver{n}", n, self.chunkserver_data(n)), "pool": pool}
 
     def _metaserver(self, n: int) -> dict[str, Any]:

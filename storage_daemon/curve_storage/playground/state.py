@@ -39,6 +39,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
 
     Attributes:
         mark: A random ID that is put into the environment of every process of the playground.
+        sparse: Whether the chunkservers allocate disk space only when it is written.
         ports: The port numbers, by process and purpose, such as "mds1.grpc".
         processes: The (PID, start time) of each started process, by name.
         places: The processes that do not use the default address, namespace or data directory.
@@ -52,6 +53,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     log_size: int = LOG_SIZE
     volumehost: bool = True
     metaservers: int = 0
+    sparse: bool = False
     ports: dict[str, int] = {}
     processes: dict[str, tuple[int, int]] = {}
     places: dict[str, Place] = {}
@@ -88,9 +90,10 @@ def save(directory: Path, state: PlaygroundState) -> None:
     path = directory / "state.json"
     temporary = directory / ".state.json.new"
     fields = msgspec.to_builtins(state)
-    if not state.metaservers:
-        # Release 0.1.0 rejects a state file with unknown fields.
-        del fields["metaservers"]
+    # Release 0.1.0 rejects a state file with unknown fields.
+    for name in ("metaservers", "sparse"):
+        if not fields[name]:
+            del fields[name]
     data = json.dumps(fields, indent=2) + "\n"
     with temporary.open("w") as file:
         file.write(data)

@@ -1,6 +1,7 @@
 """`curve-volumehost`: the daemon that attaches volumes and mounts file systems on a node.
 
-It requires root privileges, /dev/fuse, loop devices and a running `curve-keeper`.
+It requires a running `curve-keeper`. Block devices and mounts also require root privileges, /dev/fuse and loop devices.
+Without them, it can serve volumes only over NBD.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ from pathlib import Path
 from curve_storage.client.config import ClientConfig, find_config_file
 from curve_storage.clock import SystemClock
 from curve_storage.config import load
-from curve_storage.errors import ConfigError, CurveError
+from curve_storage.errors import CurveError
 from curve_storage.telemetry import logs
 from curve_storage.volumehost import owner
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.daemon import VolumeHostDaemon
+
+_log = logs.get("volumehost")
 
 
 async def run(config: VolumeHostConfig) -> None:
@@ -40,9 +43,7 @@ def main() -> None:
         config = load(VolumeHostConfig, arguments.config)
         logs.configure(config.log_level, "volumehost", config.node)
         if os.geteuid() != 0:
-            raise ConfigError(
-                "the volume host must run as root, because it creates mounts", where=str(arguments.config)
-            )
+            _log.warning("not running as root; volumes can be served over NBD, but block devices and mounts will fail")
         # Reserve the root directory for this cluster before taking over from another volume host. The lock lasts until
         # the process exits.
         owner.claim(config, load(ClientConfig, find_config_file(config.client), {}).mds)

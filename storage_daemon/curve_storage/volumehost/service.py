@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
 from curve_storage import __version__
-from curve_storage.errors import CurveError, InvalidArgument, Unavailable
+from curve_storage.errors import CurveError, InvalidArgument, PermissionDenied, Unavailable
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.proto import volumehost_pb2_grpc
 from curve_storage.volumehost.block.attachment import Attachment
@@ -49,6 +50,11 @@ def _describe_mount(mount: FileMount) -> pb.Mount:
     )
 
 
+def _require_root(operation: str, remedy: str) -> None:
+    if os.geteuid() != 0:
+        raise PermissionDenied(f"{operation} needs root, and the volume host runs as another user", todo=remedy)
+
+
 class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
     """Translates between the protobuf messages and the operations of `VolumeHost`."""
 
@@ -59,6 +65,8 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         backend = _BACKENDS.get(request.backend)
         if backend is None:
             raise InvalidArgument(f"unknown attachment backend {request.backend}")
+        if backend is Backend.LOOP:
+            _require_root("creating a block device", "Attach the volume with --nbd, or run the volume host as root")
         attachment = await self._host.attach(
             request.volume_id, request.path, request.epoch, backend, read_only=request.read_only
         )
@@ -79,6 +87,7 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         return reply
 
     async def MountFilesystem(self, request: pb.MountRequest, context: Any) -> pb.Mount:
+        _require_root("mounting a file system", "Run the volume host, or the playground, as root")
         return _describe_mount(await self._host.mount(request.filesystem, request.path, read_only=request.read_only))
 
     async def UnmountFilesystem(self, request: pb.UnmountRequest, context: Any) -> pb.Empty:

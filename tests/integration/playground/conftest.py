@@ -45,7 +45,7 @@ def own_mounts() -> None:
 def playground(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Playground]:
     """Run a playground for the module, and assert that it leaves nothing behind.
 
-    Without root it has no volume host. The module's POOL_SIZE sets the bytes per chunkserver.
+    Without root it cannot create block devices. The module's POOL_SIZE sets the bytes per chunkserver.
     """
     directory = tmp_path_factory.mktemp("pg", numbered=True)
     shared = Playground(directory, lambda text: print(text, flush=True))

@@ -149,7 +149,7 @@ def test_missing_etcd_binary_is_reported(
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("CURVE_CACHE", str(tmp_path))
     code, _out, err = run(monkeypatch, capsys, "playground", "up", "--dir", str(tmp_path / "p"))
-    assert code == 3 and "make tools" in err
+    assert code == 3 and "make etcd" in err
     assert not (tmp_path / "p").exists()
 
 

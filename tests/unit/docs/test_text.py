@@ -91,7 +91,7 @@ def test_documented_conditions_and_events_exist() -> None:
 
 MESSAGES = [
     "the etcd program was not found",
-    "the volume host mounts FUSE and needs root",
+    "needs root, and the volume host runs as another user",
     "the path is too long for Unix sockets",
     "has exited; its last log lines are:",
     "timed out waiting for",

@@ -25,6 +25,11 @@ class PoolConfig(ConfigModel):
     reserve: int | None = Field(
         default=None, ge=0, description="Number of chunk files reserved for applying writes that are already committed"
     )
+    sparse: bool = Field(
+        default=False,
+        description="Allocate disk space only when it is written. Writes are slower and can fill the disk, so use this "
+        "only for experiments",
+    )
     bandwidth: Size = Field(
         default=256 * MiB, gt=0, description="Bandwidth limit for zero-filling chunk files, in bytes per second"
     )

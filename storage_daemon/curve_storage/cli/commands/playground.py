@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import sys
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,16 +17,26 @@ from rich.text import Text
 
 from curve_storage.cli.connect import OutputOption, run
 from curve_storage.cli.output import Column, Format, show_rows, size
-from curve_storage.client.config import playground_directory
-from curve_storage.errors import NotFound
+from curve_storage.client.config import CONFIG_VARIABLE, PLAYGROUND_VARIABLE, SYSTEM_CONFIG, playground_directory
+from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.playground import Playground, PlaygroundOptions
-from curve_storage.units import parse_size
+from curve_storage.playground.demo import run_demo
+from curve_storage.playground.layout import PlaygroundLayout
+from curve_storage.units import MiB, format_size, parse_size
+
+MIN_USEFUL_POOL_SIZE = 1152 * MiB
+"""A pool size that holds a volume of 1 GiB, in addition to the chunk headers and the pool's reserve."""
 
 app = typer.Typer(help="Run a complete cluster on this machine, for experiments and tests.", no_args_is_help=True)
 
 DirectoryOption = Annotated[
     Path | None,
-    typer.Option("--dir", help="Playground directory. Default: ~/.local/share/curve/playground.", show_default=False),
+    typer.Option(
+        "--dir",
+        envvar=PLAYGROUND_VARIABLE,
+        help="Playground directory. Default: ~/.local/share/curve/playground.",
+        show_default=False,
+    ),
 ]
 
 PROCESS_COLUMNS = (
@@ -80,11 +93,19 @@ def up(
     pool_size: Annotated[
         str | None, typer.Option("--pool-size", help="Capacity of each chunkserver. Default: 4Gi.", show_default=False)
     ] = None,
+    preallocate: Annotated[
+        bool,
+        typer.Option(
+            "--preallocate",
+            help="Allocate the whole capacity of a new playground in advance, as a real cluster does. "
+            "Otherwise it uses disk space only for what is written.",
+        ),
+    ] = False,
     volumehost: Annotated[
         bool | None,
         typer.Option(
             "--volumehost/--no-volumehost",
-            help="Run a volume host, which is needed to attach volumes. Default: on for root.",
+            help="Run a volume host, which is needed to attach volumes. Without root it serves only NBD. Default: on.",
         ),
     ] = None,
     files: Annotated[bool, typer.Option("--files", help="Add three metaservers, for shared file systems.")] = False,
@@ -105,7 +126,8 @@ def up(
     """
     options = PlaygroundOptions(
         chunkservers=chunkservers,
-        pool_size=parse_size(pool_size) if pool_size is not None else None,
+        pool_size=_parse_pool_size(pool_size) if pool_size is not None else None,
+        sparse=not preallocate,
         volumehost=volumehost,
         files=files,
         file_cache=None
@@ -119,22 +141,101 @@ def up(
         seconds = steps.stop()
     out = Console(highlight=False, soft_wrap=True)
     out.print(
-        f"The playground is [bold green]healthy[/bold green]: etcd, 3 MDS, {layout.state.chunkservers} chunkservers"
-        f"{f', {layout.state.metaservers} metaservers' if layout.state.metaservers else ''}"
-        f"{', volume host' if layout.state.volumehost else ''} ({seconds:.1f} s). It keeps running."
+        f"The playground is [bold green]healthy[/bold green]: {layout.describe()} ({seconds:.1f} s). It keeps running."
     )
-    at_default = playground.directory == playground_directory().absolute()
-    if not at_default:
-        out.print(f"\n  export CURVE_CLIENT_CONFIG={layout.client_file}")
-        if layout.state.volumehost:
-            out.print(f"  export CURVE_VOLUMEHOST={layout.host_socket}")
-    out.print("\n  curve status")
-    out.print("  curve volume create /demo --size 1Gi")
-    if layout.state.volumehost:
-        out.print("  curve volume attach /demo          # prints a block device: mkfs.ext4, mount")
-    if layout.state.metaservers:
-        out.print("  curve fs create shared && curve fs mount shared /mnt/shared")
-    out.print(f"  curve playground down{'' if at_default else f' --dir {playground.directory}'}")
+    is_root = os.geteuid() == 0
+    if layout.state.volumehost and not is_root:
+        out.print("Block devices and mounts need root. Without it, you can use volumes over NBD.")
+    _print_next_steps(layout, block_device=is_root, mounts=is_root)
+
+
+def _parse_pool_size(text: str) -> int:
+    wanted = parse_size(text)
+    if wanted < MIN_USEFUL_POOL_SIZE:
+        raise InvalidArgument(
+            f"a pool of {format_size(wanted)} is too small for the smallest volume, which has 1 GiB",
+            todo=f"Use at least --pool-size {MIN_USEFUL_POOL_SIZE // MiB}Mi",
+        )
+    return wanted
+
+
+def shell_setup(directory: Path, environ: Mapping[str, str]) -> list[str]:
+    """Return the shell commands after which all `curve` commands use the playground in `directory`."""
+    commands = []
+    if overriding := [name for name in (CONFIG_VARIABLE, "CURVE_VOLUMEHOST") if environ.get(name)]:
+        commands.append(f"unset {' '.join(overriding)}")
+    hidden = SYSTEM_CONFIG.exists() and not environ.get(PLAYGROUND_VARIABLE)
+    if hidden or directory != playground_directory(environ).absolute():
+        commands.append(f"export {PLAYGROUND_VARIABLE}={shlex.quote(str(directory))}")
+    return commands
+
+
+def _print_next_steps(layout: PlaygroundLayout, *, block_device: bool, mounts: bool) -> None:
+    steps = [(command, "") for command in shell_setup(layout.directory, os.environ)]
+    activate = Path(sys.prefix, "bin", "activate")
+    # `make demo` and `make playground` run this command without activating the environment in the user's shell.
+    if "MAKELEVEL" in os.environ and os.environ.get("VIRTUAL_ENV") != sys.prefix and activate.exists():
+        steps.insert(0, (f". {shlex.quote(os.path.relpath(activate))}", ""))
+    steps += [("curve status", ""), ("curve volume create /demo --size 1Gi", "")]
+    if layout.state.volumehost and block_device:
+        steps.append(("curve volume attach /demo", "prints a block device, for mkfs.ext4 and mount"))
+    elif layout.state.volumehost:
+        steps.append(("curve volume attach /demo --nbd", "prints an NBD socket, for qemu or nbdcopy"))
+    if layout.state.volumehost and layout.state.metaservers and mounts:
+        steps += [("curve fs create shared", ""), ("curve fs mount shared /mnt/shared", "")]
+    steps.append(("curve playground down", "stops it; add --delete to remove its data"))
+    print("\nNext steps:\n")
+    for command, comment in steps:
+        print(f"  {command:<36}  # {comment}" if comment else f"  {command}")
+
+
+class DemoPrinter:
+    """Prints one line for each step of the demo. On a terminal, it also shows what the demo is waiting for."""
+
+    def __init__(self) -> None:
+        self._console = Console(highlight=False, soft_wrap=True)
+        self._started = time.monotonic()
+        self._status = self._console.status("starting")
+
+    def __enter__(self) -> DemoPrinter:
+        self._console.print("[bold]Curve demo[/bold]: write data, kill a storage daemon, and read everything back\n")
+        if self._console.is_terminal:
+            self._status.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._console.is_terminal:
+            self._status.stop()
+
+    def working(self, text: str) -> None:
+        self._status.update(Text(text))
+
+    def done(self, text: str) -> None:
+        self._print(Text("✓", "green"), text)
+
+    def skipped(self, text: str) -> None:
+        self._print(Text("-", "yellow"), text)
+
+    def _print(self, symbol: Text, text: str) -> None:
+        self._console.print(symbol, Text(f"{time.monotonic() - self._started:5.1f} s ", "dim"), Text(text))
+
+
+@app.command()
+def demo(
+    directory: DirectoryOption = None,
+    timeout: Annotated[float, typer.Option(help="Seconds to wait for each step.")] = 120.0,
+) -> None:
+    """Start the playground, write to a volume and a shared file system, kill daemons, and verify the data.
+
+    The demo deletes its own volume and file system, both named playground-demo, and leaves the playground running.
+    Without root, it uses the volume over NBD and skips the file system. Safe to repeat.
+    """
+    with DemoPrinter() as printer:
+        result = run(run_demo(directory or playground_directory(), printer, timeout=timeout))
+    print(f"\nNo data was lost. The playground keeps running in {result.layout.directory}.")
+    if os.geteuid() != 0:
+        print("To see block devices and the shared file system too, run the demo as root.")
+    _print_next_steps(result.layout, block_device=result.block_device, mounts=result.mounts)
 
 
 @app.command()

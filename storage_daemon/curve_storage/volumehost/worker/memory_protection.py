@@ -27,8 +27,11 @@ def protect_from_memory_pressure() -> list[str]:
     Returns a message for each step that failed, usually for lack of a capability.
     """
     missing = []
+    if os.geteuid() != 0:
+        # For other users, MCL_FUTURE would make allocations fail as soon as the process reaches RLIMIT_MEMLOCK.
+        missing.append("memory is not locked: the process does not run as root")
     # MCL_ONFAULT locks pages only once they are used. Otherwise the whole stack of every thread would become resident.
-    if _libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT):
+    elif _libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT):
         missing.append(f"memory is not locked ({os.strerror(ctypes.get_errno())}): CAP_IPC_LOCK is missing")
     if _libc.prctl(_PR_SET_IO_FLUSHER, 1, 0, 0, 0):
         missing.append(f"not marked as I/O flusher ({os.strerror(ctypes.get_errno())}): CAP_SYS_RESOURCE is missing")

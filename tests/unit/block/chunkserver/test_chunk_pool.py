@@ -51,6 +51,16 @@ def test_formats_in_batches_and_reports_progress(tmp_path: Path) -> None:
             assert stat.st_blocks * 512 >= FILE_SIZE  # really allocated: a write never needs space
 
 
+def test_sparse_pool_has_its_capacity_without_using_disk_space(tmp_path: Path) -> None:
+    pool = make(tmp_path, 20, sparse=True, ready=4)
+    settle(pool)
+    assert pool.status().free == 20
+    files = [path.stat() for directory in ("new", "ready") for path in (tmp_path / directory).iterdir()]
+    assert [stat.st_size for stat in files] == [FILE_SIZE] * 20
+    assert sum(stat.st_blocks for stat in files) * 512 < MiB
+    assert make(tmp_path, 20, sparse=True).status().total == 20, "a restart keeps the files"
+
+
 def test_taken_files_are_blank_and_come_back_blank(tmp_path: Path) -> None:
     pool = make(tmp_path / "pool", 2)
     settle(pool)

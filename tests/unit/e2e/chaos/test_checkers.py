@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from curve_storage.block.attach.nbd_client import NbdClient, NbdError
 from curve_storage.block.attach.nbd_server import NbdServer
 from curve_storage.clock import SystemClock
 from curve_storage.errors import Corruption, InvalidArgument
@@ -21,7 +22,6 @@ from e2e.chaos.faults import Outcome
 from e2e.chaos.faulty_device import FaultyDevice, Mode
 from e2e.chaos.file_device import FileDevice
 from e2e.chaos.load_generators import DirectFile, FioJob, FioLoad, ShadowLoad, direct_access
-from e2e.chaos.nbd_client import NbdClient, NbdError
 from e2e.chaos.plan import KINDS, Fault
 from e2e.chaos.run import Options, Result, passed, summary
 from e2e.chaos.shadow import Shadow, Span, content

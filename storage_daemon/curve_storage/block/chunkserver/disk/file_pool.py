@@ -485,7 +485,10 @@ class ChunkPool:
     def _allocate(self, path: Path, *, sync: bool = True) -> None:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            os.posix_fallocate(descriptor, 0, FILE_SIZE)
+            if self._config.sparse:
+                os.ftruncate(descriptor, FILE_SIZE)
+            else:
+                os.posix_fallocate(descriptor, 0, FILE_SIZE)
             if sync:
                 os.fsync(descriptor)
         except OSError:
@@ -497,7 +500,7 @@ class ChunkPool:
     def _stage_one(self, minimum: int) -> bool:
         """Make one more free chunk file ready to be taken if fewer than `minimum` are, and return whether it did.
 
-        A file that was never written is zero-filled first, unless the pool is nearly empty.
+        A file that was never written is zero-filled first, unless the pool is sparse or nearly empty.
         """
         if len(self._ready) >= minimum:
             return False
@@ -511,7 +514,7 @@ class ChunkPool:
                 self._staging = 0
                 return False
         try:
-            if source == "new" and len(self._ready) > 1 and len(self._new) > 1:
+            if source == "new" and not self._config.sparse and len(self._ready) > 1 and len(self._new) > 1:
                 self._write_ahead(self._directories["new"] / name)
             self._move_to_ready(source, self._new if source == "new" else self._clean, [name])
         finally:
