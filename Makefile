@@ -90,6 +90,21 @@ up: setup ## Start a local Kubernetes cluster, install Curve and run the smoke t
 down: setup ## Tear down the local Kubernetes cluster
 	python -m e2e.smoke down
 
+.PHONY: kind arm64-wheels
+kind: ## Install Curve on a new kind cluster and test it; needs Docker, kind and Helm (untested by the project)
+	@for tool in docker kind helm; do command -v $$tool > /dev/null || { echo "kind: install $$tool first"; exit 2; }; done
+	docker build --target curve -t curve:0.2.0 .
+	kind get clusters | grep -qx curve || kind create cluster --name curve --config examples/kind/cluster.yaml
+	kind load docker-image --name curve curve:0.2.0
+	helm upgrade --install curve charts/curve --kube-context kind-curve -n curve-system --create-namespace \
+		--values charts/curve/values-kind.yaml
+	helm test curve --kube-context kind-curve -n curve-system --timeout 15m
+
+arm64-wheels: setup ## Check that every locked runtime package has a wheel for arm64
+	python -m pip install -q --disable-pip-version-check --dry-run --ignore-installed --no-deps --target build/arm64 \
+		--only-binary :all: --python-version 3.11 $(foreach glibc,17 24 26 27 28 31 34 36,--platform manylinux_2_$(glibc)_aarch64) \
+		--platform manylinux2014_aarch64 -r requirements.runtime.lock
+
 lifecycle: setup ## Run administrative operations under load and report I/O stalls; EVENTS="upgrade drain-2" selects some
 	python -m e2e.lifecycle $(EVENTS)
 

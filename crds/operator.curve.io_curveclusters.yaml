@@ -5,6 +5,8 @@ metadata:
   name: curveclusters.operator.curve.io
   annotations:
     helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    argocd.argoproj.io/sync-wave: '-1'
 spec:
   group: operator.curve.io
   scope: Namespaced

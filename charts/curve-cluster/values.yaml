@@ -4,11 +4,10 @@ name: curve
 # The spec of the CurveCluster (see `kubectl explain curvecluster.spec`).
 spec:
   storage:
-    # By default, every schedulable node stores data in the directory /var/lib/curve/<namespace>_<name>/disk0. In
-    # production, list your own devices or nodes instead.
     useAllNodes: true
-    directories:
-    - percentage: 50
+    # If you name no storage, each node uses half of the free space in /var/lib/curve/<namespace>_<name>/disk0. In
+    # production, list your own devices instead.
+    directories: []
 
 labels: {}
 annotations: {}
@@ -54,6 +53,11 @@ filesystem:
 # The name of the block driver. The file system driver's name has "fs." in place of "block.".
 driverName: block.csi.curve.io
 
+# Make `helm uninstall` fail, before it deletes anything, while the cluster has volumes or files. This needs Kubernetes
+# 1.30 or later.
+deletionProtection:
+  enabled: true
+
 # Whether to create a ResourceQuota for the system priority classes, which GKE requires before it admits such pods. One
 # of auto (only on GKE), always and never.
 priorityClassQuota: auto
@@ -72,7 +76,7 @@ networkPolicy:
   - namespaceSelector:
       matchLabels: {kubernetes.io/metadata.name: monitoring}
 
-monitoring:
+metrics:
   podMonitor:
     enabled: false
     interval: 30s

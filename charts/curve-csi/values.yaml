@@ -7,6 +7,7 @@ image:
   registry: ""
   repository: curve
   tag: ""  # Defaults to the chart's appVersion.
+  digest: ""  # Pins the image, as in sha256:0123...
   pullPolicy: IfNotPresent
 
 cluster:
@@ -108,7 +109,7 @@ volumehost:
   extraVolumes: []
   extraVolumeMounts: []
   serviceAccountAnnotations: {}
-  # The name of an existing service account. The default is curve-volumehost if serviceAccounts.create is true, and none
+  # The name of an existing service account. The default is curve-volumehost if serviceAccount.create is true, and none
   # otherwise.
   serviceAccountName: ""
   # With maxSurge, the new pod takes over while the old one still runs. With maxUnavailable above 0, the old pod stops
@@ -139,10 +140,15 @@ keeper:
   # A separate image for the keeper, so that upgrading Curve does not change the keeper's pod template.
   image: ""
 
-serviceAccounts:
+serviceAccount:
   create: true
 rbac:
   create: true
+
+# Make `helm uninstall` fail, before it deletes anything, while a PVC is bound to a volume of these drivers. This needs
+# Kubernetes 1.30 or later.
+deletionProtection:
+  enabled: true
 
 networkPolicy:
   enabled: false

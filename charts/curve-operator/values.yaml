@@ -1,12 +1,13 @@
-# To pull from another registry, set image.registry for this image or global.imageRegistry for all images.
 global:
-  imageRegistry: ""
+  imageRegistry: ""  # The registry of Curve's image, unless image.registry is set.
   imagePullSecrets: []
 
+# The Curve image. It is not published, so build it and set its registry.
 image:
   registry: ""
   repository: curve
   tag: ""  # Defaults to the chart's appVersion.
+  digest: ""  # Pins the image, as in sha256:0123...
   pullPolicy: IfNotPresent
 
 # The image of the storage daemons as "registry/name:tag". The default is the operator's own image.
@@ -65,7 +66,7 @@ networkPolicy:
 
 metrics:
   port: 8080
-  serviceMonitor:
+  podMonitor:
     enabled: false
     interval: 30s
     labels: {}

@@ -174,7 +174,9 @@ class Installation:
         same components.
         """
         self.remove_filesystems()
-        self._box.helm("uninstall", "curve-csi", "--namespace", NAMESPACE, "--ignore-not-found")
+        # Retry, because the chart refuses until the PersistentVolumes of deleted PVCs have been released.
+        drivers = ("uninstall", "curve-csi", "--namespace", NAMESPACE, "--ignore-not-found")
+        self._box.wait("CSI drivers uninstalled", lambda: self._box.helm(*drivers) or True, 180, every=2)
         self._box.wait("CurveCluster reports no volumes", self._empty, HEALTHY_TIMEOUT)
         if wipe and not self._gone():
             confirmed = json.dumps({"spec": {"cleanupConfirm": "Confirm"}})

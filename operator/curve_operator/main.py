@@ -1,6 +1,7 @@
 """Run the Curve operator: wait for the leader Lease, then watch and reconcile resources until the Lease is lost.
 
-`curve-operator disk ...` prepares and mounts a disk inside a chunkserver's pod.
+`curve-operator disk ...` prepares and mounts a disk inside a chunkserver's pod, and `curve-operator hook ...` runs a
+Helm hook.
 """
 
 from __future__ import annotations
@@ -21,6 +22,10 @@ def main() -> None:
         from curve_operator.disk_setup.main import main as disk_main
 
         sys.exit(disk_main(sys.argv[2:]))
+    if sys.argv[1:2] == ["hook"]:
+        from curve_operator.helm_hooks import main as hook_main
+
+        sys.exit(hook_main(sys.argv[2:]))
     arguments = _parser().parse_args()
     sys.exit(asyncio.run(_run(arguments)))
 

@@ -1,5 +1,6 @@
+{{- /* The chart's name is written out, because an alias changes .Chart.Name and other components select by these labels. */ -}}
 {{- define "curve-cluster.labels" -}}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+helm.sh/chart: curve-cluster-{{ .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/part-of: curve
 {{- end }}
 
@@ -81,10 +82,12 @@ kind: StorageClass
 metadata:
   name: {{ .class.name }}
   labels: {{- include "curve-cluster.labels" .root | nindent 4 }}
-  {{- if .class.default }}
   annotations:
+    # PVCs cannot be expanded without their StorageClass.
+    argocd.argoproj.io/sync-options: Prune=false
+    {{- if .class.default }}
     storageclass.kubernetes.io/is-default-class: "true"
-  {{- end }}
+    {{- end }}
 provisioner: {{ .driver }}
 reclaimPolicy: {{ .class.reclaimPolicy | default "Delete" }}
 volumeBindingMode: {{ .class.volumeBindingMode | default .binding }}
@@ -107,5 +110,69 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- with dig "metricsFrom" (list $default) .Values.networkPolicy }}
 - from: {{- toYaml . | nindent 2 }}
   ports: [{port: http}]
+{{- end }}
+{{- end }}
+
+{{- /* The PodMonitor's settings as YAML. Release 0.1.0 called them monitoring.podMonitor, which is still accepted. */}}
+{{- define "curve-cluster.podMonitor" -}}
+{{- $old := dig "monitoring" "podMonitor" dict (merge dict .Values) }}
+{{- $new := dig "metrics" "podMonitor" dict (merge dict .Values) }}
+{{- toYaml (mergeOverwrite (dict "interval" "30s") (deepCopy $new) (ternary $old dict (eq (toString $old.enabled) "true"))) }}
+{{- end }}
+
+{{- /* Fails if an upgrade would delete a file system that is in use. The API server would refuse that too, but only
+       after Helm has deleted the StorageClass. Takes the root context of any chart in the release. */}}
+{{- define "curve-cluster.checkNoFilesystemInUse" -}}
+{{- if and .Release.IsUpgrade (.Capabilities.APIVersions.Has "operator.curve.io/v1/CurveFilesystem") }}
+{{- range (lookup "operator.curve.io/v1" "CurveFilesystem" .Release.Namespace "").items }}
+{{- $own := eq (include "curve-cluster.owner" .) (printf "%s/%s" $.Release.Namespace $.Release.Name) }}
+{{- $confirmed := eq (dig "metadata" "annotations" "operator.curve.io/confirm-deletion" "" .) .metadata.name }}
+{{- if and $own (dig "status" "inUse" "" .) (not $confirmed) (not .metadata.deletionTimestamp) }}
+{{- fail (printf "cannot disable the file system %s: %s. Delete them first, or lose them: kubectl annotate curvefilesystem %s -n %s operator.curve.io/confirm-deletion=%s" .metadata.name .status.inUse .metadata.name .metadata.namespace .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* The spec of the CurveCluster as YAML, with the chart's defaults. */}}
+{{- define "curve-cluster.spec" -}}
+{{- $spec := deepCopy .Values.spec }}
+{{- $global := .Values.global | default dict }}
+{{- if and (include "curve-cluster.filesystem" . | fromYaml).enabled (not (hasKey $spec "metaserver")) }}
+{{- $_ := set $spec "metaserver" dict }}
+{{- end }}
+{{- if and $global.imagePullSecrets (not $spec.imagePullSecrets) }}
+{{- $_ := set $spec "imagePullSecrets" $global.imagePullSecrets }}
+{{- end }}
+{{- $etcd := $spec.etcd | default dict }}
+{{- if not (or $etcd.image $etcd.endpoints) }}
+{{- $_ := set $spec "etcd" (set $etcd "image" (printf "%s/coreos/etcd:v3.6.5" ($global.imageRegistry | default "quay.io"))) }}
+{{- end }}
+{{- $storage := $spec.storage | default dict }}
+{{- if and (kindIs "slice" $storage.directories) (not $storage.directories) }}
+{{- $_ := unset $storage "directories" }}
+{{- if not (or $storage.devices $storage.volumeClaimTemplates) }}
+{{- $_ := set $storage "directories" (list (dict "percentage" 50)) }}
+{{- else if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster" }}
+{{- /* An upgrade keeps a default directory that is in use, unless `directories` is null. */}}
+{{- $installed := dig "spec" "storage" dict (lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.name) }}
+{{- $defaults := list `[{"percentage":50}]` `[{"path":"/var/lib/curve/disk0","percentage":50}]` }}
+{{- if has (toJson $installed.directories) $defaults }}
+{{- $_ := set $storage "directories" $installed.directories }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- toYaml $spec }}
+{{- end }}
+
+{{- /* A paragraph for the notes that says how much space the cluster takes in directories on the nodes. */}}
+{{- define "curve-cluster.spaceNote" -}}
+{{- $storage := (include "curve-cluster.spec" . | fromYaml).storage | default dict }}
+{{- if and $storage.directories (not $storage.selectedNodes) }}
+
+Curve preallocates this space on each storage node (see docs/how-to/choose-disks.md):
+{{ range $storage.directories }}
+  {{ if .size }}{{ .size }}{{ else if .percentage }}{{ .percentage }}% of the free space{{ else }}The default share of the free space{{ end }} in {{ .path | default "the cluster's data directory" }}
+{{- end }}
 {{- end }}
 {{- end }}

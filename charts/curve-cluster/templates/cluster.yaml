@@ -1,7 +1,3 @@
-{{- $spec := deepCopy .Values.spec }}
-{{- if and (include "curve-cluster.filesystem" . | fromYaml).enabled (not (hasKey $spec "metaserver")) }}
-{{- $_ := set $spec "metaserver" dict }}
-{{- end }}
 apiVersion: operator.curve.io/v1
 kind: CurveCluster
 metadata:
@@ -10,7 +6,7 @@ metadata:
   labels:
     {{- include "curve-cluster.labels" . | nindent 4 }}
     {{- with .Values.labels }}{{ toYaml . | nindent 4 }}{{ end }}
-  {{- with .Values.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
-spec: {{- toYaml $spec | nindent 2 }}
+  {{- /* The cluster has no sync wave of its own, because the CSI pods do not become healthy before it exists. */}}
+  {{- $argo := dict "argocd.argoproj.io/sync-options" "Prune=false,Delete=false,SkipDryRunOnMissingResource=true" }}
+  annotations: {{- toYaml (mergeOverwrite $argo (.Values.annotations | default dict)) | nindent 4 }}
+spec: {{- include "curve-cluster.spec" . | nindent 2 }}

@@ -30,6 +30,9 @@ metadata:
   labels:
     {{- include "curve-cluster.labels" . | nindent 4 }}
     {{- with .Values.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false,SkipDryRunOnMissingResource=true
+    argocd.argoproj.io/sync-wave: "1"
 spec: {{- toYaml $spec | nindent 2 }}
 {{- with $filesystem.storageClass }}
 {{- if .enabled }}
@@ -39,4 +42,6 @@ spec: {{- toYaml $spec | nindent 2 }}
 {{ include "curve-cluster.storageClass" (dict "root" $ "class" . "value" "filesystem.storageClass.name" "driver" $driver "binding" "Immediate") }}
 {{- end }}
 {{- end }}
+{{- else }}
+{{- include "curve-cluster.checkNoFilesystemInUse" . }}
 {{- end }}

@@ -66,7 +66,8 @@ spec:
     from: {{- toYaml $clients | nindent 4 }}
   {{- include "curve-cluster.scrapers" . | trim | nindent 2 }}
 {{- end }}
-{{- if .Values.monitoring.podMonitor.enabled }}
+{{- $monitor := include "curve-cluster.podMonitor" . | fromYaml }}
+{{- if $monitor.enabled }}
 {{- $daemons := dict "app.kubernetes.io/name" "curve" "app.kubernetes.io/instance" .Values.name }}
 {{- $stores := dict "app.kubernetes.io/name" "curve-objectserver" "operator.curve.io/cluster" .Values.name }}
 {{- range $suffix, $selector := dict "" $daemons "-objects" $stores }}
@@ -78,12 +79,12 @@ metadata:
   namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "curve-cluster.labels" $ | nindent 4 }}
-    {{- with $.Values.monitoring.podMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- with $monitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
   selector:
     matchLabels: {{- toYaml $selector | nindent 6 }}
   podMetricsEndpoints:
   - port: http
-    interval: {{ $.Values.monitoring.podMonitor.interval }}
+    interval: {{ $monitor.interval }}
 {{- end }}
 {{- end }}

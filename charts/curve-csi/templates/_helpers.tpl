@@ -1,23 +1,39 @@
+{{- /* The chart's name is written out, because an alias changes .Chart.Name and other components select by these labels. */ -}}
 {{- define "curve-csi.labels" -}}
-app.kubernetes.io/name: {{ .Chart.Name }}
+app.kubernetes.io/name: curve-csi
 app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+helm.sh/chart: curve-csi-{{ .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- define "curve-csi.selector" -}}
-app.kubernetes.io/name: {{ .Chart.Name }}
+app.kubernetes.io/name: curve-csi
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
-{{- /* The reference of a sidecar image. Takes a dict with "root" and "image" (registry, repository, tag).
+{{- /* The reference of a sidecar image. Takes a dict with "root" and "image" (registry, repository, tag, digest).
        global.imageRegistry overrides the image's registry. */ -}}
 {{- define "curve-csi.imageName" -}}
 {{- $registry := .root.Values.global.imageRegistry | default .image.registry -}}
 {{- if $registry }}{{ $registry }}/{{ end }}{{ .image.repository }}:{{ .image.tag | default .root.Chart.AppVersion }}
+{{- with .image.digest }}@{{ . }}{{ end }}
 {{- end }}
 {{- define "curve-csi.image" -}}
-{{- $registry := .Values.image.registry | default .Values.global.imageRegistry -}}
-{{- if $registry }}{{ $registry }}/{{ end }}{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- $own := .Values.image }}
+{{- $shared := .Values.global.curveImage | default dict }}
+{{- $repository := ternary ($shared.repository | default "curve") $own.repository (eq $own.repository "curve") }}
+{{- $version := ternary $own $shared (not (empty (or $own.tag $own.digest))) }}
+{{- with $own.registry | default $shared.registry | default .Values.global.imageRegistry }}{{ . }}/{{ end }}
+{{- $repository }}:{{ $version.tag | default .Chart.AppVersion }}{{ with $version.digest }}@{{ . }}{{ end }}
+{{- end }}
+{{- /* Fails if nodes would look for Curve's image on Docker Hub, where it is not published. Existing releases and
+       rendering without a cluster are not checked. */ -}}
+{{- define "curve-csi.checkImage" -}}
+{{- $image := include "curve-csi.image" . }}
+{{- if and .Release.IsInstall (not (contains "/" $image)) (ne .Values.image.pullPolicy "Never") }}
+{{- if lookup "v1" "Namespace" "" "kube-system" }}
+{{- fail (printf "the image %s has no registry. Push it to your registry and set image.registry, or set image.pullPolicy=Never if it is already on every node" $image) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- define "curve-csi.podCommon" -}}
 enableServiceLinks: false
@@ -159,6 +175,32 @@ affinity: {{- toYaml . | nindent 2 }}
 {{- range (lookup "apps/v1" "DaemonSet" "" "").items }}
 {{- if and (eq .metadata.name "curve-volumehost") (eq $dir (include "curve-csi.dataDirOf" .)) }}
 {{- fail (printf "dataDir %s is used by the release of curve-csi in the namespace %s. Two releases cannot share a directory: set another dataDir" $dir .metadata.namespace) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* "true" if the chart creates the service accounts. Release 0.1.0 called the value serviceAccounts, which is still
+       accepted. */ -}}
+{{- define "curve-csi.createAccounts" -}}
+{{- $given := list (.Values.serviceAccount | default dict).create (.Values.serviceAccounts | default dict).create }}
+{{- if not (has false $given) }}true{{ end }}
+{{- end }}
+
+{{- /* Fails if an upgrade would remove a driver of this release while a PVC uses it. Takes a dict with "root" and
+       "kept", the list of the driver names that remain. */ -}}
+{{- define "curve-csi.checkRemovedDrivers" -}}
+{{- if .root.Release.IsUpgrade }}
+{{- range $driver := (lookup "storage.k8s.io/v1" "CSIDriver" "" "").items }}
+{{- $marks := $driver.metadata.annotations | default dict }}
+{{- $own := and (eq (get $marks "meta.helm.sh/release-name") $.root.Release.Name) (eq (get $marks "meta.helm.sh/release-namespace") $.root.Release.Namespace) }}
+{{- $curve := hasPrefix "curve-csi-" (dig "metadata" "labels" "helm.sh/chart" "" $driver) }}
+{{- if and $own $curve (not (has $driver.metadata.name $.kept)) }}
+{{- range (lookup "v1" "PersistentVolume" "" "").items }}
+{{- if and (eq (dig "spec" "csi" "driver" "" .) $driver.metadata.name) (eq (dig "status" "phase" "" .) "Bound") }}
+{{- fail (printf "cannot remove the driver %s: PVC %s/%s uses it. Restore the values, or delete the driver's PVCs first" $driver.metadata.name .spec.claimRef.namespace .spec.claimRef.name) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

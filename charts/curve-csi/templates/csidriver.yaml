@@ -1,4 +1,6 @@
+{{- include "curve-csi.checkImage" . }}
 {{- $drivers := include "curve-csi.drivers" . | fromYaml }}
+{{- include "curve-csi.checkRemovedDrivers" (dict "root" . "kept" (values $drivers)) }}
 {{- if $drivers.block }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver

@@ -1,4 +1,4 @@
-{{- if .Values.serviceAccounts.create }}
+{{- if include "curve-csi.createAccounts" . }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:

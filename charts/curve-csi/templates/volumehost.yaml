@@ -46,7 +46,7 @@ spec:
         checksum/config: {{ toYaml $config | sha256sum }}
         {{- with .Values.volumehost.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
-      {{- with .Values.volumehost.serviceAccountName | default (ternary "curve-volumehost" "" .Values.serviceAccounts.create) }}
+      {{- with .Values.volumehost.serviceAccountName | default (and (include "curve-csi.createAccounts" .) "curve-volumehost") }}
       serviceAccountName: {{ . }}
       {{- end }}
       automountServiceAccountToken: false

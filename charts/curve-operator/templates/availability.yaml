@@ -25,7 +25,8 @@ spec:
   policyTypes: [Ingress]
   ingress: {{- include "curve-operator.scrapers" . | trim | default "[]" | nindent 4 }}
 {{- end }}
-{{- if .Values.metrics.serviceMonitor.enabled }}
+{{- $monitor := include "curve-operator.podMonitor" . | fromYaml }}
+{{- if $monitor.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
@@ -34,11 +35,11 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "curve-operator.labels" . | nindent 4 }}
-    {{- with .Values.metrics.serviceMonitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- with $monitor.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
   selector:
     matchLabels: {{- include "curve-operator.selector" . | nindent 6 }}
   podMetricsEndpoints:
   - port: http
-    interval: {{ .Values.metrics.serviceMonitor.interval }}
+    interval: {{ $monitor.interval }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- include "curve-operator.checkImage" . -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -6,7 +6,7 @@
 {{- $offered = "v1beta1" }}
 {{- end }}
 {{- /* The value is missing with `--reuse-values` from an earlier release. */}}
-{{- if and (dig "deletionProtection" "enabled" true .Values.AsMap) $offered }}
+{{- if and (dig "deletionProtection" "enabled" true (merge dict .Values)) $offered }}
 # The API server refuses to delete a cluster with volumes or a file system in use, so an accidental deletion does not
 # even set a deletionTimestamp. The operator's finalizer is the fallback for API servers without admission policies, and
 # for volumes that are too new to appear in the status.

@@ -47,7 +47,11 @@ def definition(resource: ResourceKind = CLUSTER) -> dict[str, Any]:
         "kind": "CustomResourceDefinition",
         "metadata": {
             "name": f"{resource.plural}.{names.GROUP}",
-            "annotations": {"helm.sh/resource-policy": "keep"},
+            "annotations": {
+                "helm.sh/resource-policy": "keep",
+                "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
+                "argocd.argoproj.io/sync-wave": "-1",
+            },
         },
         "spec": {
             "group": names.GROUP,
@@ -86,7 +90,7 @@ def files() -> dict[Path, str]:
     found = {Path("charts/curve-cluster/values.schema.json"): values_schema.render()}
     for resource in kinds.ALL:
         text = render(resource)
-        for directory in ("crds", "charts/curve-operator/files"):
+        for directory in ("crds", "charts/curve/crds", "charts/curve-operator/files"):
             found[Path(directory) / f"{names.GROUP}_{resource.plural}.yaml"] = text
     return found
 

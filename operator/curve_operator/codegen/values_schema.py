@@ -33,11 +33,15 @@ CLASS: dict[str, Any] = {
 
 
 def cluster_chart() -> dict[str, Any]:
+    monitor = _closed({"enabled": {"type": "boolean"}, "interval": STRING, "labels": STRINGS})
+    metrics = _closed({"podMonitor": monitor})
     return {
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "Values of the curve-cluster chart",
         **_closed(
             {
+                # A parent chart passes these two down.
+                "enabled": {"type": "boolean"},
                 "global": {"type": "object"},
                 "name": NAME,
                 "spec": _strict(structural(ClusterSpec)),
@@ -68,13 +72,10 @@ def cluster_chart() -> dict[str, Any]:
                         "metricsFrom": PEERS,
                     }
                 ),
-                "monitoring": _closed(
-                    {
-                        "podMonitor": _closed(
-                            {"enabled": {"type": "boolean"}, "interval": STRING, "labels": STRINGS},
-                        )
-                    }
-                ),
+                "deletionProtection": _closed({"enabled": {"type": "boolean"}}),
+                "metrics": metrics,
+                # This is the name of `metrics` in release 0.1.0.
+                "monitoring": metrics,
             },
             ["name", "spec"],
         ),

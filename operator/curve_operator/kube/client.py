@@ -51,6 +51,7 @@ RESOURCES: dict[tuple[str, str], str] = {
     ("v1", "Pod"): "pods",
     ("v1", "Secret"): "secrets",
     ("v1", "Service"): "services",
+    ("apiextensions.k8s.io/v1", "CustomResourceDefinition"): "customresourcedefinitions",
     ("apps/v1", "Deployment"): "deployments",
     ("apps/v1", "StatefulSet"): "statefulsets",
     ("batch/v1", "CronJob"): "cronjobs",
@@ -61,7 +62,7 @@ RESOURCES: dict[tuple[str, str], str] = {
     ("storage.k8s.io/v1", "CSIDriver"): "csidrivers",
     **{(names.API, each.kind): each.plural for each in kinds.ALL},
 }
-CLUSTER_SCOPED = {"certificatesigningrequests", "csidrivers", "nodes", "persistentvolumes"}
+CLUSTER_SCOPED = {"certificatesigningrequests", "csidrivers", "customresourcedefinitions", "nodes", "persistentvolumes"}
 
 
 class KubeClient:

@@ -19,6 +19,7 @@ def test_csi_release_keeps_its_data_directory_and_others_cannot_use_it(kubernete
     def install(namespace: str, *settings: str) -> str:
         """Returns the error, or an empty string."""
         command = [*helm, "upgrade", "--install", "curve-csi", CHART, "-n", namespace, "--create-namespace"]
+        command += ["--set=image.registry=registry.example.com"]
         command += [f"--set={each}" for each in (f"driverName=block.{namespace}.example", *settings)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
         return done.stderr if done.returncode else ""

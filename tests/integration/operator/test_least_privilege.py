@@ -74,7 +74,7 @@ def helm(plane: ControlPlane, *arguments: Any) -> str:
 
 
 def release(plane: ControlPlane, place: str, *settings: str) -> str:
-    settings = (*settings, f"crds.enabled={str(place == 'first').lower()}")
+    settings = (*settings, "image.registry=registry.example.com", f"crds.enabled={str(place == 'first').lower()}")
     where = ("operator", CHARTS / "curve-operator", f"--namespace={place}")
     return helm(plane, "upgrade", "--install", *where, "--reset-values", *(f"--set={each}" for each in settings))
 

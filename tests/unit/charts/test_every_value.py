@@ -39,8 +39,10 @@ Leaf = tuple[str, ...]
 """The path of keys to a value. "[]" stands for each item of a list."""
 
 WITHOUT_EFFECT = {
-    # Helm passes `global` to every subchart, so curve-cluster accepts it without using it.
+    # Helm passes all of `global` to every subchart. test_umbrella.py checks the keys that curve-cluster uses.
     ("global",),
+    # Only a parent chart's condition reads this.
+    ("enabled",),
     # The only value that is allowed here is the chart's own `name`.
     ("filesystem", "spec", "clusterName"),
 }

@@ -394,18 +394,13 @@ def test_shared_filesystem_is_rendered_by_default_and_can_be_disabled() -> None:
     assert found["CurveCluster"]["spec"]["metaserver"] == {"count": 5}
     assert found["fs.csi.curve.io"]["metadata"]["name"] == "fast-fs"
     assert "fs.csi.curve.io" not in parts("filesystem.storageClass.enabled=false")
-    found = parts("filesystem.enabled=false")
+    found = parts("filesystem.enabled=false", "deletionProtection.enabled=false")
     assert set(found) == {"CurveCluster", "block.csi.curve.io"} and "metaserver" not in found["CurveCluster"]["spec"]
 
 
 @pytest.mark.parametrize("chart", NAMES)
 def test_network_policy_and_pod_monitor_are_rendered_when_enabled(chart: str) -> None:
-    monitor = {
-        "curve-operator": "metrics.serviceMonitor.enabled",
-        "curve-cluster": "monitoring.podMonitor.enabled",
-        "curve-csi": "metrics.podMonitor.enabled",
-    }[chart]
-    kinds = {item["kind"] for item in render(chart, "networkPolicy.enabled=true", f"{monitor}=true")}
+    kinds = {item["kind"] for item in render(chart, "networkPolicy.enabled=true", "metrics.podMonitor.enabled=true")}
     assert {"NetworkPolicy", "PodMonitor"} <= kinds
 
 

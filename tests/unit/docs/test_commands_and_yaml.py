@@ -239,7 +239,7 @@ def chart_objects() -> dict[str, set[str]]:
 
 VERBS = {
     "get", "describe", "logs", "wait", "exec", "annotate", "label", "create", "delete", "drain", "uncordon", "taint",
-    "apply", "edit", "explain",
+    "apply", "edit", "explain", "patch",
 }  # fmt: skip
 
 
@@ -262,6 +262,7 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
         "--group",
         "--from-file",
         "--from-literal",
+        "--patch-file",
     ):
         parser.add_argument(option)
     parser.add_argument("verb", choices=sorted(VERBS))
@@ -280,8 +281,8 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         assert options.verb == "exec" and rest[0] in ("curve", "cat", "cp", "df")
         if rest[0] == "curve":
             check_curve(rest[1:])
-    if options.f:
-        assert (ROOT / options.f).is_file()
+    for file in filter(None, (options.f, options.patch_file)):
+        assert (ROOT / file).is_file()
     objects = chart_objects()
     for word in options.rest:
         kind, slash, name = word.partition("/")
@@ -310,30 +311,42 @@ def deep(values: dict[str, Any], key: str) -> bool:
     return True
 
 
+def subcharts(chart: Path) -> dict[str, Path]:
+    """Return the directories of a chart's dependencies by alias."""
+    dependencies = yaml.safe_load((chart / "Chart.yaml").read_text()).get("dependencies", [])
+    return {each["alias"]: chart.with_name(each["name"]) for each in dependencies}
+
+
 def chart_values(chart: Path) -> dict[str, Any]:
     found: dict[str, Any] = yaml.safe_load((chart / "values.yaml").read_text())
+    for alias, subchart in subcharts(chart).items():
+        found[alias] = merged(chart_values(subchart), found[alias])
     return found
 
 
 @pytest.mark.parametrize("command", of("helm"), ids=str)
 def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
     words = [word for word in command.words[1:] if word]
+    if words in (["template"], ["test"], ["upgrade"], ["uninstall"]):
+        return
     if words[0] == "show":
         assert (ROOT / words[2] / "Chart.yaml").exists()
         return
     parser = argparse.ArgumentParser(exit_on_error=False)
-    parser.add_argument("verb", choices=["upgrade", "rollback", "uninstall"])
+    parser.add_argument("verb", choices=["install", "upgrade", "rollback", "test", "uninstall"])
     parser.add_argument("release")
     parser.add_argument("chart", nargs="?")
     parser.add_argument("-n", dest="namespace", required=True)
     parser.add_argument("--set", action="append", default=[])
-    parser.add_argument("--values")
+    parser.add_argument("--values", action="append", default=[])
+    parser.add_argument("--timeout")
     for flag in ("--install", "--create-namespace", "--reset-then-reuse-values"):
         parser.add_argument(flag, action="store_true")
     options = parser.parse_args(words)
-    if options.verb != "upgrade":
+    if options.verb not in ("install", "upgrade"):
         assert (ROOT / "charts" / options.release / "Chart.yaml").exists()
         return
+    assert all((ROOT / file).is_file() for file in options.values if "/" in file)
     values = chart_values(ROOT / options.chart)
     for setting in options.set:
         assert deep(values, setting.partition("=")[0]), f"{options.chart} has no value {setting}"
@@ -344,8 +357,8 @@ def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
     ("chart", "key"),
     [
         ("curve-csi", "keeper.image"), ("curve-csi", "volumehost.config"), ("curve-csi", "metrics.podMonitor.enabled"),
-        ("curve-cluster", "monitoring.podMonitor.enabled"), ("curve-cluster", "storageClasses"),
-        ("curve-operator", "metrics.serviceMonitor.enabled"), ("curve-operator", "daemonImage"),
+        ("curve-cluster", "metrics.podMonitor.enabled"), ("curve-cluster", "storageClasses"),
+        ("curve-operator", "metrics.podMonitor.enabled"), ("curve-operator", "daemonImage"),
         ("curve-operator", "global.imagePullSecrets"), ("curve-csi", "global.imageRegistry"),
     ],
 )  # fmt: skip
@@ -434,8 +447,16 @@ def test_documented_chart_values_match_the_chart_schemas() -> None:
         chart = ROOT / "charts" / named.group(1)
         values = merged(chart_values(chart), yaml.safe_load(block.text))
         jsonschema.validate(values, json.loads((chart / "values.schema.json").read_text()))
-        if chart.name != "curve-cluster":
+        for alias, subchart in subcharts(chart).items():
+            jsonschema.validate(values[alias], json.loads((subchart / "values.schema.json").read_text()))
+        if chart.name == "curve":
+            values = values["cluster"]
+        elif chart.name != "curve-cluster":
             continue
+        storage = values["spec"]["storage"]
+        if storage.get("directories") == [] and not storage.get("devices"):
+            # The template supplies this default.
+            storage["directories"] = [{"percentage": 50}]
         resource = {"metadata": {"name": "curve", "namespace": "curve-system", "uid": "0"}, "spec": values["spec"]}
         jsonschema.validate({"spec": values["spec"]}, cluster_schema())
         assert not parse_cluster(resource, default_image="curve:0").problems, block.where

@@ -48,9 +48,12 @@ networkPolicy:
   operatorNamespace: operators
   clientsFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
   metricsFrom: [{podSelector: {matchLabels: {app: scraper}}}]
-monitoring:
+metrics:
   podMonitor: {enabled: true, interval: 31s, labels: {release: prometheus}}
 ---
+deletionProtection: {enabled: false}
+monitoring:
+  podMonitor: {enabled: true, interval: 32s, labels: {release: older}}
 filesystem:
   storageClass: {enabled: false}
   spec:

@@ -89,7 +89,8 @@ metrics:
 ---
 global: {imageRegistry: global.example.com}
 drivers: {block: false}
-serviceAccounts: {create: false}
+serviceAccount: {create: false}
+deletionProtection: {enabled: false}
 rbac: {create: false}
 ---
 drivers: {fs: false}
@@ -101,3 +102,17 @@ volumehost: {updateStrategy: {rollingUpdate: {maxUnavailable: 42%}}}
 ---
 controller: {serviceAccountAnnotations: {role: controller}}
 volumehost: {serviceAccountAnnotations: {role: volumehost}}
+---
+global:
+  curveImage:
+    registry: shared.example.com
+    repository: team/shared
+    tag: "7.6.5"
+    digest: sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+serviceAccounts: {create: false}
+---
+image: {digest: &digest "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"}
+sidecars:
+  provisioner: {image: {digest: *digest}}
+  attacher: {image: {digest: *digest}}
+  resizer: {image: {digest: *digest}}

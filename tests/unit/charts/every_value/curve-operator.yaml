@@ -27,7 +27,7 @@ serviceAccount: {name: made-by-hand, annotations: {example.com/role: given}}
 networkPolicy: {enabled: true, metricsFrom: [{podSelector: {matchLabels: {app: scraper}}}]}
 metrics:
   port: 18080
-  serviceMonitor: {enabled: true, interval: 31s, labels: {release: prometheus}}
+  podMonitor: {enabled: true, interval: 31s, labels: {release: prometheus}}
 ---
 global: {imageRegistry: global.example.com}
 crds: {enabled: false}
@@ -35,3 +35,16 @@ currentNamespaceOnly: false
 serviceAccount: {create: false}
 rbac: {create: false}
 deletionProtection: {enabled: false}
+---
+global:
+  curveImage:
+    registry: shared.example.com
+    repository: team/shared
+    tag: "7.6.5"
+    digest: sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+crds: {enabled: false}
+metrics:
+  serviceMonitor: {enabled: true, interval: 32s, labels: {release: older}}
+---
+crds: {enabled: false}
+image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"}

@@ -1,0 +1,64 @@
+{{- if and (ne (toString (.Values.deletionProtection | default dict).enabled) "false") (semverCompare ">=1.30-0" .Capabilities.KubeVersion.Version) }}
+{{- $guard := "curve-csi-drivers-guard" }}
+{{- /* This file makes `helm uninstall` fail while a PVC is bound to a volume of these drivers. The file of the
+       same name in the chart curve-cluster explains how. */}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $guard }}
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "curve-csi.labels" . | nindent 4 }}
+    operator.curve.io/uninstall-guard: {{ .Release.Name | quote }}
+  annotations:
+    # Only the hook deletes this object. Otherwise the policy would also refuse a rollback to a chart without it.
+    helm.sh/resource-policy: keep
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $guard }}
+  namespace: {{ .Release.Namespace }}
+  annotations:
+    helm.sh/hook: pre-delete
+    helm.sh/hook-weight: "-100"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    argocd.argoproj.io/hook: Skip
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ .Release.Namespace }}.{{ $guard }}
+  labels: {{- include "curve-csi.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {kubernetes.io/metadata.name: {{ .Release.Namespace | quote }}}
+    objectSelector:
+      matchLabels: {operator.curve.io/uninstall-guard: {{ .Release.Name | quote }}}
+    resourceRules:
+    - {apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [configmaps]}
+  paramKind: {apiVersion: v1, kind: PersistentVolume}
+  validations:
+  - expression: >-
+      has(namespaceObject.metadata.deletionTimestamp)
+      || params.?status.?phase.orValue('') != 'Bound'
+      || !(params.spec.?csi.?driver.orValue('') in {{ include "curve-csi.drivers" . | fromYaml | values | sortAlpha | toJson }})
+    message: a PVC is bound to a volume of the CSI drivers
+    messageExpression: >-
+      'cannot uninstall {{ .Release.Name }}: PVC ' + params.spec.claimRef.namespace + '/' + params.spec.claimRef.name
+      + ' uses the driver ' + params.spec.csi.driver + '. Delete all PVCs of Curve first (kubectl get pv lists them),'
+      + ' or break their mounts: kubectl label configmap -n {{ .Release.Namespace }}'
+      + ' -l operator.curve.io/uninstall-guard={{ .Release.Name }} operator.curve.io/uninstall-guard-'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ .Release.Namespace }}.{{ $guard }}
+  labels: {{- include "curve-csi.labels" . | nindent 4 }}
+spec:
+  policyName: {{ .Release.Namespace }}.{{ $guard }}
+  paramRef: {selector: {}, parameterNotFoundAction: Allow}
+  validationActions: [Deny]
+{{- end }}

@@ -1,0 +1,1176 @@
+# Generated from the models of curve_operator: change those, then run `make crds`.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: curvefs.operator.curve.io
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    argocd.argoproj.io/sync-wave: '-1'
+spec:
+  group: operator.curve.io
+  scope: Namespaced
+  names:
+    kind: Curvefs
+    listKind: CurvefsList
+    plural: curvefs
+    singular: curvefs
+    categories:
+    - storage
+  versions:
+  - name: v1
+    served: true
+    storage: true
+    subresources:
+      status: {}
+    additionalPrinterColumns:
+    - name: Phase
+      type: string
+      jsonPath: .status.phase
+    - name: Health
+      type: string
+      jsonPath: .status.health
+    - name: Ready
+      type: string
+      jsonPath: .status.ready
+    - name: Version
+      type: string
+      jsonPath: .status.version
+    - name: Message
+      type: string
+      jsonPath: .status.message
+      priority: 1
+    - name: Age
+      type: date
+      jsonPath: .metadata.creationTimestamp
+    schema:
+      openAPIV3Schema:
+        type: object
+        required:
+        - spec
+        description: 'A Curve cluster for file systems only, in the format of the earlier operator: etcd, MDS and
+          metaservers'
+        properties:
+          apiVersion:
+            type: string
+          kind:
+            type: string
+          metadata:
+            type: object
+          spec:
+            description: The desired state of a Curve cluster that has file systems but no block storage.
+            properties:
+              image:
+                maxLength: 512
+                minLength: 1
+                pattern: ^\S+$
+                type: string
+                description: Image of the Curve daemons. Defaults to the operator's image
+              imagePullPolicy:
+                enum:
+                - IfNotPresent
+                - Always
+                - Never
+                type: string
+              imagePullSecrets:
+                items:
+                  x-kubernetes-preserve-unknown-fields: true
+                maxItems: 16
+                type: array
+              nodes:
+                items:
+                  maxLength: 253
+                  pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                  type: string
+                maxItems: 1000
+                type: array
+                description: Nodes for etcd and the MDS, and for chunkservers if storage lists no nodes
+              dataDir:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: Host directory for the data of etcd and other daemons. Defaults to /var/lib/curve
+              etcd:
+                description: The etcd cluster in which the MDS stores its metadata.
+                properties:
+                  resources:
+                    type: object
+                    description: Resource requests and limits of the container
+                    x-kubernetes-preserve-unknown-fields: true
+                  placement:
+                    description: Scheduling constraints for pods.
+                    properties:
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
+                        type: string
+                    type: object
+                  config:
+                    maxProperties: 100
+                    type: object
+                    description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                      and values are YAML
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                  count:
+                    default: 3
+                    description: Number of members. They are added and removed one at a time. A single member has
+                      no redundancy and is only for tests
+                    enum:
+                    - 1
+                    - 3
+                    - 5
+                    type: integer
+                  replaceAfter:
+                    default: 600
+                    description: Seconds that a member may be unavailable before it is replaced. On a cordoned node
+                      the wait is at least two hours
+                    maximum: 31536000
+                    minimum: 10
+                    type: integer
+                  image:
+                    maxLength: 512
+                    minLength: 1
+                    pattern: ^\S+$
+                    type: string
+                    description: etcd image. Defaults to the etcd project's official image
+                  endpoints:
+                    items:
+                      maxLength: 512
+                      minLength: 1
+                      type: string
+                    maxItems: 16
+                    type: array
+                    description: Addresses of an external etcd, as host:port or http(s)://host:port. If set, the
+                      operator runs no etcd
+                  tlsSecretName:
+                    maxLength: 253
+                    type: string
+                    description: Secret with ca.crt, tls.crt and tls.key for the external etcd in endpoints
+                  volumeClaim:
+                    description: Store the members' data on PersistentVolumeClaims instead of in host directories
+                    properties:
+                      storageClassName:
+                        maxLength: 253
+                        type: string
+                      size:
+                        default: 4Gi
+                        maxLength: 32
+                        pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
+                        type: string
+                    type: object
+                  backup:
+                    description: Scheduled backups of the metadata. Disabled by default
+                    properties:
+                      schedule:
+                        default: '@hourly'
+                        description: Backup schedule in CronJob syntax
+                        maxLength: 128
+                        pattern: ^(@(hourly|daily|midnight|weekly|monthly|yearly|annually)|([0-9A-Za-z*?,/-]+ +){4}[0-9A-Za-z*?,/-]+)$
+                        type: string
+                      keep:
+                        default: 48
+                        description: Number of most recent backups to keep
+                        maximum: 100000
+                        minimum: 1
+                        type: integer
+                      volumeClaim:
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                        type: string
+                        description: Name of a PersistentVolumeClaim in this namespace for the backups. It must
+                          not be stored in this cluster
+                      s3:
+                        description: S3 bucket for the backups, as an alternative to volumeClaim
+                        properties:
+                          caBundle:
+                            maxLength: 65536
+                            type: string
+                            description: CA certificates of the server in PEM format, if its CA is private
+                          addressingStyle:
+                            enum:
+                            - virtual
+                            - path
+                            type: string
+                            description: Whether the bucket is named in the host name or in the path (the default)
+                          proxy:
+                            maxLength: 512
+                            pattern: ^https?://\S+$
+                            type: string
+                            description: URL of an HTTP proxy
+                          serverSideEncryption:
+                            enum:
+                            - AES256
+                            - aws:kms
+                            type: string
+                            description: The encryption to request for every upload
+                          kmsKeyId:
+                            maxLength: 2048
+                            type: string
+                            description: The key for aws:kms
+                          timeoutSeconds:
+                            maximum: 9999
+                            minimum: 1
+                            type: integer
+                            description: Request timeout; the default is 30
+                          bucket:
+                            description: Name of an existing bucket
+                            maxLength: 255
+                            pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
+                            type: string
+                          path:
+                            maxLength: 512
+                            pattern: ^\S*$
+                            type: string
+                            description: Key prefix within the bucket
+                          endpoint:
+                            maxLength: 512
+                            pattern: ^https?://\S+$
+                            type: string
+                            description: URL of the S3 server. Defaults to Amazon S3
+                          region:
+                            maxLength: 64
+                            type: string
+                            description: Region of the bucket
+                          secretRef:
+                            description: S3 credentials. If unset, the node's IAM role is used
+                            properties:
+                              name:
+                                description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+                                maxLength: 253
+                                pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                                type: string
+                            required:
+                            - name
+                            type: object
+                        required:
+                        - bucket
+                        type: object
+                    type: object
+                    x-kubernetes-validations:
+                    - message: 'etcd.backup needs exactly one destination: set either volumeClaim or s3'
+                      rule: has(self.volumeClaim) != has(self.s3)
+                  clientPort:
+                    default: 2379
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  peerPort:
+                    default: 2380
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Deprecated alias of peerPort
+                  listenPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Deprecated alias of clientPort
+                type: object
+                x-kubernetes-validations:
+                - message: 'etcd.endpoints selects an external etcd: remove etcd.volumeClaim, or remove the endpoints'
+                  rule: '!has(self.endpoints) || size(self.endpoints) == 0 || !has(self.volumeClaim)'
+                - message: 'a cluster cannot move between its own etcd and an external one: the metadata would be
+                    left behind. Revert the change to etcd.endpoints'
+                  rule: (has(self.endpoints) && size(self.endpoints) > 0) == (has(oldSelf.endpoints) && size(oldSelf.endpoints)
+                    > 0)
+                - message: etcd.peerPort cannot change because members store their peers' addresses with their data.
+                    Revert the change
+                  rule: '(has(self.port) ? self.port : self.peerPort) == (has(oldSelf.port) ? oldSelf.port : oldSelf.peerPort)'
+                - message: etcd.clientPort cannot change because every MDS would lose its connection to etcd. Revert
+                    the change
+                  rule: '(has(self.listenPort) ? self.listenPort : self.clientPort) == (has(oldSelf.listenPort)
+                    ? oldSelf.listenPort : oldSelf.clientPort)'
+                - message: 'etcd.volumeClaim cannot change: the members'' data would be left behind. Revert the
+                    change; a cluster without volumes can be deleted and recreated'
+                  rule: has(self.volumeClaim) == has(oldSelf.volumeClaim) && (!has(self.volumeClaim) || self.volumeClaim
+                    == oldSelf.volumeClaim)
+                - message: 'etcd.config: flags that set the members'' names, addresses or data directory cannot
+                    change. Revert the change'
+                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
+                    || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
+                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^[-]*(?i:name|data[-_]dir|initial[-_]cluster|initial[-_]cluster[-_]token|initial[-_]advertise[-_]peer[-_]urls|listen[-_](peer|client)[-_]urls|advertise[-_]client[-_]urls)$')
+                    || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
+                default:
+                  count: 3
+                  replaceAfter: 600
+                  clientPort: 2379
+                  peerPort: 2380
+              mds:
+                description: The metadata service (MDS), which manages topology, volumes and replica placement,
+                  like a Ceph monitor.
+                properties:
+                  resources:
+                    type: object
+                    description: Resource requests and limits of the container
+                    x-kubernetes-preserve-unknown-fields: true
+                  placement:
+                    description: Scheduling constraints for pods.
+                    properties:
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
+                        type: string
+                    type: object
+                  config:
+                    maxProperties: 100
+                    type: object
+                    description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                      and values are YAML
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                  count:
+                    default: 3
+                    description: Number of MDS pods. One is the leader and the others are standbys
+                    maximum: 7
+                    minimum: 1
+                    type: integer
+                  port:
+                    default: 6700
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  httpPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Port for metrics and health checks. Defaults to 6701
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Deprecated alias of httpPort
+                  instances:
+                    maximum: 7
+                    minimum: 1
+                    type: integer
+                    description: Deprecated alias of count
+                type: object
+                x-kubernetes-validations:
+                - message: mds.port cannot change because chunkservers and attached volumes connect to it. Revert
+                    the change
+                  rule: has(self.port) == has(oldSelf.port) && (!has(self.port) || self.port == oldSelf.port)
+                - message: 'mds.config: the name, addresses, cluster ID and etcd location of the MDS cannot change.
+                    Revert the change'
+                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
+                    || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
+                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|cluster_id|listen|advertise|etcd|etcd[.](endpoints|prefix))$')
+                    || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
+                default:
+                  count: 3
+                  port: 6700
+              tls:
+                description: Encryption and authentication of the cluster's traffic.
+                properties:
+                  enabled:
+                    default: true
+                    description: Use mutual TLS between all daemons and clients. The operator issues and renews
+                      the certificates
+                    type: boolean
+                    x-kubernetes-validations:
+                    - message: tls.enabled cannot change on a running cluster
+                      rule: self == oldSelf
+                  sharedCertificate:
+                    type: boolean
+                    description: Whether Secret <name>-client-tls holds a certificate with full access, which drivers
+                      before 0.2.0 need on every node. If unset, a cluster that has one keeps it until the driver
+                      is upgraded and the feature level is 2
+                type: object
+                default:
+                  enabled: true
+              placement:
+                description: Default placement for daemons that do not set their own
+                properties:
+                  nodeSelector:
+                    type: object
+                    additionalProperties:
+                      type: string
+                    maxProperties: 100
+                  tolerations:
+                    items:
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    maxItems: 32
+                    type: array
+                  nodeAffinity:
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  priorityClassName:
+                    maxLength: 253
+                    type: string
+                type: object
+              logLevel:
+                default: info
+                enum:
+                - debug
+                - info
+                - warning
+                - error
+                type: string
+              cleanupConfirm:
+                enum:
+                - Confirm
+                - confirm
+                - ''
+                type: string
+                description: If set to Confirm, deleting the cluster proceeds even if volumes exist, and wipes the
+                  daemons' data from the nodes
+              curveVersion:
+                description: 'Deprecated: use image and imagePullPolicy.'
+                properties:
+                  image:
+                    maxLength: 512
+                    minLength: 1
+                    pattern: ^\S+$
+                    type: string
+                    description: Deprecated alias of spec.image
+                  imagePullPolicy:
+                    enum:
+                    - IfNotPresent
+                    - Always
+                    - Never
+                    - ''
+                    type: string
+                type: object
+              hostDataDir:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: Deprecated alias of dataDir
+              dataDirHostPath:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: Deprecated alias of dataDir
+              logDir:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: 'Ignored: daemons log to standard error'
+              logDirHostPath:
+                maxLength: 512
+                pattern: ^/[^\s:]*$
+                type: string
+                description: 'Ignored: daemons log to standard error'
+              snapShotClone:
+                description: 'Deprecated and ignored: the snapshot service of the earlier operator.'
+                properties:
+                  enable:
+                    default: false
+                    type: boolean
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  proxyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  s3Config:
+                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: Ignored. Do not put credentials in a resource
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: Ignored. Do not put credentials in a resource
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  s3:
+                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: Ignored. Do not put credentials in a resource
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: Ignored. Do not put credentials in a resource
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  config:
+                    type: object
+                    additionalProperties:
+                      type: string
+                    maxProperties: 100
+                type: object
+              snapshotclone:
+                description: 'Deprecated and ignored: the snapshot service of the earlier operator.'
+                properties:
+                  enable:
+                    default: false
+                    type: boolean
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  proxyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  s3Config:
+                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: Ignored. Do not put credentials in a resource
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: Ignored. Do not put credentials in a resource
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  s3:
+                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: Ignored. Do not put credentials in a resource
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: Ignored. Do not put credentials in a resource
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                    type: object
+                  config:
+                    type: object
+                    additionalProperties:
+                      type: string
+                    maxProperties: 100
+                type: object
+              monitor:
+                description: 'Deprecated and ignored: use the charts'' PodMonitors for monitoring.'
+                properties:
+                  enable:
+                    default: false
+                    type: boolean
+                  monitorHost:
+                    maxLength: 253
+                    type: string
+                  prometheus:
+                    description: 'Deprecated and ignored: the operator does not deploy Prometheus.'
+                    properties:
+                      containerImage:
+                        maxLength: 512
+                        minLength: 1
+                        pattern: ^\S+$
+                        type: string
+                      dataDir:
+                        maxLength: 512
+                        type: string
+                      listenPort:
+                        maximum: 65535
+                        minimum: 1
+                        type: integer
+                      retentionTime:
+                        maxLength: 32
+                        type: string
+                      retentionSize:
+                        maxLength: 32
+                        type: string
+                    type: object
+                  grafana:
+                    description: 'Deprecated and ignored: the operator does not deploy Grafana.'
+                    properties:
+                      containerImage:
+                        maxLength: 512
+                        minLength: 1
+                        pattern: ^\S+$
+                        type: string
+                      dataDir:
+                        maxLength: 512
+                        type: string
+                      listenPort:
+                        maximum: 65535
+                        minimum: 1
+                        type: integer
+                      userName:
+                        maxLength: 128
+                        type: string
+                      passWord:
+                        maxLength: 128
+                        type: string
+                    type: object
+                  nodeExporter:
+                    description: 'Deprecated and ignored: the operator does not deploy the node exporter.'
+                    properties:
+                      containerImage:
+                        maxLength: 512
+                        minLength: 1
+                        pattern: ^\S+$
+                        type: string
+                      listenPort:
+                        maximum: 65535
+                        minimum: 1
+                        type: integer
+                    type: object
+                type: object
+              metaserver:
+                description: The metaservers, which store the inodes and directories of shared file systems.
+                properties:
+                  resources:
+                    type: object
+                    description: Resource requests and limits of the container
+                    x-kubernetes-preserve-unknown-fields: true
+                  placement:
+                    description: Scheduling constraints for pods.
+                    properties:
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
+                        type: string
+                    type: object
+                  config:
+                    maxProperties: 100
+                    type: object
+                    description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                      and values are YAML
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                  count:
+                    maximum: 100
+                    minimum: 1
+                    type: integer
+                    description: Number of metaservers, one per node. Defaults to the pool's replicas or the number
+                      of nodes, whichever is larger
+                  nodes:
+                    items:
+                      maxLength: 253
+                      pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                      type: string
+                    maxItems: 100
+                    type: array
+                    description: Nodes for the metaservers. By default they run on storage nodes in distinct zones
+                  directory:
+                    maxLength: 512
+                    pattern: ^/[^\s:]*$
+                    type: string
+                    description: Host directory in which new metaservers create meta0, meta1 and so on. Defaults
+                      to a directory named after the cluster in dataDir, or in /var/lib/curve-meta if dataDir is
+                      a chunkserver's disk
+                  port:
+                    default: 6800
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  httpPort:
+                    default: 6801
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  pool:
+                    description: The pool in which file system metadata is stored.
+                    properties:
+                      replicas:
+                        maximum: 7
+                        minimum: 1
+                        type: integer
+                        description: Number of replicas. Defaults to storage.pool.replicas
+                      zones:
+                        maximum: 7
+                        minimum: 1
+                        type: integer
+                        description: Number of distinct zones that each copyset spans
+                      copysets:
+                        maximum: 1000
+                        minimum: 1
+                        type: integer
+                        description: Total number of copysets. By default the MDS chooses it
+                    type: object
+                    default: &id001 {}
+                  externalPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: 'Ignored: all clients connect to port'
+                  copySets:
+                    maximum: 1000
+                    minimum: 1
+                    type: integer
+                    description: 'Ignored: use pool.copysets'
+                  instances:
+                    maximum: 64
+                    minimum: 1
+                    type: integer
+                    description: 'Ignored: use count'
+                type: object
+                x-kubernetes-validations:
+                - message: 'metaserver.config: a metaserver''s name, addresses, topology and data directory cannot
+                    change. Revert the change'
+                  rule: (!(has(self.config)) || self.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    || (has(oldSelf.config) && k in oldSelf.config && oldSelf.config[k] == self.config[k]))) &&
+                    (!(has(oldSelf.config)) || oldSelf.config.all(k, !k.matches('^(name|data|listen|advertise|mds|server|zone|physical_pool)$')
+                    || (has(self.config) && k in self.config && self.config[k] == oldSelf.config[k])))
+                default:
+                  port: 6800
+                  httpPort: 6801
+                  pool: *id001
+              copysets:
+                maximum: 1000
+                minimum: 1
+                type: integer
+                description: 'Ignored: use metaserver.pool.copysets'
+            type: object
+            x-kubernetes-validations:
+            - message: 'hostDataDir is an alias of dataDir: set only one of them'
+              rule: '!(has(self.dataDir) && has(self.hostDataDir)) || self.dataDir == self.hostDataDir'
+            - message: 'the data directory cannot change: the daemons'' data would be left behind. Revert the change
+                to dataDir'
+              rule: '(has(self.dataDir) ? self.dataDir : has(self.hostDataDir) ? self.hostDataDir : has(self.dataDirHostPath)
+                ? self.dataDirHostPath : ''/var/lib/curve'') == (has(oldSelf.dataDir) ? oldSelf.dataDir : has(oldSelf.hostDataDir)
+                ? oldSelf.hostDataDir : has(oldSelf.dataDirHostPath) ? oldSelf.dataDirHostPath : ''/var/lib/curve'')'
+          status:
+            description: The observed state of a Curve cluster.
+            properties:
+              observedGeneration:
+                type: integer
+              phase:
+                enum:
+                - Pending
+                - Creating
+                - Ready
+                - Unavailable
+                - Updating
+                - Deleting
+                - Failed
+                type: string
+              health:
+                enum:
+                - Healthy
+                - Degraded
+                - Unavailable
+                - Unknown
+                type: string
+              message:
+                type: string
+              reasons:
+                description: Why health is not Healthy, with suggested remedies
+                items:
+                  type: string
+                type: array
+              waitingFor:
+                description: What the operator is waiting for
+                items:
+                  type: string
+                type: array
+              notes:
+                description: Notes on deprecated or unusual fields in spec
+                items:
+                  type: string
+                type: array
+              ready:
+                description: Ready daemons out of the desired number
+                type: string
+              daemons:
+                description: Pod counts by component.
+                properties:
+                  etcd:
+                    description: The number of ready and desired pods of one component.
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
+                  mds:
+                    description: The number of ready and desired pods of one component.
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
+                  chunkserver:
+                    description: The number of ready and desired pods of one component.
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
+                  metaserver:
+                    description: The number of ready and desired pods of one component.
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
+                type: object
+              disks:
+                items:
+                  description: The state of one chunkserver or metaserver and its disk.
+                  properties:
+                    name:
+                      description: Name of the daemon's StatefulSet
+                      type: string
+                    node:
+                      type: string
+                    path:
+                      type: string
+                    zone:
+                      type: string
+                    server:
+                      description: Server name under which the daemon registers with the MDS
+                      type: string
+                    targetZone:
+                      description: Zone to which the disk is moving while replicas are spread over more nodes
+                      type: string
+                    state:
+                      enum: &id002
+                      - Waiting
+                      - Preparing
+                      - Formatting
+                      - Ready
+                      - Failed
+                      - Removed
+                      type: string
+                    progress:
+                      description: Percentage of the chunk files that have been preallocated
+                      type: integer
+                    message:
+                      type: string
+                    id:
+                      description: Last known ID of the daemon in the MDS, or 0 if unknown
+                      type: integer
+                    replaces:
+                      description: IDs of the disks that this one replaced, until they are retired
+                      items:
+                        type: integer
+                      type: array
+                    removedAt:
+                      description: Time at which the disk was removed from spec
+                      type: string
+                  required: &id003
+                  - name
+                  - node
+                  - path
+                  type: object
+                type: array
+              metaservers:
+                items:
+                  description: The state of one chunkserver or metaserver and its disk.
+                  properties:
+                    name:
+                      description: Name of the daemon's StatefulSet
+                      type: string
+                    node:
+                      type: string
+                    path:
+                      type: string
+                    zone:
+                      type: string
+                    server:
+                      description: Server name under which the daemon registers with the MDS
+                      type: string
+                    targetZone:
+                      description: Zone to which the disk is moving while replicas are spread over more nodes
+                      type: string
+                    state:
+                      enum: *id002
+                      type: string
+                    progress:
+                      description: Percentage of the chunk files that have been preallocated
+                      type: integer
+                    message:
+                      type: string
+                    id:
+                      description: Last known ID of the daemon in the MDS, or 0 if unknown
+                      type: integer
+                    replaces:
+                      description: IDs of the disks that this one replaced, until they are retired
+                      items:
+                        type: integer
+                      type: array
+                    removedAt:
+                      description: Time at which the disk was removed from spec
+                      type: string
+                  required: *id003
+                  type: object
+                type: array
+              metaserversReleased:
+                description: Names of removed metaservers, whose directories are not reused
+                items:
+                  type: string
+                type: array
+              etcdMembers:
+                items:
+                  description: A current or former etcd member.
+                  properties:
+                    name:
+                      description: Name of the member's StatefulSet
+                      type: string
+                    node:
+                      description: Node that holds the member's data. Empty if it uses a PersistentVolumeClaim
+                      type: string
+                    state:
+                      description: For a former member, Removed means that its data will be deleted, and Kept that
+                        it will not
+                      enum: &id004
+                      - Voter
+                      - Learner
+                      - Removed
+                      - Kept
+                      type: string
+                  required: &id005
+                  - name
+                  - node
+                  type: object
+                type: array
+              etcdFormerMembers:
+                description: Removed etcd members whose data still exists
+                items:
+                  description: A current or former etcd member.
+                  properties:
+                    name:
+                      description: Name of the member's StatefulSet
+                      type: string
+                    node:
+                      description: Node that holds the member's data. Empty if it uses a PersistentVolumeClaim
+                      type: string
+                    state:
+                      description: For a former member, Removed means that its data will be deleted, and Kept that
+                        it will not
+                      enum: *id004
+                      type: string
+                  required: *id005
+                  type: object
+                type: array
+              copysets:
+                description: Counts of copysets, the Raft groups that replicate data. An available copyset has a
+                  quorum.
+                properties:
+                  total:
+                    type: integer
+                  healthy:
+                    type: integer
+                  available:
+                    type: integer
+                type: object
+              capacity:
+                description: The cluster's capacity and usage, in bytes and in readable form.
+                properties:
+                  totalBytes:
+                    format: int64
+                    type: integer
+                  usedBytes:
+                    format: int64
+                    type: integer
+                  volumeBytes:
+                    format: int64
+                    type: integer
+                  total:
+                    type: string
+                  used:
+                    type: string
+                type: object
+              pools:
+                items:
+                  description: The health and usage of one pool.
+                  properties:
+                    name:
+                      type: string
+                    replicas:
+                      type: integer
+                    copysets:
+                      type: integer
+                    copysetsHealthy:
+                      type: integer
+                    capacity:
+                      type: string
+                    used:
+                      type: string
+                  required:
+                  - name
+                  type: object
+                type: array
+              volumes:
+                type: integer
+              storeVolumes:
+                description: Number of volumes that are the object store of a CurveFilesystem
+                type: integer
+              filesystems:
+                type: integer
+              filesystemsInUse:
+                description: Number of file systems that block the cluster's deletion
+                type: integer
+              clusterId:
+                description: ID of the cluster, once the MDS has reported it
+                type: string
+              poolCreated:
+                description: Whether the pool has been created, so that volumes may exist
+                type: boolean
+              metaPoolCreated:
+                description: Whether the metaserver pool has been created, so that file systems may exist
+                type: boolean
+              featureLevel:
+                description: Feature level that the MDS last reported, or 0 if unknown
+                type: integer
+              lastBackup:
+                description: Time of the last successful metadata backup
+                type: string
+              mdsLeader:
+                type: string
+              version:
+                type: string
+              versions:
+                description: Versions of the running daemons. There are several during an upgrade
+                items:
+                  type: string
+                type: array
+              endpoints:
+                description: The addresses and objects that clients need to connect to the cluster.
+                properties:
+                  mds:
+                    items:
+                      type: string
+                    type: array
+                  etcd:
+                    items:
+                      type: string
+                    type: array
+                  clientConfigMap:
+                    type: string
+                  clientSecret:
+                    type: string
+                type: object
+              conditions:
+                items:
+                  description: A standard Kubernetes status condition.
+                  properties:
+                    type:
+                      maxLength: 63
+                      type: string
+                    status:
+                      enum:
+                      - 'True'
+                      - 'False'
+                      - Unknown
+                      type: string
+                    reason:
+                      maxLength: 128
+                      type: string
+                    message:
+                      maxLength: 4096
+                      type: string
+                    lastTransitionTime:
+                      format: date-time
+                      type: string
+                    observedGeneration:
+                      type: integer
+                  required:
+                  - type
+                  - status
+                  - reason
+                  - lastTransitionTime
+                  type: object
+                type: array
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
+            type: object
+            default:
+              observedGeneration: 0
+              phase: Pending
+              message: 'no operator has reconciled this resource yet. If this persists, the namespace is not watched:
+                add it to value watchNamespaces of the chart curve-operator'
+        x-kubernetes-validations:
+        - rule: size(self.metadata.name) <= 30
+          message: a cluster's name can have at most 30 characters, because pod names are derived from it
+        - rule: '!(has(self.status) && has(self.status.poolCreated) && self.status.poolCreated) || !has(self.spec.etcd.endpoints)
+            || !has(oldSelf.spec.etcd.endpoints) || size(oldSelf.spec.etcd.endpoints) == 0 || oldSelf.spec.etcd.endpoints.exists(one,
+            one in self.spec.etcd.endpoints)'
+          message: etcd.endpoints must keep one of the current addresses, or it could point to another etcd without
+            the metadata. Add the new addresses first, then remove the old ones
+        - rule: '!(has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated && has(oldSelf.spec.metaserver))
+            || has(self.spec.metaserver)'
+          message: 'metaserver cannot be removed after its pool is created, because it may hold file systems. Keep
+            at least `metaserver: {}` in spec'
+        - rule: '!(has(self.status) && has(self.status.metaPoolCreated) && self.status.metaPoolCreated && has(oldSelf.spec.metaserver))
+            || !has(self.spec.metaserver) || (has(self.spec.metaserver.pool.replicas) == has(oldSelf.spec.metaserver.pool.replicas)
+            && (!has(self.spec.metaserver.pool.replicas) || self.spec.metaserver.pool.replicas == oldSelf.spec.metaserver.pool.replicas)
+            && has(self.spec.metaserver.pool.zones) == has(oldSelf.spec.metaserver.pool.zones) && (!has(self.spec.metaserver.pool.zones)
+            || self.spec.metaserver.pool.zones == oldSelf.spec.metaserver.pool.zones) && has(self.spec.metaserver.pool.copysets)
+            == has(oldSelf.spec.metaserver.pool.copysets) && (!has(self.spec.metaserver.pool.copysets) || self.spec.metaserver.pool.copysets
+            == oldSelf.spec.metaserver.pool.copysets))'
+          message: metaserver.pool cannot change after the pool is created. Revert the change

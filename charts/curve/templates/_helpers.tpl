@@ -1,0 +1,103 @@
+{{- define "curve.labels" -}}
+app.kubernetes.io/name: curve-hook
+app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: curve-{{ .Chart.Version | replace "+" "_" }}
+{{- end }}
+
+{{- /* The metadata of a hook's object. Takes a dict with root, name, event and weight. Argo CD skips these objects,
+       because it applies the CRDs itself and must never delete the cluster. */}}
+{{- define "curve.hookMetadata" -}}
+name: {{ .name }}
+labels: {{- include "curve.labels" .root | nindent 2 }}
+annotations:
+  helm.sh/hook: {{ .event }}
+  helm.sh/hook-weight: {{ .weight | quote }}
+  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  helm.sh/hook-output-log-policy: hook-failed
+  argocd.argoproj.io/hook: Skip
+{{- end }}
+
+{{- /* A Job that runs `curve-operator hook`, with its own permissions. Takes a dict with root, name, event, args, rules
+       and role (Role or ClusterRole). */}}
+{{- define "curve.hookJob" -}}
+{{- $operator := .root.Subcharts.operator }}
+{{- $namespace := .root.Release.Namespace }}
+{{- $namespaced := eq .role "Role" }}
+{{- $role := ternary .name (printf "%s-%s" $namespace .name) $namespaced }}
+{{- $hook := pick . "root" "event" }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "curve.hookMetadata" (merge (dict "name" .name "weight" "-2") $hook) | nindent 2 }}
+  namespace: {{ $namespace }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ .role }}
+metadata:
+  {{- include "curve.hookMetadata" (merge (dict "name" $role "weight" "-2") $hook) | nindent 2 }}
+  {{- if $namespaced }}
+  namespace: {{ $namespace }}
+  {{- end }}
+rules: {{- toYaml .rules | nindent 0 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ .role }}Binding
+metadata:
+  {{- include "curve.hookMetadata" (merge (dict "name" $role "weight" "-1") $hook) | nindent 2 }}
+  {{- if $namespaced }}
+  namespace: {{ $namespace }}
+  {{- end }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ .role }}, name: {{ $role }}}
+subjects:
+- {kind: ServiceAccount, name: {{ .name }}, namespace: {{ $namespace }}}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "curve.hookMetadata" (merge (dict "name" .name "weight" "0") $hook) | nindent 2 }}
+  namespace: {{ $namespace }}
+spec:
+  backoffLimit: 0
+  # If Helm has given up, the pod must not start later.
+  activeDeadlineSeconds: 290
+  template:
+    metadata:
+      labels: {{- include "curve.labels" .root | nindent 8 }}
+    spec:
+      serviceAccountName: {{ .name }}
+      restartPolicy: Never
+      enableServiceLinks: false
+      imagePullSecrets: {{ toJson $operator.Values.global.imagePullSecrets }}
+      nodeSelector: {{ toJson $operator.Values.nodeSelector }}
+      tolerations: {{ toJson $operator.Values.tolerations }}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+      - name: hook
+        image: {{ include "curve-operator.image" $operator }}
+        imagePullPolicy: {{ $operator.Values.image.pullPolicy }}
+        command: [curve-operator, hook]
+        args: {{ toJson .args }}
+        resources:
+          requests: {cpu: 10m, memory: 96Mi}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities: {drop: [ALL]}
+{{- end }}
+
+{{- /* The names of the release's StorageClasses, separated by spaces. */}}
+{{- define "curve.storageClasses" -}}
+{{- $cluster := .Subcharts.cluster }}
+{{- $names := list }}
+{{- range $cluster.Values.storageClasses }}{{ $names = append $names .name }}{{ end }}
+{{- with include "curve-cluster.xfsClass" $cluster | fromYaml }}{{ $names = append $names .name }}{{ end }}
+{{- with include "curve-cluster.filesystem" $cluster | fromYaml }}
+{{- if and .enabled .storageClass.enabled }}{{ $names = append $names .storageClass.name }}{{ end }}
+{{- end }}
+{{- join " " $names }}
+{{- end }}

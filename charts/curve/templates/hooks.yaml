@@ -1,0 +1,21 @@
+{{- if and .Subcharts.operator .Values.upgradeCrds }}
+{{- $names := list }}
+{{- range list "curveclusters" "curvefilesystems" "curvefs" }}{{ $names = append $names (printf "%s.operator.curve.io" .) }}{{ end }}
+{{- $rule := dict "apiGroups" (list "apiextensions.k8s.io") "resources" (list "customresourcedefinitions") "resourceNames" $names "verbs" (list "create" "patch") }}
+{{ include "curve.hookJob" (dict "root" . "name" "curve-apply-crds" "event" "pre-upgrade" "args" (list "apply-crds") "role" "ClusterRole" "rules" (list $rule)) }}
+{{- end }}
+{{- /* Only the operator removes the finalizers, so the cluster must be gone before Helm deletes the operator. */}}
+{{- if and .Subcharts.operator .Subcharts.cluster }}
+{{- $cluster := .Subcharts.cluster.Values.name }}
+{{- $args := list "delete-cluster" (printf "--namespace=%s" .Release.Namespace) (printf "--cluster=%s" $cluster) }}
+{{- $rule := dict "apiGroups" (list "operator.curve.io") "verbs" (list "get" "delete") }}
+{{- $rules := list (merge (dict "resources" (list "curveclusters") "resourceNames" (list $cluster)) $rule) }}
+{{- with include "curve-cluster.filesystem" .Subcharts.cluster | fromYaml }}
+{{- if .enabled }}
+{{- $args = append $args (printf "--filesystem=%s" .name) }}
+{{- $rules = append $rules (merge (dict "resources" (list "curvefilesystems") "resourceNames" (list .name)) $rule) }}
+{{- end }}
+{{- end }}
+---
+{{ include "curve.hookJob" (dict "root" . "name" "curve-delete-cluster" "event" "pre-delete" "args" $args "role" "Role" "rules" $rules) }}
+{{- end }}

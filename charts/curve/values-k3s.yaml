@@ -1,0 +1,11 @@
+# k3s with three or more nodes. For one node, pass values-single-node.yaml after this file. See
+# docs/how-to/platforms.md.
+cluster:
+  spec:
+    storage:
+      # The images and the local-path volumes of k3s are on the same disk, so Curve takes a fixed size.
+      directories:
+      - {size: 20Gi}
+csi:
+  # Change this if k3s runs with --kubelet-arg root-dir.
+  kubeletDir: /var/lib/kubelet

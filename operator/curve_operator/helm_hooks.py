@@ -1,0 +1,113 @@
+"""The commands that the hook Jobs of the `curve` chart run: `curve-operator hook apply-crds|delete-cluster`."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from curve_operator import names
+from curve_operator.api import kinds
+from curve_operator.codegen import crd
+from curve_operator.kube.client import KubeClient, connect
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InvalidArgument, Unavailable
+
+HELM_FIELD_MANAGER = "helm"
+"""The field manager of the CRDs. With another one, a later `helm install` would fail with a conflict."""
+TIMEOUT = 240.0
+"""How long a deletion may take, in seconds. Helm waits 300 seconds for a hook by default."""
+POLL_INTERVAL = 1.0
+
+
+async def apply_crds(kube: KubeClient) -> None:
+    """Create or update the CustomResourceDefinitions of this version of the operator."""
+    for resource in kinds.ALL:
+        await kube.apply(crd.definition(resource), HELM_FIELD_MANAGER)
+        print(f"applied the CustomResourceDefinition of {resource.kind}")
+
+
+def check_unused(cluster: Mapping[str, Any]) -> None:
+    """Raise FailedPrecondition if a CurveCluster's status shows data and its deletion has not been confirmed.
+
+    Admission policies normally refuse this earlier, but Kubernetes 1.29 has none, and a deletion cannot be undone.
+    """
+    metadata, status = cluster["metadata"], cluster.get("status") or {}
+    name = metadata["name"]
+    confirmed = (metadata.get("annotations") or {}).get(names.ANNOTATION_CONFIRM) == name
+    if confirmed or cluster["spec"].get("cleanupConfirm") in ("Confirm", "confirm"):
+        return
+    volumes = max(status.get("volumes", 0) - status.get("storeVolumes", 0), 0)
+    filesystems = status.get("filesystemsInUse", 0)
+    if volumes or filesystems:
+        raise FailedPrecondition(
+            f"cannot delete CurveCluster {name}: it has {volumes} volume(s) and {filesystems} file system(s) in use",
+            todo=f"Delete their PVCs first, or lose them: kubectl annotate curvecluster {name} "
+            f"-n {metadata['namespace']} {names.ANNOTATION_CONFIRM}={name}",
+        )
+
+
+async def delete_cluster(kube: KubeClient, namespace: str, name: str, filesystem: str, timeout: float) -> None:
+    """Delete a CurveCluster and its CurveFilesystem, if one is named, and wait until both are gone.
+
+    Raises:
+        FailedPrecondition: The cluster holds data. Nothing has been deleted.
+        DeadlineExceeded: The operator has not finished within `timeout` seconds.
+    """
+    deadline = asyncio.get_running_loop().time() + timeout
+    if cluster := await kube.get(names.API, names.KIND, name, namespace):
+        check_unused(cluster)
+    await _delete(kube, names.KIND, namespace, name, deadline)
+    # The operator deletes an empty file system with its cluster, but leaves one that held data.
+    if filesystem:
+        await _delete(kube, names.FILESYSTEM_KIND, namespace, filesystem, deadline)
+
+
+async def _delete(kube: KubeClient, kind: str, namespace: str, name: str, deadline: float) -> None:
+    while True:
+        try:
+            found = await kube.get(names.API, kind, name, namespace)
+            if found is None:
+                print(f"deleted {kind} {name}")
+                return
+            reason = (found.get("status") or {}).get("message") or "the operator has not removed its finalizer"
+            if not found["metadata"].get("deletionTimestamp"):
+                await kube.delete(names.API, kind, name, namespace)
+        # An admission policy answers InvalidArgument for as long as the status still shows data.
+        except (InvalidArgument, Unavailable, DeadlineExceeded) as error:
+            reason = str(error)
+        if asyncio.get_running_loop().time() >= deadline:
+            raise DeadlineExceeded(
+                f"{kind} {name} has not been deleted: {reason}", todo="Remove the cause and repeat `helm uninstall`"
+            )
+        await asyncio.sleep(POLL_INTERVAL)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="curve-operator hook", description=__doc__)
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("apply-crds", help="create or update the CustomResourceDefinitions")
+    delete = commands.add_parser("delete-cluster", help="delete an unused cluster and wait until it is gone")
+    delete.add_argument("--namespace", required=True)
+    delete.add_argument("--cluster", required=True)
+    delete.add_argument("--filesystem", default="")
+    return parser
+
+
+async def _run(options: argparse.Namespace) -> None:
+    async with connect() as kube:
+        if options.command == "apply-crds":
+            await apply_crds(kube)
+        else:
+            await delete_cluster(kube, options.namespace, options.cluster, options.filesystem, TIMEOUT)
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run a hook command and return its exit status."""
+    try:
+        asyncio.run(_run(_parser().parse_args(arguments)))
+    except CurveError as error:
+        print(f"curve-operator: {error}", file=sys.stderr)
+        return 1
+    return 0

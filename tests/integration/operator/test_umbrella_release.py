@@ -1,0 +1,223 @@
+"""Test the `curve` chart and the uninstall guards on a real API server.
+
+The control plane has no kubelet, so the tests run each hook Job's command themselves, with the Job's service account.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from curve_operator import names
+from tests.support.chart_objects import CHARTS
+from tests.support.control_plane import ControlPlane, program
+from tests.support.waiting import WaitTimeout
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(300),
+    pytest.mark.shard(3, "charts", "operator/curve_operator/helm_hooks.py"),
+]
+UMBRELLA = ("curve", CHARTS / "curve", "--set=global.curveImage.registry=registry.example.com")
+CLASSES = {"curve-block", "curve-block-xfs", "curve-fs"}
+
+
+@pytest.fixture(scope="module")
+def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """Run a separate control plane, which has no CRDs until the chart installs them."""
+    with ControlPlane(tmp_path_factory.mktemp("umbrella-plane")) as plane:
+        plane.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n0"}})
+        yield plane
+
+
+def until(what: str, done: Callable[[], Any]) -> None:
+    deadline = time.monotonic() + 60
+    while not done():
+        if time.monotonic() >= deadline:
+            raise WaitTimeout(f"never: {what}")
+        time.sleep(0.3)
+
+
+class Namespace:
+    """A namespace in which a test runs Helm, kubectl and the operator's commands."""
+
+    def __init__(self, plane: ControlPlane, name: str, directory: Path) -> None:
+        self.plane, self.name, self.directory = plane, name, directory
+        plane.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
+
+    def kubectl(self, *arguments: str) -> str:
+        done = self.plane.kubectl(f"--namespace={self.name}", *arguments)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def names(self, kinds: str) -> set[str]:
+        return set(self.kubectl("get", kinds, "--output=jsonpath={.items[*].metadata.name}").split())
+
+    def set_status(self, target: str, **status: Any) -> None:
+        self.kubectl(
+            "patch", target, "--subresource=status", "--type=merge", f"--patch={json.dumps({'status': status})}"
+        )
+
+    def start_operator(self, account: str, *arguments: str) -> subprocess.Popen[bytes]:
+        """Start `curve-operator` with the permissions of a service account."""
+        config = yaml.safe_load(self.plane.kubeconfig.read_text())
+        config["users"][0]["user"] = {"token": self.kubectl("create", "token", account).strip()}
+        (self.directory / account).write_text(json.dumps(config))
+        environment = {**os.environ, "KUBECONFIG": str(self.directory / account)}
+        return subprocess.Popen([sys.executable, "-m", "curve_operator.main", *arguments], env=environment)
+
+    def helm(self, *arguments: Any, job: str = "") -> str:
+        """Run Helm, and the hook Job `job` when it appears. Return Helm's error output, or "" on success."""
+        command = [program("helm"), f"--kubeconfig={self.plane.kubeconfig}", f"--namespace={self.name}", *arguments]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+            try:
+                if job:
+                    until(f"the Job {job} exists", lambda: process.poll() is not None or job in self.names("jobs"))
+                    assert process.poll() is None, process.communicate()[1]
+                    self._run_job(job)
+                errors = process.communicate(timeout=60)[1]
+            finally:
+                process.kill()
+        return errors if process.returncode else ""
+
+    def _run_job(self, name: str) -> None:
+        pod = json.loads(self.kubectl("get", "job", name, "--output=json"))["spec"]["template"]["spec"]
+        (container,) = pod["containers"]
+        with self.start_operator(pod["serviceAccountName"], *container["command"][1:], *container["args"]) as process:
+            try:
+                assert process.wait(90) == 0
+            finally:
+                process.kill()
+        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        conditions = [{"type": each, "status": "True"} for each in ("SuccessCriteriaMet", "Complete")]
+        self.set_status(f"job/{name}", startTime=now, completionTime=now, succeeded=1, conditions=conditions)
+
+    def await_guard(self, guard: str, text: str) -> None:
+        """Wait until the API server refuses to delete a guard with `text`, or allows it if `text` is empty."""
+
+        def as_expected() -> bool:
+            said = self.plane.kubectl("delete", "configmap", guard, "-n", self.name, "--dry-run=server").stderr
+            return text in said if text else not said
+
+        until(f"the guard {guard} answers {text!r}", as_expected)
+
+    def release_status(self, release: str) -> str:
+        query = "--output=jsonpath={.items[-1].metadata.labels.status}"
+        return self.kubectl("get", "secrets", f"--selector=owner=helm,name={release}", query)
+
+    def bind_volume(self, driver: str) -> None:
+        spec = {
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": {"storage": "1Gi"},
+            "csi": {"driver": driver, "volumeHandle": "handle"},
+            "claimRef": {"namespace": "shop", "name": "orders"},
+        }
+        self.plane.apply(
+            {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": self.name}, "spec": spec}
+        )
+        self.set_status(f"pv/{self.name}", phase="Bound")
+
+
+def test_one_release_is_installed_upgraded_guarded_and_uninstalled(kubernetes: ControlPlane, tmp_path: Path) -> None:
+    site = Namespace(kubernetes, "whole", tmp_path)
+    assert not site.names("crds")
+    assert site.helm("install", *UMBRELLA) == ""
+    assert site.names("storageclasses") == CLASSES
+    assert site.names("curveclusters,curvefilesystems") == {"curve", "shared"}
+
+    # An upgrade restores a field that an older CRD lacks.
+    field = "/spec/versions/0/schema/openAPIV3Schema/properties/status/properties/lastBackup"
+    definition = f"crd/{names.PLURAL}.{names.GROUP}"
+    site.kubectl("patch", definition, "--type=json", f"--patch={json.dumps([{'op': 'remove', 'path': field}])}")
+    assert site.helm("upgrade", *UMBRELLA, job="curve-apply-crds") == ""
+    assert '"lastBackup"' in site.kubectl("get", definition, "--output=json")
+
+    everything = "storageclasses,csidrivers,daemonsets,deployments,configmaps,curveclusters,curvefilesystems"
+    before = site.names(everything)
+    site.bind_volume("fs.csi.curve.io")
+    site.await_guard("curve-uninstall-guard", "shop/orders")
+    assert "cannot uninstall curve: PVC shop/orders uses the driver fs.csi.curve.io" in site.helm("uninstall", "curve")
+    site.set_status("curvefilesystem/shared", inUse="1 PersistentVolume(s) use the file system")
+    for setting, refusal in (
+        ("cluster.filesystem.enabled", "cannot disable the file system shared: 1 PersistentVolume(s)"),
+        ("csi.drivers.fs", "cannot remove the driver fs.csi.curve.io: PVC shop/orders"),
+        ("csi.enabled", "would delete the DaemonSet curve-keeper"),
+        ("cluster.enabled", "would delete the CurveCluster curve"),
+    ):
+        assert refusal in site.helm("upgrade", *UMBRELLA, f"--set={setting}=false")
+    assert (site.names(everything), site.release_status("curve")) == (before, "deployed")
+
+    site.set_status("pv/whole", phase="Released")
+    site.set_status("curvefilesystem/shared", inUse="")
+    site.await_guard("curve-uninstall-guard", "")
+    options = ("--namespace=whole", "--lease-namespace=whole", "--http=127.0.0.1:0", "--image=curve:1")
+    with site.start_operator("curve-operator", *options) as operator:
+        try:
+            query = ("get", "curvecluster/curve", "--output=jsonpath={.metadata.finalizers}")
+            until("the cluster has a finalizer", lambda: site.kubectl(*query))
+            assert site.helm("uninstall", "curve", job="curve-delete-cluster") == ""
+        finally:
+            operator.kill()
+    assert site.names(f"{everything},statefulsets,jobs,roles,validatingadmissionpolicies") == set()
+    assert site.helm("install", *UMBRELLA) == "", "the CRDs that the hook applied conflict with a new installation"
+    assert site.helm("uninstall", "curve", "--no-hooks") == ""
+
+
+def test_cluster_release_with_volumes_is_uninstalled_only_after_confirmation(
+    kubernetes: ControlPlane, tmp_path: Path
+) -> None:
+    site = Namespace(kubernetes, "cluster", tmp_path)
+    site.kubectl("apply", "--server-side", f"--filename={CHARTS / 'curve' / 'crds'}")
+    site.kubectl("wait", "--for=condition=Established", "crd", "--all")
+    assert site.helm("install", "cluster", CHARTS / "curve-cluster") == ""
+    site.set_status("curvecluster/curve", volumes=3, storeVolumes=1)
+    site.await_guard("curve-uninstall-guard", "2 volume(s)")
+    refusal = site.helm("uninstall", "cluster")
+    assert "cannot uninstall cluster: CurveCluster curve has 2 volume(s)" in refusal
+    assert site.names("storageclasses") == CLASSES
+
+    # The release can still be upgraded. Adding a device keeps the default directory, which holds data.
+    upgrade = ("upgrade", "cluster", CHARTS / "curve-cluster", "--set=spec.storage.devices[0].name=/dev/sdb")
+    directories = ("get", "curvecluster/curve", "--output=jsonpath={.spec.storage.directories}")
+    for _ in range(2):
+        assert site.helm(*upgrade) == ""
+        assert json.loads(site.kubectl(*directories)) == [{"percentage": 50}]
+    assert site.helm(*upgrade, "--set=spec.storage.directories=null") == site.kubectl(*directories) == ""
+
+    site.kubectl(*refusal.rpartition("kubectl ")[2].split())
+    site.await_guard("curve-uninstall-guard", "")
+    assert site.helm("uninstall", "cluster") == ""
+    assert not site.names("storageclasses,curveclusters,configmaps")
+
+
+def test_csi_release_with_bound_volume_can_be_rolled_back_but_not_uninstalled(
+    kubernetes: ControlPlane, tmp_path: Path
+) -> None:
+    site = Namespace(kubernetes, "drivers", tmp_path)
+    assert "the image curve:0.2.0 has no registry" in site.helm("install", "csi", CHARTS / "curve-csi")
+    older = shutil.copytree(CHARTS / "curve-csi", tmp_path / "older")
+    (older / "templates" / "uninstall-guard.yaml").unlink()
+    registry = "--set=image.registry=registry.example.com"
+    assert site.helm("install", "csi", older, registry) == ""
+    site.bind_volume("block.csi.curve.io")
+    assert site.helm("upgrade", "csi", CHARTS / "curve-csi", registry) == ""
+    site.await_guard("curve-csi-drivers-guard", "shop/orders")
+    assert site.helm("rollback", "csi", "1") == ""
+    assert site.helm("upgrade", "csi", CHARTS / "curve-csi", registry) == ""
+    site.await_guard("curve-csi-drivers-guard", "shop/orders")
+    refusal = site.helm("uninstall", "csi")
+    assert "PVC shop/orders uses the driver block.csi.curve.io" in refusal
+    assert "curve-keeper" in site.names("daemonsets") and site.release_status("csi") == "deployed"
+    site.kubectl(*refusal.rpartition("kubectl ")[2].split())
+    assert site.helm("uninstall", "csi") == ""
+    assert not site.names("daemonsets,configmaps")
