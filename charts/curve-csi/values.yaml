@@ -17,7 +17,7 @@ cluster:
 
 drivers:
   block: true  # Block volumes, which one node can use at a time.
-  fs: true  # The shared file system. Its node plugin listens on node.httpPort + 1.
+  fs: true  # The shared file system. Its containers listen on controller.httpPort + 1 and node.httpPort + 1.
 # The name of the block driver. The file system driver's name replaces the prefix "block." with "fs.", or adds "fs." if
 # there is no such prefix.
 driverName: block.csi.curve.io
@@ -47,7 +47,7 @@ controller:
   replicas: 2
   httpPort: 9808
   resources:
-    requests: {cpu: 20m, memory: 96Mi}
+    requests: {cpu: 20m, memory: 64Mi}
   nodeSelector: {}
   # The controller recovers from node failures, so its own pod leaves a failed node after 10 s instead of five minutes.
   tolerations:
@@ -85,7 +85,7 @@ node:
   # of the node's memory, but at least 8 and at most 256.
   maxVolumes: 0
   resources:
-    requests: {cpu: 20m, memory: 96Mi}
+    requests: {cpu: 20m, memory: 64Mi}
   nodeSelector: {}
   tolerations: [{operator: Exists}]
   affinity: {}

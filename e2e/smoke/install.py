@@ -210,9 +210,8 @@ class Installation:
             status = self._box.get("daemonset", kind, "-n", NAMESPACE)["status"]
             if status.get("numberReady", 0) < nodes:
                 return False
-        for name in ("curve-csi-controller", "curve-csi-fs-controller"):
-            if not self._box.get("deployment", name, "-n", NAMESPACE)["status"].get("availableReplicas"):
-                return False
+        if not self._box.get("deployment", "curve-csi-controller", "-n", NAMESPACE)["status"].get("availableReplicas"):
+            return False
         drivers = [
             driver["name"]
             for node in self._box.get("csinodes")["items"]

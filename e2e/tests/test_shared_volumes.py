@@ -51,7 +51,7 @@ def shared_claim(name: str, size: str = "1Gi", storage_class: str = FILES_CLASS)
 
 
 def curve(box: KubeCluster, *arguments: str) -> Any:
-    command = ["exec", "deploy/curve-csi-fs-controller", "-c", "driver", "-n", NAMESPACE, "--", "curve"]
+    command = ["exec", "deploy/curve-csi-controller", "-c", "fs-driver", "-n", NAMESPACE, "--", "curve"]
     return json.loads(box.kubectl(*command, *arguments, "-o", "json"))
 
 

@@ -72,7 +72,7 @@ affinity: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- define "curve-csi.sidecar" -}}
 {{- $sidecar := index .root.Values.sidecars .name -}}
-- name: {{ .name }}
+- name: {{ .prefix }}{{ .name }}
   image: {{ include "curve-csi.imageName" (dict "root" .root "image" $sidecar.image) }}
   imagePullPolicy: {{ .root.Values.sidecars.pullPolicy }}
   args:
@@ -103,7 +103,7 @@ affinity: {{- toYaml . | nindent 2 }}
     readOnlyRootFilesystem: true
     capabilities: {drop: [ALL]}
   volumeMounts:
-  - {name: socket, mountPath: /csi}
+  - {name: {{ .prefix }}socket, mountPath: /csi}
 {{- end }}
 {{- /* The volume sources of the client configuration. Takes a dict with "root" and "secret" (admin or client).
        The client Secret no longer contains a certificate once every node has its own. */ -}}

@@ -1,10 +1,9 @@
-{{- range $kind, $name := include "curve-csi.drivers" . | fromYaml }}
-{{- $component := eq $kind "block" | ternary "controller" "fs-controller" }}
----
+# The CSI controllers, with one container and one set of sidecars for each driver.
+{{- $drivers := include "curve-csi.drivers" . | fromYaml }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: curve-csi-{{ $component }}
+  name: curve-csi-controller
   namespace: {{ $.Release.Namespace }}
   labels: {{- include "curve-csi.labels" $ | nindent 4 }}
 spec:
@@ -12,12 +11,12 @@ spec:
   selector:
     matchLabels:
       {{- include "curve-csi.selector" $ | nindent 6 }}
-      app.kubernetes.io/component: {{ $component }}
+      app.kubernetes.io/component: controller
   template:
     metadata:
       labels:
         {{- include "curve-csi.selector" $ | nindent 8 }}
-        app.kubernetes.io/component: {{ $component }}
+        app.kubernetes.io/component: controller
       {{- with $.Values.controller.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -36,7 +35,7 @@ spec:
               labelSelector:
                 matchLabels:
                   {{- include "curve-csi.selector" $ | nindent 18 }}
-                  app.kubernetes.io/component: {{ $component }}
+                  app.kubernetes.io/component: controller
         {{- end }}
       # All containers run as the same user, because only the socket's owner can use it.
       securityContext:
@@ -46,7 +45,10 @@ spec:
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       containers:
-      - name: driver
+      {{- range $kind, $name := $drivers }}
+      {{- $prefix := and (eq $kind "fs") (hasKey $drivers "block") | ternary "fs-" "" }}
+      {{- $port := add $.Values.controller.httpPort (empty $prefix | ternary 0 1) }}
+      - name: {{ $prefix }}driver
         image: {{ include "curve-csi.image" $ }}
         imagePullPolicy: {{ $.Values.image.pullPolicy }}
         command: [curve-csi, controller]
@@ -59,7 +61,6 @@ spec:
         - --driver-name={{ $name }}
         - --client=/etc/curve/client.yaml
         {{- /* One controller runs the recovery for both drivers, because a pod may have PVCs of both. */}}
-        {{- $drivers := include "curve-csi.drivers" $ | fromYaml }}
         {{- if or (eq $kind "block") (not $drivers.block) }}
         {{- range $each, $driver := $drivers }}
         - --recover={{ $each }}={{ $driver }}
@@ -67,24 +68,24 @@ spec:
         - --mounts-dir={{ include "curve-csi.dataDir" $ }}/filesystems
         - --node-loss-after={{ include "curve-csi.nodeLossAfter" $ | default 0 }}
         {{- end }}
-        - --http=0.0.0.0:{{ $.Values.controller.httpPort }}
+        - --http=0.0.0.0:{{ $port }}
         - --log-level={{ $.Values.logLevel }}
         {{- with $.Values.controller.extraEnv }}
         env: {{- toYaml . | nindent 8 }}
         {{- end }}
         ports:
-        - {name: http, containerPort: {{ $.Values.controller.httpPort }}}
+        - {name: {{ $prefix }}http, containerPort: {{ $port }}}
         startupProbe:
-          httpGet: {path: /healthz, port: http}
+          httpGet: {path: /healthz, port: {{ $prefix }}http}
           periodSeconds: 1
           failureThreshold: 300
         livenessProbe:
-          httpGet: {path: /healthz, port: http}
+          httpGet: {path: /healthz, port: {{ $prefix }}http}
           periodSeconds: 10
           timeoutSeconds: 5
           failureThreshold: 6
         readinessProbe:
-          httpGet: {path: /readyz, port: http}
+          httpGet: {path: /readyz, port: {{ $prefix }}http}
           periodSeconds: 5
           timeoutSeconds: 5
         resources: {{- toYaml $.Values.controller.resources | nindent 10 }}
@@ -93,12 +94,12 @@ spec:
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
         volumeMounts:
-        - {name: socket, mountPath: /csi}
+        - {name: {{ $prefix }}socket, mountPath: /csi}
         - {name: config, mountPath: /etc/curve, readOnly: true}
         - {name: tmp, mountPath: /tmp}
         {{- with $.Values.controller.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
       {{- if eq $kind "fs" }}
-      {{- include "curve-csi.sidecar" (dict "root" $ "name" "provisioner" "args" (list "--extra-create-metadata")) | nindent 6 }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" (list "--extra-create-metadata")) | nindent 6 }}
       {{- else }}
       {{- /* Immediate topology is off. Otherwise the provisioner would take the topology of an arbitrary node,
              cache it for the PVC, and fail forever if that node loses its zone label. */}}
@@ -106,12 +107,16 @@ spec:
       {{- if $.Values.csiDriver.storageCapacity }}
       {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=2") }}
       {{- end }}
-      {{- include "curve-csi.sidecar" (dict "root" $ "name" "provisioner" "args" $provisioner) | nindent 6 }}
-      {{- include "curve-csi.sidecar" (dict "root" $ "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" $provisioner) | nindent 6 }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
       {{- end }}
-      {{- include "curve-csi.sidecar" (dict "root" $ "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
+      {{- end }}
       volumes:
       - {name: socket, emptyDir: {}}
+      {{- if eq (len $drivers) 2 }}
+      - {name: fs-socket, emptyDir: {}}
+      {{- end }}
       - {name: tmp, emptyDir: {}}
       {{- with $.Values.controller.extraVolumes }}{{ toYaml . | nindent 6 }}{{ end }}
       - name: config
@@ -124,7 +129,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: curve-csi-{{ $component }}
+  name: curve-csi-controller
   namespace: {{ $.Release.Namespace }}
   labels: {{- include "curve-csi.labels" $ | nindent 4 }}
 spec:
@@ -132,6 +137,5 @@ spec:
   selector:
     matchLabels:
       {{- include "curve-csi.selector" $ | nindent 6 }}
-      app.kubernetes.io/component: {{ $component }}
-{{- end }}
+      app.kubernetes.io/component: controller
 {{- end }}

@@ -20,7 +20,7 @@ NAME = "chunkserver"
 DEFAULT_COPYSETS = 24
 """The MDS's default number of copysets per chunkserver."""
 WIPE_OPTION = "--directory"
-REQUESTS = {"requests": {"cpu": "200m", "memory": "512Mi"}}
+REQUESTS = {"requests": {"cpu": "200m", "memory": "160Mi"}}
 LEGACY_DIRECTORY = "/var/lib/curve/disk0"
 """The default chunkserver directory of earlier chart versions. A cluster with data there keeps using it."""
 

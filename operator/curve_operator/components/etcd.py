@@ -28,7 +28,7 @@ from curve_operator.planning.zone_spread import MOVING
 NAME = "etcd"
 WIPE_OPTION = "--etcd"
 DEFAULT_IMAGE = "quay.io/coreos/etcd:v3.6.5"
-REQUESTS = {"requests": {"cpu": "100m", "memory": "128Mi"}}
+REQUESTS = {"requests": {"cpu": "100m", "memory": "64Mi"}}
 DEFAULT_QUOTA_BYTES = 8 << 30
 STATE_FLAG = "initial-cluster-state"
 _MEMBER_ENTRY = re.compile(r"(?:etcd-)?([a-z0-9]{1,6})(?:=([a-z0-9.-]+))?")

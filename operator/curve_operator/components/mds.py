@@ -30,7 +30,7 @@ ETCD_UNREACHABLE_PREFIX = "etcd does not answer at "
 The etcd endpoints that the MDS uses follow this text. An MDS of an older release reads the endpoints only at startup,
 and must be restarted if all have changed.
 """
-REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
+REQUESTS = {"requests": {"cpu": "100m", "memory": "96Mi"}}
 
 
 def parse_spec(reader: SpecReader) -> MdsSettings:

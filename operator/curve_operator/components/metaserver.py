@@ -18,7 +18,7 @@ from curve_storage.feature_level import Feature
 
 NAME = "metaserver"
 WIPE_OPTION = "--directory"
-REQUESTS = {"requests": {"cpu": "100m", "memory": "512Mi"}}
+REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
 REQUIRED_FEATURE_LEVEL = Feature.FILE_SYSTEMS.level
 FALLBACK_DATA_DIR = f"{DEFAULT_DATA_DIR}-meta"
 """The default parent directory of metaserver data if `spec.dataDir` overlaps a chunkserver's directory.

@@ -258,7 +258,14 @@ def test_node_daemonsets_have_expected_settings() -> None:
 def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None:
     spec = dict(pods(render("curve-csi")))["curve-csi-controller"]
     assert spec["securityContext"]["runAsUser"] == 10001
-    assert [container["name"] for container in spec["containers"]] == ["driver", "provisioner", "attacher", "resizer"]
+    sockets = {each["name"]: each["volumeMounts"][0]["name"] for each in spec["containers"]}
+    assert sockets == {
+        **dict.fromkeys(("driver", "provisioner", "attacher", "resizer"), "socket"),
+        **dict.fromkeys(("fs-driver", "fs-provisioner", "fs-resizer"), "fs-socket"),
+    }
+    assert set(sockets.values()) <= {each["name"] for each in spec["volumes"]}
+    ports = {port["name"]: port["containerPort"] for each in spec["containers"] for port in each.get("ports", ())}
+    assert ports == {"http": 9808, "fs-http": 9809}
     for container in spec["containers"]:
         assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
         assert "runAsUser" not in container["securityContext"]
@@ -335,19 +342,19 @@ def test_rendered_volume_host_config_is_valid() -> None:
 
 
 @pytest.mark.parametrize(
-    ("setting", "who", "kinds", "after"),
+    ("setting", "kinds", "after"),
     [
-        ("nodeLoss=null", "controller", {"block", "fs"}, 30),
-        ("nodeLoss.enabled=false", "controller", {"block", "fs"}, 0),
-        ("drivers.block=false", "fs-controller", {"fs"}, 30),
+        ("nodeLoss=null", {"block", "fs"}, 30),
+        ("nodeLoss.enabled=false", {"block", "fs"}, 0),
+        ("drivers.block=false", {"fs"}, 30),
     ],
 )
-def test_exactly_one_controller_runs_node_recovery(setting: str, who: str, kinds: set[str], after: int) -> None:
+def test_exactly_one_controller_runs_node_recovery(setting: str, kinds: set[str], after: int) -> None:
     from curve_csi.options import parse
 
     documents = render("curve-csi", setting)
-    found = {name: spec["containers"][0]["args"] for name, spec in pods(documents) if name.endswith("controller")}
-    options = parse(["controller", *found.pop(f"curve-csi-{who}")])
+    found = {name: one["args"] for name, one in containers(documents) if "controller" in one.get("command", ())}
+    options = parse(["controller", *found.pop("curve-csi-controller/driver")])
     assert (set(options.recover), options.node_loss_after) == (kinds, after)
     assert not any(parse(["controller", *arguments]).recover for arguments in found.values())
     rules = [rule for document in documents for rule in document.get("rules", [])]
@@ -413,8 +420,8 @@ def containers(documents: list[dict[str, Any]]) -> Iterator[tuple[str, dict[str,
 def test_sidecar_arguments_can_reference_pod_variables() -> None:
     """All variable names from earlier releases must work, because Kubernetes leaves unknown references unexpanded."""
     named = {"POD_NAME": "metadata.name", "POD_NAMESPACE": "metadata.namespace", "NAMESPACE": "metadata.namespace"}
-    sidecars = [one for name, one in containers(render("curve-csi")) if name.startswith("curve-csi-controller/")][1:]
-    assert len(sidecars) == 3
+    sidecars = [one for _, one in containers(render("curve-csi")) if "command" not in one]
+    assert len(sidecars) == 5
     for container in sidecars:
         known = {entry["name"]: entry["valueFrom"]["fieldRef"]["fieldPath"] for entry in container["env"]}
         assert known.items() >= named.items(), container["name"]

@@ -228,9 +228,6 @@ def chart_objects() -> dict[str, set[str]]:
         text = template.read_text()
         for kind, name in re.findall(r"^kind: (\w+)\nmetadata:\n  name: ([\w-]+)$", text, re.M):
             found.setdefault(kind.lower(), set()).add(name)
-    controllers = (ROOT / "charts" / "curve-csi" / "templates" / "controller.yaml").read_text()
-    (components,) = re.findall(r'\$component := .* ternary "([\w-]+)" "([\w-]+)"', controllers)
-    found["deployment"] |= {f"curve-csi-{component}" for component in components}
     found["deploy"] = found["deployment"]
     found["ds"] = found["daemonset"]
     found["statefulset"] = {"curve-mds"}

@@ -22,7 +22,7 @@ SPEC = {
     "storage": {"useAllNodes": True, "directories": [{"path": "/d0"}], "port": 8201, "httpPort": 6800},
     "metaserver": {"port": 6801, "httpPort": 2380},
 }
-DRIVER = {"controller", "fs-controller", "node", "volumehost", "keeper"}
+DRIVER = {"controller", "node", "volumehost", "keeper"}
 DAEMONS = {"mds", "chunkserver", "metaserver"}
 
 
@@ -109,7 +109,7 @@ def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
         **{key: {"backup", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")},
         "objectserver:data": users,
         **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", *DAEMONS)},
-        **dict.fromkeys(("node:fs-http", *(f"{role}:http" for role in alone)), scrapers),
+        **dict.fromkeys(("node:fs-http", "controller:fs-http", *(f"{role}:http" for role in alone)), scrapers),
     }
     return {port: inside for port, inside in found.items() if inside}
 

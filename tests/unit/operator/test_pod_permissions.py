@@ -48,7 +48,7 @@ def test_only_pods_that_mount_file_systems_are_privileged() -> None:
     assert rights([*workloads(spec, "storage"), *rendered("curve-csi", "storage")]) == {
         **{role: {"privileged", "/dev"} for role in ("chunkserver", "wipe")},
         **{role: set() for role in ("etcd", "mds", "objectserver", "backup")},
-        **{role: {"token"} for role in ("controller", "fs-controller")},
+        "controller": {"token"},
         "node": {"privileged", "/dev", "folder", "token"},
         "volumehost": {"privileged", "/dev", "folder", "hostPID"},
         "keeper": {"root", "folder"},

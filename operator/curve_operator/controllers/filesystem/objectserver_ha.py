@@ -22,7 +22,7 @@ from curve_operator.planning.rollout import plan_objects, plan_rollout
 from curve_storage.objectstore.protocol import address_of
 
 PODS = 2
-REQUESTS = {"requests": {"cpu": "100m", "memory": "192Mi"}}
+REQUESTS = {"requests": {"cpu": "100m", "memory": "128Mi"}}
 TOLERATION_SECONDS = 30
 """Seconds before an object server pod is evicted from an unreachable node.
 

@@ -26,7 +26,7 @@ from curve_storage.errors import InvalidArgument
 from curve_storage.units import parse_size
 
 FILE = "objectserver.yaml"
-REQUESTS = {"requests": {"cpu": "100m", "memory": "256Mi"}}
+REQUESTS = {"requests": {"cpu": "100m", "memory": "128Mi"}}
 
 
 def plan_store_on_pvc(

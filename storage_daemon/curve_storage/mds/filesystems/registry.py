@@ -338,7 +338,7 @@ def check_published(record: FilesystemRecord, node: str) -> None:
         raise PermissionDenied(
             f"the file system is not published to node {node}",
             where=record.name,
-            todo="On Kubernetes, curve-csi-fs-controller publishes it for pods that use its PVC; check that "
+            todo="On Kubernetes, curve-csi-controller publishes it for pods that use its PVC; check that "
             f"controller's log. Otherwise run: curve fs publish {record.name} {node}",
         )
 

@@ -1,0 +1,57 @@
+"""Tests for the resource requests of the default installation, and for the table that compares them with usage."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from typing import Any
+
+from bench.pod_memory import requests_of, table
+from curve_storage.units import GiB, MiB
+from tests.support.chart_objects import CHARTS, rendered
+from tests.support.chart_values import NAMES
+from tests.support.operator_pods import NODES, pod_of, role_of, workloads
+
+
+def default_pods() -> list[dict[str, Any]]:
+    """Return every long-running pod of an installation with the default values on three nodes."""
+    objects = [item for chart in NAMES for item in rendered(chart, "storage")]
+    (cluster,) = [item for item in objects if item["kind"] == "CurveCluster"]
+    # `workloads` adds a second file system, whose object server is not part of the default installation.
+    objects += [item for item in workloads(cluster["spec"], "storage") if item["metadata"]["name"] != "far-objects"]
+    return [
+        pod_of(item)
+        for item in objects
+        if item["kind"] in ("DaemonSet", "Deployment", "StatefulSet")
+        for _ in range(len(NODES) if item["kind"] == "DaemonSet" else item["spec"]["replicas"])
+    ]
+
+
+def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
+    pods = default_pods()
+    assert Counter(map(role_of, pods)) == {
+        **dict.fromkeys(("etcd", "mds", "chunkserver", "metaserver", "node", "volumehost", "keeper"), 3),
+        **dict.fromkeys(("objectserver", "controller", "curve-operator"), 2),
+    }
+    assert all(each["resources"]["requests"]["memory"] for pod in pods for each in pod["spec"]["containers"])
+    requests = [requests_of(pod["spec"]) for pod in pods]
+    cpu, memory = sum(each.millicores for each in requests), sum(each.memory for each in requests)
+    assert memory <= 4 * GiB
+    page = (CHARTS.parent / "docs" / "reference" / "resources.md").read_text()
+    rows = [tuple(map(int, row)) for row in re.findall(r"\| (\d+) \| (\d+)m \| (\d+) MiB \|", page)]
+    assert rows.pop() == (len(pods), cpu, memory // MiB)
+    documented = [(millicores, size * MiB) for number, millicores, size in rows for _ in range(number)]
+    assert sorted(documented) == sorted(requests)
+
+
+def test_table_shows_largest_pod_of_each_kind_and_totals() -> None:
+    def container(cpu: str, memory: str) -> dict[str, Any]:
+        return {"resources": {"requests": {"cpu": cpu, "memory": memory}}}
+
+    spec = {"containers": [container("1", "64Mi"), container("20m", "32Mi")], "initContainers": [container("0", "1Gi")]}
+    pods = [{"metadata": {"uid": uid, "labels": {"app.kubernetes.io/component": "mds"}}, "spec": spec} for uid in "ab"]
+    columns = table(pods, {"a": 40 * MiB, "b": 50 * MiB, "another": GiB}).columns
+    assert list(zip(*(column.cells for column in columns), strict=True)) == [
+        ("mds", "2", "1020m", "1024 MiB", "50 MiB"),
+        ("total", "2", "2040m", "2048 MiB", "90 MiB"),
+    ]
