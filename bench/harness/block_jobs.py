@@ -72,7 +72,7 @@ def run(
     argv = [
         "fio", f"--name={job.key}", f"--size={size}", "--randrepeat=1", "--refill_buffers", "--group_reporting",
         "--numjobs=1", "--lat_percentiles=1", "--clat_percentiles=0", "--output-format=json", f"--output={report}",
-        f"--runtime={runtime}", "--time_based", *target_arguments(target, place), *job.arguments, *extra,
+        f"--runtime={runtime * 1000:.0f}ms", "--time_based", *target_arguments(target, place), *job.arguments, *extra,
     ]  # fmt: skip
     done = subprocess.run(argv, capture_output=True, text=True, timeout=runtime + 180)
     text = report.read_text() if report.exists() else ""
