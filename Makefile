@@ -78,7 +78,7 @@ integration: tools ## Run the tests with real processes: etcd, FUSE, loop device
 e2e: tools ## Run the end-to-end tests on a local three-node Kubernetes cluster
 	$(SUITE) e2e
 
-test: check tools ## Run the static checks, the unit tests, a few simulations and the main integration tests
+test: check tools-packaged ## Run the static checks, the unit tests, a few simulations and the main integration tests
 	$(SUITE) unit seeds main
 
 test-long: tools compiled ## Run one shard of the simulations and of the other integration tests; ALL=1 runs them all
