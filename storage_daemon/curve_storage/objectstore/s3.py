@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
 import re
 import time
 from collections.abc import Iterator, Mapping
@@ -17,7 +18,10 @@ from obstore.exceptions import BaseError
 from curve_storage.errors import Corruption, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.objectstore.transfers import TransferWindow
+from curve_storage.system.native_threads import wait_for_native_threads
 from curve_storage.units import MiB
+
+atexit.register(wait_for_native_threads)
 
 _MAX_MESSAGE_LENGTH = 400
 """The maximum number of characters of the library's message that an error quotes."""

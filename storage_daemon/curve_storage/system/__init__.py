@@ -3,5 +3,6 @@
 - `atomic_file`: atomic and durable replacement of small files, with optional checksums.
 - `mirrored_file`: JSON documents that are stored twice, to survive the corruption of one copy.
 - `mountinfo`: the kernel's mount table.
+- `native_threads`: a clean exit of a process that uses a native library with threads of its own.
 - `syscalls`: system calls that some builds of Python do not expose.
 """
