@@ -3,7 +3,8 @@
 An object is written once, read in ranges, and eventually deleted. `api` defines that interface, and `location` parses
 the name of a store and opens it. There are three implementations:
 
-- `s3` for S3-compatible servers, with `s3_options` and the congestion control in `transfers`;
+- `s3` for S3-compatible servers, with `s3_options`, the congestion control in `transfers` and the upload timeout in
+  `upload_progress`;
 - `directory` for a local or shared directory;
 - `objectserver_client` for Curve's own object server, which speaks `protocol`.
 

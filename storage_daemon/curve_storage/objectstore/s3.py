@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import re
 import time
@@ -18,6 +17,7 @@ from obstore.exceptions import BaseError
 from curve_storage.errors import Corruption, InvalidArgument, NoSpace, NotFound, Unavailable
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.objectstore.transfers import TransferWindow
+from curve_storage.objectstore.upload_progress import UploadMonitor
 from curve_storage.system.native_threads import wait_for_native_threads
 from curve_storage.units import MiB
 
@@ -48,7 +48,7 @@ _PERMANENT_CODES = frozenset(
 """Error codes for which the server has accepted the credentials, and a retry would get the same answer."""
 _DEFAULT_TIMEOUT = 30
 _UPLOAD_UNIT = 4 * MiB
-"""The upload size in bytes that the timeout is meant for. A larger upload gets proportionally more time."""
+"""The upload size in bytes for whose reply the timeout is meant. A larger upload waits proportionally longer."""
 _MIN_WINDOWED_BYTES = 256 * 1024
 """The size in bytes below which a download does not count against the limit on concurrent transfers.
 
@@ -108,6 +108,7 @@ class S3Store:
         self._opened_with = dict(options)
         self._bulk_delete = True
         self._uploads, self._downloads = TransferWindow(), TransferWindow()
+        self._monitor = UploadMonitor()
         self._refused_since: dict[str, float] = {}
         with self._errors():
             self._client()
@@ -161,12 +162,14 @@ class S3Store:
         """Do nothing, because S3 prefixes need not be created."""
 
     async def put(self, name: str, data: bytes | memoryview) -> None:
-        async def upload(seconds: float) -> None:
+        async def upload(reply_timeout: float) -> None:
             try:
-                async with asyncio.timeout(seconds):
+                async with self._monitor.watch(self._timeout, reply_timeout):
                     await obstore.put_async(self._client("upload"), name, data, use_multipart=False)
             except TimeoutError:
-                raise TimeoutError(f"an upload of {len(data)} bytes timed out after {seconds:g} s") from None
+                raise TimeoutError(
+                    f"an upload of {len(data)} bytes timed out: it made no progress for at least {self._timeout} s"
+                ) from None
 
         with self._errors(writing=True):
             try:

@@ -14,8 +14,9 @@ MAX_TIMEOUT_FACTOR: Final = 32
 class TransferWindow:
     """Limits concurrent transfers in one direction, so that they complete on a slow link.
 
-    A timeout halves the limit. If a transfer times out although it ran alone, the next one gets twice the time.
-    Transfers that complete quickly undo these steps.
+    A timeout halves the limit. If a transfer times out although it ran alone, the next one may wait twice as long
+    for its reply, because a proxy that buffers requests hides their progress. Transfers that complete quickly undo
+    these steps.
     """
 
     def __init__(self) -> None:
@@ -25,7 +26,7 @@ class TransferWindow:
         self._waiters: list[asyncio.Future[None]] = []
 
     async def run(self, transfer: Callable[[float], Awaitable[T]], timeout: float) -> T:
-        """Wait for a free slot, then call `transfer` with the seconds that it may take.
+        """Wait for a free slot, then call `transfer` with the seconds that it may wait for its reply.
 
         The transfer enforces that time itself, and raises TimeoutError.
         """

@@ -1,0 +1,130 @@
+"""Time out uploads that make no progress, using the kernel's TCP counters.
+
+The S3 library reports neither the progress of an upload nor the socket that carries it. This module therefore reads
+`TCP_INFO` of the process's sockets, and considers every connection that could be carrying the upload. Others can only
+postpone the timeout until their own request has been answered. The requests themselves are not touched, so the method
+works with any credentials, encryption settings, proxy and CA.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import socket
+import struct
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Final
+
+_TCP_INFO: Final = struct.Struct("=24xI24xI64xQQ8xI")
+"""The fields unacked, last_data_recv, bytes_acked, bytes_received and notsent_bytes of the kernel's `tcp_info`."""
+_CHECKS_PER_TIMEOUT: Final = 30
+_MAX_CHECK_INTERVAL_SECONDS: Final = 1.0
+
+
+@dataclass(slots=True)
+class Connection:
+    """One sample of a TCP connection. Times are in seconds on the event loop's clock.
+
+    Attributes:
+        acknowledged: The number of bytes that the peer has acknowledged.
+        received: The number of bytes that the peer has sent.
+        has_backlog: Whether the send queue holds bytes that the peer has not acknowledged.
+        received_at: When the peer last sent data, or else when the connection was established.
+        moved_at: When the backlog of a request that is still unanswered was last seen to move.
+    """
+
+    acknowledged: int
+    received: int
+    has_backlog: bool
+    received_at: float
+    moved_at: float = -math.inf
+
+    def follow(self, previous: Connection, now: float) -> None:
+        """Derive `moved_at` from the previous sample of the same connection."""
+        if self.received == previous.received:
+            moved = previous.has_backlog and self.acknowledged > previous.acknowledged
+            self.moved_at = now if moved else previous.moved_at
+
+
+def _read_connection(descriptor: int, now: float) -> Connection:
+    """Sample a socket that other code owns. Raises OSError unless it is a TCP socket."""
+    # Do not duplicate the descriptor. Its number may have been reused for a file, and closing the duplicate would
+    # release the process's locks on that file. SOCK_NONBLOCK keeps Python from changing the socket's blocking mode.
+    borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, descriptor)
+    try:
+        info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    finally:
+        borrowed.detach()
+    in_flight, silent_ms, acknowledged, received, unsent = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
+    return Connection(acknowledged, received, bool(in_flight or unsent), now - silent_ms / 1000)
+
+
+def _read_connections(now: float) -> dict[str, Connection]:
+    """Sample all TCP connections of this process. The keys identify the sockets."""
+    connections = {}
+    for descriptor in os.listdir("/proc/self/fd"):
+        with suppress(OSError):  # The descriptor has been closed, or belongs to another kind of socket.
+            if (name := os.readlink(f"/proc/self/fd/{descriptor}")).startswith("socket:"):
+                connections[name] = _read_connection(int(descriptor), now)
+    return connections
+
+
+def upload_deadline(connections: Iterable[Connection], start: float, timeout: float, reply_timeout: float) -> float:
+    """Return when an upload that began at `start` times out unless it makes further progress."""
+    # The server is silent between the TLS handshake and its reply. A connection on which it has spoken more than one
+    # timeout after the start therefore carries other requests.
+    candidates = [each for each in connections if each.received_at <= start + timeout]
+    last_progress = max([start, *(each.moved_at for each in candidates)])
+    return last_progress + (timeout if any(each.has_backlog for each in candidates) else reply_timeout)
+
+
+class UploadMonitor:
+    """Enforces the timeouts of concurrent uploads. It samples the connections only while an upload is slow."""
+
+    def __init__(self) -> None:
+        self._connections: dict[str, Connection] = {}
+        self._sampled_at = -math.inf
+
+    @asynccontextmanager
+    async def watch(self, timeout: float, reply_timeout: float) -> AsyncIterator[None]:
+        """Cancel the upload in the `async with` block and raise TimeoutError if it stops making progress.
+
+        Args:
+            timeout: The seconds for which the peer may acknowledge nothing while there are bytes left to send.
+            reply_timeout: The seconds for which the reply may be outstanding when there is nothing left to send.
+        """
+        loop = asyncio.get_running_loop()
+        interval = min(timeout / _CHECKS_PER_TIMEOUT, _MAX_CHECK_INTERVAL_SECONDS)
+        start = loop.time() + interval  # Progress before the first sample is not visible.
+        timer: asyncio.TimerHandle
+
+        def check(was_overdue: bool) -> None:
+            nonlocal timer
+            now = loop.time()
+            overdue = now >= upload_deadline(self._sample(now, interval / 2), start, timeout, reply_timeout)
+            # Wait for a second check, because a connection stops counting when its reply arrives, which is shortly
+            # before the library returns.
+            if overdue and was_overdue:
+                limit.reschedule(now)
+            else:
+                timer = loop.call_later(interval, check, overdue)
+
+        async with asyncio.timeout(None) as limit:
+            timer = loop.call_later(interval, check, False)
+            try:
+                yield
+            finally:
+                timer.cancel()
+
+    def _sample(self, now: float, max_age: float) -> Iterable[Connection]:
+        if now - self._sampled_at >= max_age:
+            # If the descriptors cannot be listed, no progress is seen, and the timeout limits the whole upload.
+            with suppress(OSError):
+                previous, self._connections = self._connections, _read_connections(now)
+                for name in previous.keys() & self._connections.keys():
+                    self._connections[name].follow(previous[name], now)
+            self._sampled_at = now
+        return self._connections.values()
