@@ -181,3 +181,19 @@ def test_locks_of_another_program_do_not_hide_a_change_of_an_open_file(here: Pat
         finally:
             done.set()
         locking.result()
+
+
+@pytest.mark.parametrize("flags", [0, os.O_DIRECT], ids=["cached", "direct"])
+def test_rwf_append_under_a_lock_keeps_the_appends_of_another_mount(here: Path, there: Path, flags: int) -> None:
+    lines = [b"line %d\n" % number for number in range(6)]
+    descriptors = [os.open(place / "log", os.O_WRONLY | os.O_CREAT | flags) for place in (here, there)]
+    try:
+        for number, line in enumerate(lines):
+            descriptor = descriptors[number % 2]
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            os.pwritev(descriptor, [line], 0, os.RWF_APPEND)
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)
+    assert (here / "log").read_bytes() == b"".join(lines)

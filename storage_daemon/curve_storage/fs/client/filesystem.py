@@ -517,13 +517,25 @@ class Filesystem:
         await asyncio.get_running_loop().run_in_executor(self._invalidation_executor, self.kernel.expire_names, names)
 
     async def refresh_after_lock(self, inode: Inode | None) -> None:
-        """Drop outdated cached pages after a lock was acquired, so that reads see the previous holder's writes."""
+        """Update the kernel's pages and size after a lock was acquired, so that they show the last holder's writes.
+
+        The caller must invalidate the attributes afterwards, because a local truncation may have overtaken the size.
+        """
         inode = self.local_view(inode)
         with self.using(inode.ino) as file:
             if inode.version not in file.page_versions.values() or len(set(file.page_versions.values())) > 1:
-                loop = asyncio.get_running_loop()
-                await loop.run_in_executor(self._invalidation_executor, self.kernel.invalidate_pages, inode.ino)
+                loop, grown = asyncio.get_running_loop(), inode.size > file.kernel_size
+                await loop.run_in_executor(self._invalidation_executor, self._refresh_in_kernel, inode, grown)
                 file.page_versions = dict.fromkeys(self.handles.by_inode.get(inode.ino, ()), inode.version)
+
+    def _refresh_in_kernel(self, inode: Inode, grown: bool) -> None:
+        """Make the kernel drop a file's cached pages, and notify it of the size if the file has grown.
+
+        A write with RWF_APPEND starts at the size that the kernel has cached, even if that size has expired.
+        """
+        self.kernel.invalidate_pages(inode.ino)
+        if grown:
+            self.kernel.extend_size(inode.ino, inode.size)
 
     # ---- Background work
 
