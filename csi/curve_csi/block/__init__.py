@@ -5,5 +5,5 @@ epoch, which fences all earlier nodes. The `node` service has the volume host at
 then formats, checks, mounts and resizes its file system (`filesystem`, `mkfs`). A device is formatted only if
 `blank_check` has proven that it holds no data.
 
-`volume_id`, `parameters`, `capabilities` and `limits` perform no I/O, and `driver` assembles the services.
+`volume_id`, `parameters`, `io_limits`, `capabilities` and `limits` perform no I/O. `driver` assembles the services.
 """

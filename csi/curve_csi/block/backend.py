@@ -1,4 +1,4 @@
-"""The MDS calls of the block controller: create, find, attach, extend, list and delete volumes."""
+"""The MDS calls of the block controller: create, find, attach, extend, limit, list and delete volumes."""
 
 from __future__ import annotations
 
@@ -70,7 +70,15 @@ class BlockBackend:
         return reply.volume
 
     async def create(
-        self, name: str, size: int, limit: int, *, poolset: str, owner: str, labels: dict[str, str]
+        self,
+        name: str,
+        size: int,
+        limit: int,
+        *,
+        poolset: str,
+        owner: str,
+        labels: dict[str, str],
+        throttle: mds.Throttle | None = None,
     ) -> mds.Volume:
         """Create the volume for the name in a CreateVolume request, or return it if it already exists.
 
@@ -85,6 +93,7 @@ class BlockBackend:
                     owner=owner,
                     poolset=poolset,
                     labels={NAME_LABEL: name, CREATOR_LABEL: self._driver, **labels},
+                    throttle=throttle,
                     create_parents=True,
                 ),
                 timeout=MDS_TIMEOUT,
@@ -143,6 +152,12 @@ class BlockBackend:
             mds.ExtendVolumeRequest(volume=mds.VolumeRef(id=volume.id), size=size), timeout=MDS_TIMEOUT
         )
         return reply.volume
+
+    async def set_limits(self, volume: mds.Volume, throttle: mds.Throttle) -> None:
+        """Set both I/O limits of a volume. A node that uses it applies them when it next renews its session."""
+        await self._client.namespace.UpdateVolume(
+            mds.UpdateVolumeRequest(volume=mds.VolumeRef(id=volume.id), throttle=throttle), timeout=MDS_TIMEOUT
+        )
 
     async def list_page(self, limit: int, after: str) -> tuple[list[mds.Volume], str]:
         """Return the driver's volumes whose paths sort after `after`, and the last path if more follow, else ''."""

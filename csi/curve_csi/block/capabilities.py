@@ -23,6 +23,7 @@ CONTROLLER = (
     ControllerType.GET_CAPACITY,
     ControllerType.PUBLISH_READONLY,
     ControllerType.EXPAND_VOLUME,
+    ControllerType.MODIFY_VOLUME,
     ControllerType.VOLUME_CONDITION,
     ControllerType.GET_VOLUME,
     ControllerType.SINGLE_NODE_MULTI_WRITER,

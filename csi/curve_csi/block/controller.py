@@ -6,7 +6,7 @@ from typing import Any
 
 from google.protobuf.wrappers_pb2 import Int64Value
 
-from curve_csi.block import capabilities, parameters, volume_id
+from curve_csi.block import capabilities, io_limits, parameters, volume_id
 from curve_csi.block.backend import FILESYSTEM_LABEL, BlockBackend
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.proto import csi_pb2 as csi
@@ -39,6 +39,9 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         capabilities.check(request.volume_capabilities)
         validation.refuse_sources(request)
         class_parameters = parameters.parse(request.parameters)
+        # The specification gives mutable parameters precedence over those of the StorageClass.
+        overrides = io_limits.parse_mutable(request.mutable_parameters)
+        throttle = overrides.applied_to(class_parameters.limits.applied_to(mds.Throttle()))
         size = sizes.choose_size(request.capacity_range)
         validation.refuse_other_cluster(request.parameters, await self._backend.cluster_id())
         labels = {parameters.PURGE_LABEL: class_parameters.on_delete}
@@ -52,6 +55,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
                 poolset=class_parameters.poolset,
                 owner=class_parameters.owner,
                 labels=labels,
+                throttle=throttle,
             )
         csi_volume = await self._to_csi(volume)
         csi_volume.volume_context.update(class_parameters.context())
@@ -136,10 +140,12 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             reason = capabilities.unsupported_reason(capability)
             if reason is not None:
                 return csi.ValidateVolumeCapabilitiesResponse(message=reason)
+        io_limits.parse_mutable(request.mutable_parameters)
         confirmed = csi.ValidateVolumeCapabilitiesResponse.Confirmed(
             volume_context=request.volume_context,
             volume_capabilities=request.volume_capabilities,
             parameters=request.parameters,
+            mutable_parameters=request.mutable_parameters,
         )
         return csi.ValidateVolumeCapabilitiesResponse(confirmed=confirmed)
 
@@ -226,6 +232,16 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             if volume.size < size:
                 volume = await self._backend.extend(volume, size)
         return csi.ControllerExpandVolumeResponse(capacity_bytes=volume.size, node_expansion_required=True)
+
+    async def ControllerModifyVolume(
+        self, request: csi.ControllerModifyVolumeRequest, context: Any
+    ) -> csi.ControllerModifyVolumeResponse:
+        validation.require(request.volume_id, "volume_id")
+        limits = io_limits.parse_mutable(request.mutable_parameters)
+        with self._locks.hold(request.volume_id, "ControllerModifyVolume"):
+            volume = await self._backend.get(request.volume_id)
+            await self._backend.set_limits(volume, limits.applied_to(volume.throttle))
+        return csi.ControllerModifyVolumeResponse()
 
     async def _to_csi(self, volume: mds.Volume) -> csi.Volume:
         csi_volume = csi.Volume(

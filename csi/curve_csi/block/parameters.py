@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from curve_csi.block import io_limits
 from curve_csi.block.capabilities import FILESYSTEMS
+from curve_csi.block.io_limits import IoLimits
 from curve_csi.spec.validation import RESERVED_PREFIX
 from curve_storage.errors import InvalidArgument
 
-KNOWN = ("poolset", "owner", "user", "fsType", "fstype", "mkfsOptions", "onDelete", "accessibility", "clusterID")
-ATTRIBUTES = ("path", *KNOWN)
+_IMMUTABLE = ("poolset", "owner", "user", "fsType", "fstype", "mkfsOptions", "onDelete", "accessibility", "clusterID")
+KNOWN = (*_IMMUTABLE, *io_limits.KEYS)
+ATTRIBUTES = ("path", *_IMMUTABLE)
 """The volumeAttributes that a PersistentVolume may have.
 
-Those that only apply when a volume is created, such as `poolset`, are accepted and ignored.
+Those that only apply when a volume is created, such as `poolset`, are accepted and ignored. I/O limits are refused,
+because an administrator would expect them to take effect.
 """
 PURGE_LABEL = "csi.on-delete"
 
@@ -34,6 +38,7 @@ class Parameters:
     mkfs_options: str = ""
     on_delete: str = "recycle"
     accessibility: str = "anywhere"
+    limits: IoLimits = field(default_factory=IoLimits)
 
     def context(self) -> dict[str, str]:
         """Return the parameters that the node service needs, for the volume context."""
@@ -97,4 +102,5 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         mkfs_options=own.get("mkfsOptions", ""),
         on_delete=own.get("onDelete", "recycle"),
         accessibility=own.get("accessibility", "anywhere"),
+        limits=io_limits.parse(own, "StorageClass parameters"),
     )

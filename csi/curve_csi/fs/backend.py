@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
+import stat
 from contextlib import suppress
 
 from curve_csi.fs import volume_id
@@ -11,6 +14,8 @@ from curve_csi.fs.volume_id import VolumeId
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse, InvalidArgument, NotFound
 from curve_storage.fs.admin import lifecycle, quotas
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests import Lookup
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.telemetry import logs
@@ -25,6 +30,7 @@ NodeUnpublishVolume returns before the mount has flushed its writes and ended.
 _RETRY_INTERVAL = 0.2
 _GC_INTERVAL = 60.0
 """Seconds between the runs that free the space of deleted PVCs and files."""
+_NO_SUCH_NAME = (errno.ENOENT, errno.ESTALE, errno.ENAMETOOLONG)
 log = logs.get("curve_csi.files")
 
 
@@ -61,7 +67,25 @@ class FilesystemBackend:
         volume = await self._parse_local_id(csi_id)
         if not volume.directory:
             return (await lifecycle.usage(self._cluster, volume.filesystem)).max_bytes
-        return (await quotas.usage(self._cluster, volume.filesystem, volume.directory)).max_bytes
+        if "/" not in volume.directory:
+            try:
+                return (await quotas.usage(self._cluster, volume.filesystem, volume.directory)).max_bytes
+            except NotFound:
+                if volume.cluster:
+                    raise
+        # A manually created PersistentVolume can name an ordinary directory, which has no quota of its own.
+        await self._require_directory(volume)
+        return 0
+
+    async def _require_directory(self, volume: VolumeId) -> None:
+        """Raise NotFound unless the volume's path leads to a directory without passing a symbolic link."""
+        async with lifecycle.admin_access(self._cluster, volume.filesystem) as (_, metadata):
+            ino = ROOT_INO
+            for name in volume.directory.split("/"):
+                found = (await metadata.query(ino, Lookup(ino, os.fsencode(name)), expected=_NO_SUCH_NAME)).inode
+                if found is None or not stat.S_ISDIR(found.mode):
+                    raise volume.not_found_error()
+                ino = found.ino
 
     async def create(self, volume: VolumeId, class_parameters: Parameters, size: int, limit: int) -> int:
         """Create a volume, or find the existing one, and return its size.
@@ -88,7 +112,16 @@ class FilesystemBackend:
                 poolset=class_parameters.poolset,
             )  # fmt: skip
         files = default_max_files(size) if class_parameters.max_files is None else class_parameters.max_files
-        usage = await quotas.create(cluster, volume.filesystem, volume.directory, max_bytes=size, max_files=files)
+        usage = await quotas.create(
+            cluster,
+            volume.filesystem,
+            volume.directory,
+            max_bytes=size,
+            max_files=files,
+            mode=class_parameters.mode,
+            uid=class_parameters.uid,
+            gid=class_parameters.gid,
+        )
         if usage.max_bytes < size or 0 < limit < usage.max_bytes:
             raise AlreadyExists(
                 f"a volume of this name exists with {format_size(usage.max_bytes)}",
@@ -100,12 +133,18 @@ class FilesystemBackend:
     async def grow(self, csi_id: str, size: int) -> int:
         """Raise a volume's quota to `size`, and return the resulting size. A volume never shrinks.
 
-        Raises NotFound, or InvalidArgument if the volume is a whole file system.
+        Raises NotFound, or InvalidArgument if the volume is a whole file system or is not at its top level.
         """
         volume, present = await self._parse_local_id(csi_id), await self.size(csi_id)
         if not volume.directory:
             raise InvalidArgument(
                 "cannot expand the volume: it is a whole file system", where=csi_id, todo="Use `curve fs quota`"
+            )
+        if "/" in volume.directory:
+            raise InvalidArgument(
+                "cannot expand the volume: only top-level directories have a quota of their own",
+                where=csi_id,
+                todo="Raise the quota of the directory or file system that contains it, with `curve fs quota`",
             )
         if 0 < present < size:
             # An expansion request has no StorageClass parameters. If the file limit equals the default for the old

@@ -23,6 +23,8 @@ CONTROLLER = (
     ControllerType.CREATE_DELETE_VOLUME,
     ControllerType.LIST_VOLUMES,
     ControllerType.EXPAND_VOLUME,
+    # Without this, Kubernetes would ignore a VolumeAttributesClass on a bound PVC instead of showing the refusal.
+    ControllerType.MODIFY_VOLUME,
     ControllerType.VOLUME_CONDITION,
     ControllerType.GET_VOLUME,
     ControllerType.SINGLE_NODE_MULTI_WRITER,

@@ -30,6 +30,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         capabilities.check(request.volume_capabilities)
         validation.refuse_sources(request)
         class_parameters = parameters.parse(request.parameters)
+        parameters.refuse_mutable(request.mutable_parameters)
         size = capacity.choose_size(request.capacity_range, "MiB")
         cluster = await self._backend.cluster_id()
         validation.refuse_other_cluster(request.parameters, cluster)
@@ -58,6 +59,14 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             size = await self._backend.grow(request.volume_id, capacity.choose_size(request.capacity_range, "MiB"))
         return csi.ControllerExpandVolumeResponse(capacity_bytes=size, node_expansion_required=False)
 
+    async def ControllerModifyVolume(
+        self, request: csi.ControllerModifyVolumeRequest, context: Any
+    ) -> csi.ControllerModifyVolumeResponse:
+        require(request.volume_id, "volume_id")
+        parameters.refuse_mutable(request.mutable_parameters)
+        await self._backend.size(request.volume_id)
+        return csi.ControllerModifyVolumeResponse()
+
     async def ValidateVolumeCapabilities(
         self, request: csi.ValidateVolumeCapabilitiesRequest, context: Any
     ) -> csi.ValidateVolumeCapabilitiesResponse:
@@ -70,6 +79,7 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         for capability in request.volume_capabilities:
             if (reason := capabilities.unsupported_reason(capability)) is not None:
                 return csi.ValidateVolumeCapabilitiesResponse(message=reason)
+        parameters.refuse_mutable(request.mutable_parameters)
         confirmed = csi.ValidateVolumeCapabilitiesResponse.Confirmed(
             volume_context=request.volume_context,
             volume_capabilities=request.volume_capabilities,

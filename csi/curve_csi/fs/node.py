@@ -87,7 +87,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         async with self._node_mounts.using(volume.filesystem) as mount:
             if present is not None and present.device == mount.device:
                 return
-            source = await self._node_mounts.volume_path(mount, volume)
+            source = await self._node_mounts.open_volume(mount, volume)
             group = request.volume_capability.mount.volume_mount_group
             if group and "ro" not in restrictions:
                 report_step(f"changing the group of the volume's files to {group}")
@@ -96,7 +96,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             # An existing bind mount at the target belongs to an earlier, dead FUSE mount, so remove it.
             await mounts.detach(target)
             os.makedirs(target, exist_ok=True)
-            await self._node_mounts.bind(mount, volume, target, restrictions)
+            await self._node_mounts.bind(source, target, restrictions)
 
     async def NodeUnpublishVolume(
         self, request: csi.NodeUnpublishVolumeRequest, context: Any

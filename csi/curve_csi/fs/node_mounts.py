@@ -25,7 +25,7 @@ from curve_csi.fs.volume_id import VolumeId
 from curve_csi.host import mounts
 from curve_csi.host.commands import run
 from curve_csi.host.volumehost_client import VolumeHostClient
-from curve_storage.errors import CurveError, FailedPrecondition, NotFound, Unavailable
+from curve_storage.errors import CurveError, FailedPrecondition, Unavailable
 from curve_storage.fuse.mount import SHARED_TYPE
 from curve_storage.proto import volumehost_pb2 as host
 from curve_storage.system import mountinfo
@@ -112,38 +112,43 @@ class NodeMounts:
             )
         return created
 
-    async def volume_path(self, mount: Mount, volume: VolumeId) -> str:
-        """Return the path of a volume within the mount. Raises NotFound, Unavailable or DeadlineExceeded."""
-        path = str(mount.target / volume.directory)
-        found = await run(["env", "LC_ALL=C", "stat", "-c", "%f", path], deadline=mounts.COMMAND_TIMEOUT, ok=(0, 1))
-        if found.code and "No such file" not in found.err:
-            raise Unavailable(found.err.strip(), where=str(volume), todo="The operation is retried automatically")
-        # Refuse a symbolic link, which could lead out of the file system.
-        if found.code or not stat.S_ISDIR(int(found.out, 16)):
-            raise NotFound(
-                f"file system {volume.filesystem} has no directory {volume.directory}",
-                where=str(volume),
-                todo="Check volumeHandle of the PersistentVolume",
-            )
-        return path
+    async def open_volume(self, mount: Mount, volume: VolumeId) -> str:
+        """Bind-mount a volume at a private path, and return that path. Call this inside `using`, which removes it.
 
-    async def bind(self, mount: Mount, volume: VolumeId, target: str, restrictions: frozenset[str]) -> None:
-        """Bind-mount a volume at `target`. Call this inside `using`. Raises CurveError.
+        Pods can replace any directory on the volume's path with a symbolic link at any time. The returned path is
+        verified to be the volume and cannot be redirected, so use it for every access.
 
-        The target must never expose anything else, or the volume without its restrictions. The volume is therefore
-        bound at a temporary path first. A remount does not propagate to the kubelet's mount namespace, but a bind of
-        the remounted path does.
+        Raises NotFound, Unavailable or another CurveError.
         """
-        intermediate = tempfile.mkdtemp(prefix="bind-", dir=mount.target.parent)
-        await run(
-            ["mount", "--bind", str(mount.target / volume.directory), intermediate], deadline=mounts.COMMAND_TIMEOUT
-        )
-        if (bound := mounts.mount_at(intermediate)) is None or not is_mount_of(bound, volume):
+        await self._require_directory(mount, volume)
+        path = tempfile.mkdtemp(prefix="bind-", dir=mount.target.parent)
+        await run(["mount", "--bind", str(mount.target / volume.directory), path], deadline=mounts.COMMAND_TIMEOUT)
+        if (bound := mounts.mount_at(path)) is None or not is_mount_of(bound, volume):
             raise Unavailable(
                 "the volume's directory was replaced while it was being mounted",
                 where=str(volume),
                 todo="The operation is retried automatically",
             )
+        return path
+
+    async def _require_directory(self, mount: Mount, volume: VolumeId) -> None:
+        """Raise NotFound unless every name on the volume's path is a directory, and not a symbolic link to one."""
+        path = mount.target
+        for name in volume.directory.split("/"):
+            path /= name
+            command = ["env", "LC_ALL=C", "stat", "-c", "%f", str(path)]
+            found = await run(command, deadline=mounts.COMMAND_TIMEOUT, ok=(0, 1))
+            if found.code and "No such file" not in found.err:
+                raise Unavailable(found.err.strip(), where=str(volume), todo="The operation is retried automatically")
+            if found.code or not stat.S_ISDIR(int(found.out, 16)):
+                raise volume.not_found_error()
+
+    async def bind(self, intermediate: str, target: str, restrictions: frozenset[str]) -> None:
+        """Bind-mount a path that `open_volume` has returned at `target`. Raises CurveError.
+
+        The target must never expose the volume without its restrictions, so they are applied first. A remount does not
+        propagate to the kubelet's mount namespace, but a bind of the remounted path does.
+        """
         if restrictions:
             options = ",".join(["remount", "bind", *FIXED_OPTIONS, *sorted(restrictions)])
             await run(["mount", "-o", options, intermediate], deadline=mounts.COMMAND_TIMEOUT)

@@ -7,12 +7,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from curve_csi.fs.volume_id import FILESYSTEM
-from curve_csi.spec.validation import RESERVED_PREFIX
+from curve_csi.spec.validation import ATTRIBUTES_CLASS, RESERVED_PREFIX
 from curve_storage.errors import InvalidArgument
 
-KNOWN = ("filesystem", "dedicated", "maxFiles", "poolset", "clusterID")
+KNOWN = ("filesystem", "dedicated", "maxFiles", "uid", "gid", "mode", "poolset", "clusterID")
 ATTRIBUTES = ("filesystem", "clusterID")
 """The volumeAttributes that a PersistentVolume may have."""
+_IO_LIMITS = ("iops", "bandwidth")
+# The next number is (uid_t) -1, which chown(2) takes to mean "unchanged".
+_MAX_ID = 2**32 - 2
 _BYTES_PER_FILE = 4096
 _MIN_DEFAULT_FILES = 1024
 _WHERE = "StorageClass parameters"
@@ -26,16 +29,23 @@ class Parameters:
         dedicated: Whether each PVC gets its own file system, in the object store of `filesystem` and on the
             metaservers of `poolset`.
         max_files: The file limit of each PVC; 0 for no limit, or None for `default_max_files`.
+        uid: The owner of a new PVC's root directory.
+        gid: The group of that directory.
+        mode: The permission bits of that directory.
     """
 
     filesystem: str
     dedicated: bool = False
     max_files: int | None = None
     poolset: str = ""
+    uid: int = 0
+    gid: int = 0
+    mode: int = 0o777
 
 
 def parse(raw: Mapping[str, str]) -> Parameters:
     """Parse a shared StorageClass's parameters. Raises InvalidArgument for an unknown key or an invalid value."""
+    _refuse_io_limits(raw, _WHERE)
     for key in raw:
         if key not in KNOWN and not key.startswith(RESERVED_PREFIX):
             raise InvalidArgument(
@@ -51,6 +61,7 @@ def parse(raw: Mapping[str, str]) -> Parameters:
         ),
         ("dedicated", dedicated, "true|false", 'Use "true" or "false"'),
         ("maxFiles", files, "[0-9]{1,18}", 'Use a number such as "1000000", or "0" for no limit'),
+        ("mode", raw.get("mode", "0777"), "0?[0-7]{3,4}", 'Use octal permissions in quotes, such as "0750" or "2770"'),
     ):
         if not re.fullmatch(pattern, value):
             raise InvalidArgument(f"{value!r} is not a valid value for parameter {key}", where=_WHERE, todo=todo)
@@ -61,7 +72,46 @@ def parse(raw: Mapping[str, str]) -> Parameters:
             todo='Remove it, or add dedicated: "true"',
         )
     max_files = int(files) if "maxFiles" in raw else None
-    return Parameters(filesystem, dedicated == "true", max_files, raw.get("poolset", ""))
+    return Parameters(
+        filesystem,
+        dedicated == "true",
+        max_files,
+        raw.get("poolset", ""),
+        uid=_parse_id(raw, "uid"),
+        gid=_parse_id(raw, "gid"),
+        mode=int(raw.get("mode", "0777"), 8),
+    )
+
+
+def refuse_mutable(raw: Mapping[str, str]) -> None:
+    """Raise InvalidArgument if a VolumeAttributesClass has any parameter, because shared volumes support none."""
+    _refuse_io_limits(raw, ATTRIBUTES_CLASS)
+    for key in sorted(raw):
+        if not key.startswith(RESERVED_PREFIX):
+            raise InvalidArgument(
+                f"parameter {key!r} is unknown or cannot be changed",
+                where=ATTRIBUTES_CLASS,
+                todo="Remove the VolumeAttributesClass from the PVC. Shared volumes have no parameters that can change",
+            )
+
+
+def _refuse_io_limits(raw: Mapping[str, str], where: str) -> None:
+    for key in _IO_LIMITS:
+        if key in raw:
+            raise InvalidArgument(
+                f"parameter {key} is not supported: the shared file system cannot limit the I/O of a PVC",
+                where=where,
+                todo="Use a class without it, or use a block volume",
+            )
+
+
+def _parse_id(raw: Mapping[str, str], key: str) -> int:
+    text = raw.get(key, "0")
+    if not re.fullmatch("[0-9]{1,10}", text) or int(text) > _MAX_ID:
+        raise InvalidArgument(
+            f"{text!r} is not a valid value for parameter {key}", where=_WHERE, todo='Use a numeric ID such as "1000"'
+        )
+    return int(text)
 
 
 def default_max_files(size: int) -> int:

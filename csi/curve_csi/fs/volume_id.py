@@ -1,7 +1,7 @@
 """CSI volume IDs of shared volumes. They are derived from the request, which makes CreateVolume idempotent.
 
 The driver creates IDs of the form `1.<cluster>/<file system>/<directory>`. A manually created PersistentVolume uses
-`/<file system>` or `/<file system>/<top-level directory>`, and the driver never deletes such a volume.
+`/<file system>` or `/<file system>/<path of a directory>`, and the driver never deletes such a volume.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from curve_storage.errors import InvalidArgument, NotFound
 
 VERSION = "1."
 FILESYSTEM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
-_ID = re.compile(rf"(?:1\.([A-Za-z0-9_-]+))?/({FILESYSTEM.pattern})(?:/([^/\0]+))?")
+_ID = re.compile(rf"(?:1\.([A-Za-z0-9_-]+))?/({FILESYSTEM.pattern})(?:/([^\0]+))?")
 _DEDICATED_PREFIX = "csi."
 _DEDICATED_DIRECTORY = "data"
 _MAX_NAME_LENGTH = 42
@@ -25,7 +25,7 @@ class VolumeId(NamedTuple):
 
     Attributes:
         cluster: The cluster's ID, or '' for a manually created PersistentVolume.
-        directory: The top-level directory of the volume, or '' for the whole file system.
+        directory: The path of the volume's directory from the root, or '' for the whole file system.
     """
 
     cluster: str
@@ -39,6 +39,14 @@ class VolumeId(NamedTuple):
     def dedicated(self) -> bool:
         """Whether the file system was created for this volume, and is deleted with it."""
         return self.filesystem.startswith(_DEDICATED_PREFIX) and self.directory == _DEDICATED_DIRECTORY
+
+    def not_found_error(self) -> NotFound:
+        """Return the error for a volume whose directory does not exist."""
+        return NotFound(
+            f"file system {self.filesystem} has no directory {self.directory}",
+            where=str(self),
+            todo="Check volumeHandle of the PersistentVolume. Its path must not contain a symbolic link",
+        )
 
 
 def create(cluster: str, filesystem: str, name: str, *, dedicated: bool) -> VolumeId:
@@ -65,10 +73,13 @@ def create(cluster: str, filesystem: str, name: str, *, dedicated: bool) -> Volu
 def parse(text: str) -> VolumeId:
     """Parse a volume ID. Raises InvalidArgument if it is empty, and NotFound if it has another format."""
     found = _ID.fullmatch(require(text, "volume_id"))
-    if found is None or found[3] in (".", "..") or (found[1] and not found[3]):
+    names = found[3].split("/") if found and found[3] else []
+    # The driver creates only top-level directories, so an ID with a cluster has exactly one name.
+    if found is None or {"", ".", ".."} & set(names) or (found[1] and len(names) != 1):
         raise NotFound(
             "no volume has this id",
             where=text[:MAX_ID_LENGTH],
-            todo="Pass the id that CreateVolume returned, /FILESYSTEM or /FILESYSTEM/DIRECTORY",
+            todo="Pass the id that CreateVolume returned, /FILESYSTEM, or /FILESYSTEM/PATH without '.', '..' or "
+            "extra slashes",
         )
     return VolumeId(*found.groups(""))

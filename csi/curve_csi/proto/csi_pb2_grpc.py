@@ -252,6 +252,11 @@ class ControllerStub:
                 request_serializer=curve__csi_dot_proto_dot_csi__pb2.ControllerGetVolumeRequest.SerializeToString,
                 response_deserializer=curve__csi_dot_proto_dot_csi__pb2.ControllerGetVolumeResponse.FromString,
                 _registered_method=True)
+        self.ControllerModifyVolume = channel.unary_unary(
+                '/csi.v1.Controller/ControllerModifyVolume',
+                request_serializer=curve__csi_dot_proto_dot_csi__pb2.ControllerModifyVolumeRequest.SerializeToString,
+                response_deserializer=curve__csi_dot_proto_dot_csi__pb2.ControllerModifyVolumeResponse.FromString,
+                _registered_method=True)
 
 
 class ControllerServicer:
@@ -329,6 +334,12 @@ class ControllerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ControllerModifyVolume(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ControllerServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -391,6 +402,11 @@ def add_ControllerServicer_to_server(servicer, server):
                     servicer.ControllerGetVolume,
                     request_deserializer=curve__csi_dot_proto_dot_csi__pb2.ControllerGetVolumeRequest.FromString,
                     response_serializer=curve__csi_dot_proto_dot_csi__pb2.ControllerGetVolumeResponse.SerializeToString,
+            ),
+            'ControllerModifyVolume': grpc.unary_unary_rpc_method_handler(
+                    servicer.ControllerModifyVolume,
+                    request_deserializer=curve__csi_dot_proto_dot_csi__pb2.ControllerModifyVolumeRequest.FromString,
+                    response_serializer=curve__csi_dot_proto_dot_csi__pb2.ControllerModifyVolumeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -717,6 +733,33 @@ class Controller:
             '/csi.v1.Controller/ControllerGetVolume',
             curve__csi_dot_proto_dot_csi__pb2.ControllerGetVolumeRequest.SerializeToString,
             curve__csi_dot_proto_dot_csi__pb2.ControllerGetVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ControllerModifyVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/csi.v1.Controller/ControllerModifyVolume',
+            curve__csi_dot_proto_dot_csi__pb2.ControllerModifyVolumeRequest.SerializeToString,
+            curve__csi_dot_proto_dot_csi__pb2.ControllerModifyVolumeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -86,6 +86,7 @@ class ControllerStub:
     ControllerGetCapabilities: _grpc.UnaryUnaryMultiCallable[_csi_pb2.ControllerGetCapabilitiesRequest, _csi_pb2.ControllerGetCapabilitiesResponse]
     ControllerExpandVolume: _grpc.UnaryUnaryMultiCallable[_csi_pb2.ControllerExpandVolumeRequest, _csi_pb2.ControllerExpandVolumeResponse]
     ControllerGetVolume: _grpc.UnaryUnaryMultiCallable[_csi_pb2.ControllerGetVolumeRequest, _csi_pb2.ControllerGetVolumeResponse]
+    ControllerModifyVolume: _grpc.UnaryUnaryMultiCallable[_csi_pb2.ControllerModifyVolumeRequest, _csi_pb2.ControllerModifyVolumeResponse]
 
 @_typing.type_check_only
 class ControllerAsyncStub(ControllerStub):
@@ -102,6 +103,7 @@ class ControllerAsyncStub(ControllerStub):
     ControllerGetCapabilities: _aio.UnaryUnaryMultiCallable[_csi_pb2.ControllerGetCapabilitiesRequest, _csi_pb2.ControllerGetCapabilitiesResponse]  # type: ignore[assignment]
     ControllerExpandVolume: _aio.UnaryUnaryMultiCallable[_csi_pb2.ControllerExpandVolumeRequest, _csi_pb2.ControllerExpandVolumeResponse]  # type: ignore[assignment]
     ControllerGetVolume: _aio.UnaryUnaryMultiCallable[_csi_pb2.ControllerGetVolumeRequest, _csi_pb2.ControllerGetVolumeResponse]  # type: ignore[assignment]
+    ControllerModifyVolume: _aio.UnaryUnaryMultiCallable[_csi_pb2.ControllerModifyVolumeRequest, _csi_pb2.ControllerModifyVolumeResponse]  # type: ignore[assignment]
 
 class ControllerServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -187,6 +189,13 @@ class ControllerServicer(metaclass=_abc_1.ABCMeta):
         request: _csi_pb2.ControllerGetVolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_csi_pb2.ControllerGetVolumeResponse, _abc.Awaitable[_csi_pb2.ControllerGetVolumeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ControllerModifyVolume(
+        self,
+        request: _csi_pb2.ControllerModifyVolumeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_csi_pb2.ControllerModifyVolumeResponse, _abc.Awaitable[_csi_pb2.ControllerModifyVolumeResponse]]: ...
 
 def add_ControllerServicer_to_server(servicer: ControllerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

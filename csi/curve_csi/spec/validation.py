@@ -14,6 +14,8 @@ MAX_ID_LENGTH = 128
 """The maximum length of a volume ID in bytes, from the CSI specification."""
 RESERVED_PREFIX = "csi.storage.k8s.io/"
 """The prefix of StorageClass parameters that are reserved for the CSI sidecars."""
+ATTRIBUTES_CLASS = "VolumeAttributesClass parameters"
+"""The name in error messages for a request's mutable parameters."""
 _KUBERNETES_ATTRIBUTES = (RESERVED_PREFIX, "storage.kubernetes.io/")
 """Prefixes of the volume attributes that the kubelet and the provisioner add."""
 _CLUSTER_ID = re.compile("[0-9a-f]{32}")
@@ -61,18 +63,12 @@ def plain_name(name: str, max_length: int = 100) -> str:
 
 
 def refuse_sources(request: csi.CreateVolumeRequest) -> None:
-    """Raise InvalidArgument if the request has a content source or mutable parameters, which are unsupported."""
+    """Raise InvalidArgument if the request has a content source, which is unsupported."""
     if request.HasField("volume_content_source"):
         raise InvalidArgument(
             "volumes cannot be created from a snapshot or another volume",
             where="volume_content_source",
             todo="Create an empty volume and copy the data",
-        )
-    if request.mutable_parameters:
-        raise InvalidArgument(
-            "mutable parameters are not supported",
-            where="mutable_parameters",
-            todo="Remove the VolumeAttributesClass from the PVC",
         )
 
 

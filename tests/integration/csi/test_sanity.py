@@ -84,12 +84,15 @@ def test_csi_sanity_suite_passes(driver: Path, layout: PlaygroundLayout, access:
     base.mkdir()
     parameters = base / "parameters.yaml"
     parameters.write_text("onDelete: purge\n")
+    mutable = base / "mutable.yaml"
+    mutable.write_text('iops: "50000"\nbandwidth: 1Gi\n')
     done = subprocess.run(
         [
             program(), f"--csi.endpoint=unix://{driver}", f"--csi.mountdir={base}/mount",
             f"--csi.stagingdir={base}/staging", f"--csi.testvolumeaccesstype={access}",
             f"--csi.testvolumesize={SIZE}", f"--csi.testvolumeexpandsize={2 * SIZE}",
-            f"--csi.testvolumeparameters={parameters}", "--ginkgo.no-color", "--ginkgo.timeout=12m",
+            f"--csi.testvolumeparameters={parameters}", f"--csi.testvolumemutableparameters={mutable}",
+            "--ginkgo.no-color", "--ginkgo.timeout=12m",
         ],
         capture_output=True, text=True, timeout=800,
     )  # fmt: skip
@@ -98,7 +101,7 @@ def test_csi_sanity_suite_passes(driver: Path, layout: PlaygroundLayout, access:
     assert summary is not None and done.returncode == 0, "csi-sanity reports failures, see its output above"
     passed, failed = int(summary.group(1)), int(summary.group(2))
     print(f"csi-sanity {access}: {passed} passed")
-    # csi-sanity skips snapshots, clones, groups and volume attributes, because the driver does not advertise them.
+    # csi-sanity skips snapshots, clones and groups, because the driver does not advertise them.
     assert failed == 0 and passed >= 45
     left = [mount.target for mount in mountinfo.mounts() if mount.target.is_relative_to(base)]
     assert not left

@@ -153,7 +153,7 @@ def test_csi_sanity_suite_passes(driver: Driver, dedicated: str) -> None:
     summary = re.search(r"(\d+) Passed \| 0 Failed", done.stdout)
     assert summary is not None and done.returncode == 0, done.stdout[-12000:]
     print(f"csi-sanity, dedicated {dedicated}: {summary[0]}")
-    # csi-sanity skips what the driver does not advertise: attaching, staging, snapshots, clones, groups and attributes.
+    # csi-sanity skips what the driver does not advertise: attaching, staging, snapshots, clones and groups.
     assert int(summary[1]) >= 44
     driver.nothing_is_mounted()
     assert not [name for name in driver.filesystems() if name.startswith("csi.")]
@@ -265,6 +265,46 @@ def test_statically_provisioned_volumes_are_published_but_never_deleted(driver: 
     driver.unpublish(f"/{FILESYSTEM}", whole)
     with refused(Code.FAILED_PRECONDITION, "there is no file system absent"):
         driver.create("nowhere", filesystem="absent")
+
+
+def test_storage_class_sets_owner_and_mode_of_the_root(driver: Driver) -> None:
+    for parameters, expected in (({}, (0, 0, 0o777)), ({"uid": "70", "gid": "71", "mode": "2750"}, (70, 71, 0o2750))):
+        volume = driver.create(f"owned-{expected[0]}", **parameters)
+        pod = driver.publish(volume, "owned")
+        found = pod.stat()
+        assert (found.st_uid, found.st_gid, found.st_mode & 0o7777) == expected
+        driver.unpublish(volume, pod)
+
+
+def test_static_volume_names_a_nested_directory_but_no_symbolic_link(driver: Driver, tmp_path: Path) -> None:
+    tenant, neighbor = driver.create("tenant"), driver.create("neighbor")
+    pod, other = driver.publish(tenant, "tenant"), driver.publish(neighbor, "neighbor")
+    for directory in (pod / "a" / "b", other / "b", tmp_path / "b"):
+        directory.mkdir(parents=True)
+    (pod / "sideways").symlink_to("../neighbor")
+    (pod / "outside").symlink_to(tmp_path)
+    group, nested = capability(volume_mount_group="2000"), f"/{FILESYSTEM}/tenant/a/b"
+    part = driver.publish(nested, "nested", group)
+    (part / "file").touch()
+    assert os.listdir(pod / "a" / "b") == ["file"]
+    assert (part.stat().st_gid, (pod / "a").stat().st_gid) == (2000, 0)
+    assert not driver.stats(nested, part).volume_condition.abnormal
+    assert driver.controller.ControllerGetVolume(csi.ControllerGetVolumeRequest(volume_id=nested)).HasField("volume")
+    with refused(Code.INVALID_ARGUMENT, "only top-level directories"):
+        driver.controller.ControllerExpandVolume(
+            csi.ControllerExpandVolumeRequest(volume_id=nested, capacity_range={"required_bytes": 64 * MiB})
+        )
+    for path in ("sideways/b", "outside/b", "a/b/file", "a/missing/b"):
+        with refused(Code.NOT_FOUND, "has no directory"):
+            driver.publish(f"/{FILESYSTEM}/tenant/{path}", "escaped", group)
+        with refused(Code.NOT_FOUND, "has no directory"):
+            driver.controller.ControllerGetVolume(
+                csi.ControllerGetVolumeRequest(volume_id=f"/{FILESYSTEM}/tenant/{path}")
+            )
+    assert (other / "b").stat().st_gid == (tmp_path / "b").stat().st_gid == 0
+    for volume, target in ((nested, part), (tenant, pod), (neighbor, other)):
+        driver.unpublish(volume, target)
+    driver.nothing_is_mounted()
 
 
 def test_restarted_node_plugin_releases_unused_mount(driver: Driver) -> None:

@@ -25,7 +25,7 @@ from curve_storage.proto import mds_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import create_server, listen
-from curve_storage.units import GiB
+from curve_storage.units import GiB, MiB
 
 DRIVER = "block.csi.curve.io"
 Mode = csi.VolumeCapability.AccessMode
@@ -51,7 +51,7 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds
         if found is None:
             found = mds.Volume(
                 id=len(self.volumes) + 1, path=request.path, size=request.size, owner=request.owner,
-                poolset=request.poolset or "default", epoch=1, labels=request.labels,
+                poolset=request.poolset or "default", epoch=1, labels=request.labels, throttle=request.throttle,
             )  # fmt: skip
             self.volumes[request.path] = found
         return mds.VolumeReply(volume=found)
@@ -69,6 +69,11 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.TopologyServicer, mds
     async def ExtendVolume(self, request: mds.ExtendVolumeRequest, context: Any) -> mds.VolumeReply:
         volume = self._find(request.volume)
         volume.size = max(volume.size, request.size)
+        return mds.VolumeReply(volume=volume)
+
+    async def UpdateVolume(self, request: mds.UpdateVolumeRequest, context: Any) -> mds.VolumeReply:
+        volume = self._find(request.volume)
+        volume.throttle.CopyFrom(request.throttle)
         return mds.VolumeReply(volume=volume)
 
     async def AttachVolume(self, request: mds.AttachVolumeRequest, context: Any) -> mds.AttachVolumeReply:
@@ -276,3 +281,37 @@ async def test_secrets_are_never_logged(world: ControllerHarness, capsys: pytest
     captured = capsys.readouterr()
     assert "hunter2" not in captured.out + captured.err
     assert "1 hidden" in captured.out + captured.err
+
+
+async def test_attributes_class_overrides_and_changes_only_the_limits_that_it_names(world: ControllerHarness) -> None:
+    request = creation(parameters={"iops": "100", "bandwidth": "10Mi"}, mutable_parameters={"iops": "500"})
+    volume = (await world.controller.CreateVolume(request)).volume.volume_id
+    (stored,) = world.mds.volumes.values()
+    assert (stored.throttle.iops, stored.throttle.bytes_per_second) == (500, 10 * MiB)
+    for change, expected in (({"bandwidth": "1Gi"}, (500, GiB)), ({"iops": "0"}, (0, GiB))):
+        await world.controller.ControllerModifyVolume(
+            csi.ControllerModifyVolumeRequest(volume_id=volume, mutable_parameters=change)
+        )
+        assert (stored.throttle.iops, stored.throttle.bytes_per_second) == expected
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        *({"iops": text} for text in ("", "-1", "1.5", "3k", "9" * 20)),
+        *({"bandwidth": text} for text in ("", "125", "0.1", "-1Mi", "fast", "9" * 400)),
+        {"throughput": "100Mi"},
+    ],
+)
+async def test_invalid_limit_is_refused_and_changes_nothing(world: ControllerHarness, raw: dict[str, str]) -> None:
+    volume = (await world.controller.CreateVolume(creation(parameters={"iops": "100"}))).volume.volume_id
+    modification = csi.ControllerModifyVolumeRequest(volume_id=volume, mutable_parameters={"iops": "7", **raw})
+    for method, request in (
+        ("CreateVolume", creation("pvc-2", parameters=raw)),
+        ("CreateVolume", creation("pvc-2", mutable_parameters=raw)),
+        ("ControllerModifyVolume", modification),
+    ):
+        with pytest.raises(aio.AioRpcError, match=next(iter(raw))) as caught:
+            await getattr(world.controller, method)(request)
+        assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT
+    assert [each.throttle.iops for each in world.mds.volumes.values()] == [100]

@@ -34,9 +34,13 @@ def test_volume_id_round_trips_for_any_name(name: str, own: bool) -> None:
 def test_static_volume_ids_are_parsed() -> None:
     assert volume_id.parse("/shared") == ("", "shared", "")
     assert volume_id.parse("/shared/my data") == ("", "shared", "my data")
+    assert volume_id.parse("/shared/teams/a/..data") == ("", "shared", "teams/a/..data")
 
 
-@pytest.mark.parametrize("text", ["shared", "/shared/..", "/../x", "/shared/a/b", "/shared/", "1.c/shared", "1.c.p.1f"])
+@pytest.mark.parametrize("text", [
+    "shared", "/shared/..", "/../x", "/shared/", "1.c/shared", "1.c.p.1f", "1.c/shared/a/b",
+    "/shared/a/../b", "/shared/a/..", "/shared/a/./b", "/shared//etc", "/shared/a//b", "/shared/a/",
+])  # fmt: skip
 def test_volume_id_cannot_escape_its_directory(text: str) -> None:
     with pytest.raises(NotFound):
         volume_id.parse(text)
@@ -65,7 +69,20 @@ def test_pvc_cannot_use_filesystem_dedicated_to_another_pvc() -> None:
 
 
 @pytest.mark.parametrize(
-    "raw", [{"filesystem": ""}, {"dedicated": "yes"}, {"maxFiles": "1k"}, {"poolset": "ssd"}, {"onDelete": "purge"}]
+    "raw",
+    [
+        {"filesystem": ""},
+        {"dedicated": "yes"},
+        {"maxFiles": "1k"},
+        {"poolset": "ssd"},
+        {"onDelete": "purge"},
+        {"uid": "nobody"},
+        {"uid": "4294967295"},
+        {"gid": "-1"},
+        {"mode": "0789"},
+        {"mode": "rwx"},
+        {"iops": "100"},
+    ],
 )
 def test_invalid_filesystem_parameter_error_names_the_key(raw: dict[str, str]) -> None:
     with pytest.raises(InvalidArgument, match=next(iter(raw))):
@@ -125,4 +142,19 @@ async def test_storage_class_of_another_cluster_is_rejected() -> None:
     request = csi.CreateVolumeRequest(name="pvc-1", volume_capabilities=[shared], parameters=named)
     with pytest.raises(InvalidArgument, match=f"this driver serves cluster {CLUSTER}"):
         await ControllerService(backend).CreateVolume(request, None)
+    backend.create.assert_not_called()
+
+
+@pytest.mark.parametrize(("key", "reason"), [("bandwidth", "cannot limit the I/O"), ("mode", "cannot be changed")])
+async def test_attributes_class_is_refused_for_new_and_bound_pvcs(key: str, reason: str) -> None:
+    backend = AsyncMock()
+    shared = csi.VolumeCapability(mount={}, access_mode={"mode": Mode.MULTI_NODE_MULTI_WRITER})
+    request = csi.CreateVolumeRequest(
+        name="pvc-1", volume_capabilities=[shared], parameters={"filesystem": "shared"}, mutable_parameters={key: "1"}
+    )
+    with pytest.raises(InvalidArgument, match=reason):
+        await ControllerService(backend).CreateVolume(request, None)
+    modification = csi.ControllerModifyVolumeRequest(volume_id="/shared", mutable_parameters={key: "1"})
+    with pytest.raises(InvalidArgument, match=reason):
+        await ControllerService(backend).ControllerModifyVolume(modification, None)
     backend.create.assert_not_called()

@@ -11,6 +11,7 @@ import jsonschema
 import pytest
 import yaml
 
+from curve_csi.block import io_limits
 from curve_csi.block.parameters import KNOWN as BLOCK_PARAMETERS
 from curve_csi.fs.parameters import KNOWN as FS_PARAMETERS
 from curve_operator.api.kinds import ALL
@@ -57,6 +58,8 @@ def test_example_manifest_is_valid(path: Path) -> None:
         if item["kind"] == "StorageClass":
             parameters = set(item["parameters"]) - {"csi.storage.k8s.io/fstype"}
             assert parameters <= set(PARAMETERS[item["provisioner"]])
+        elif item["kind"] == "VolumeAttributesClass":
+            io_limits.parse_mutable(item["parameters"])
         elif item["kind"] == "PersistentVolumeClaim":
             assert item["spec"]["storageClassName"] in names_of_kind("StorageClass", MANIFESTS)
         elif item["kind"] == "Pod":

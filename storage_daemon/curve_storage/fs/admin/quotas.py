@@ -31,16 +31,24 @@ _ABSENT: Final = (errno.ENOENT,)
 
 
 async def create(
-    cluster: Cluster, filesystem: str, name: str, *, max_bytes: int, max_files: int = 0, mode: int = 0o777
+    cluster: Cluster,
+    filesystem: str,
+    name: str,
+    *,
+    max_bytes: int,
+    max_files: int = 0,
+    mode: int = 0o777,
+    uid: int = 0,
+    gid: int = 0,
 ) -> QuotaUsage:
-    """Create a quota directory that is owned by root. An existing one is left unchanged.
+    """Create a quota directory with this mode, owner and group. An existing one is left unchanged.
 
     Raises:
         AlreadyExists: Something other than a quota directory has this name.
         NoSpace: The file system has reached its limit on the number of files.
     """
     _check_limits(max_bytes, max_files)
-    command = CreateQuotaDirectory(_encode_name(name), mode & 0o7777, _now(cluster), max_bytes, max_files)
+    command = CreateQuotaDirectory(_encode_name(name), mode & 0o7777, _now(cluster), max_bytes, max_files, uid, gid)
     async with admin_access(cluster, filesystem) as (_, metadata):
         reply = await metadata.execute(ROOT_INO, command, expected=(errno.EEXIST, errno.ENOSPC))
     where = f"{filesystem}/{name}"

@@ -374,6 +374,8 @@ class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
     time: Time
     max_bytes: Number
     max_files: Number
+    uid: Uint32 = 0
+    gid: Uint32 = 0
 
 
 class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):

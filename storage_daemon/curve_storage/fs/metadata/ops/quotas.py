@@ -43,6 +43,8 @@ def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
     mode = stat.S_IFDIR | stat.S_IMODE(request.mode & 0xFFFF)
     root = directories.create_inode(partition, CreateInode(ROOT_INO, request.name, mode, 0, 0, 0, request.time)).inode
     assert root is not None
+    # The requested group applies even if the file system's root is setgid, which otherwise passes its group on.
+    root.uid, root.gid = request.uid, request.gid or root.gid
     root.quota_dir = root.ino
     quota_dir = QuotaDirectory(
         root.ino, request.name, QuotaUsage(root.charged_bytes, 1, request.max_bytes, request.max_files)
