@@ -119,7 +119,12 @@ class ClusterStatus(ApiModel):
     message: str = ""
     reasons: list[str] = Field(default=[], description="Why health is not Healthy, with suggested remedies")
     waiting_for: list[str] = Field(default=[], description="What the operator is waiting for")
-    notes: list[str] = Field(default=[], description="Notes on deprecated or unusual fields in spec")
+    notes: list[str] = Field(default=[], description="Remarks on the spec or the nodes that do not affect readiness")
+    old_kernel_nodes: list[str] = Field(
+        default=[],
+        description="Up to 100 nodes with a kernel before Linux 6.9, where a crash of a data process fails the "
+        "requests in flight",
+    )
     ready: str = Field(default="", description="Ready daemons out of the desired number")
     daemons: Daemons = Daemons()
     disks: list[DiskStatus] = []

@@ -16,7 +16,7 @@ ZONE_LABEL = "topology.kubernetes.io/zone"
 
 @dataclass(frozen=True)
 class Node:
-    """The properties of a Kubernetes node that placement needs. `ready_since` is None if unknown or not ready."""
+    """The properties of a Kubernetes node that the operator needs. `ready_since` is None if unknown or not ready."""
 
     name: str
     labels: Mapping[str, str]
@@ -24,6 +24,7 @@ class Node:
     unschedulable: bool = False
     ready: bool = True
     ready_since: datetime | None = None
+    kernel: str = ""
 
 
 @dataclass(frozen=True)

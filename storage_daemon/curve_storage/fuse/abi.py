@@ -155,6 +155,8 @@ RENAME_NOREPLACE: Final = 1 << 0
 RENAME_EXCHANGE: Final = 1 << 1
 # Set in `unique` when the kernel resends a request. The reply must carry it too.
 RESEND_BIT: Final = 1 << 63
+# The ID of an INTERRUPT is that of the interrupted request with this bit set.
+INTERRUPT_BIT: Final = 1
 
 IN_HEADER: Final = Struct("<IIQQIIIHH")  # len, opcode, unique, nodeid, uid, gid, pid, total_extlen (8 bytes), padding
 IN_HEADER_START: Final = Struct("<IIQQ")  # len, opcode, unique, nodeid: all that most requests need

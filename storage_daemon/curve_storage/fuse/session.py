@@ -4,6 +4,10 @@ The file descriptor can outlive this process, and the process that reads from it
 a connection over, a process asks the kernel to resend the requests that were read but never answered (RESEND). To hand
 one over, it stops reading and finishes the requests in flight. Each reply is a single system call, so a crash never
 leaves a partial reply.
+
+Kernels before Linux 6.9 cannot resend. On those, the session remembers each request until it is answered, so that a
+process that exits in an orderly way can pass the rest to its successor (`give_up_unanswered`, `start`). The kernel
+accepts a reply from any process that has the descriptor.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import asyncio
 import errno
 import mmap
 import os
+from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
@@ -45,6 +50,10 @@ _out_header: Final = abi.OUT_HEADER.pack
 _write_reply: Final = abi.WRITE_REPLY.pack
 
 DEFAULT_SLABS: Final = 24
+
+
+def _id_of(request: bytes) -> int:
+    return int(_in_header(request)[2])
 
 
 class _FastRequest:
@@ -97,8 +106,20 @@ class FuseSession:
         self.withhold_errors = False
         self.withheld = 0
         self._fd = descriptor
+        # This becomes invalid when the unanswered requests are given up, because only the successor may answer them.
+        self._reply_fd = descriptor
+        self._keeps_requests = parameters is not None and not parameters.supports_resend
+        self._kept: dict[int, tuple[bytes, Buffer]] = {}
+        """The two parts of each request in progress as they were read. Filled only if the kernel cannot resend."""
+        self._kept_withheld: dict[int, bytes] = {}
+        """Copies of the kept requests that have ended without a reply."""
+        self._inherited: deque[bytes] = deque()
+        """The requests from the previous process that have not been started yet. They precede the kernel's queue."""
+        # Whether the request that was read last came from the previous process.
+        self._is_inherited = False
         self._ops = ops
         self._handlers = {**HANDLERS, **ops.handlers}
+        self._answered_later = {_READ, _WRITE, *self._handlers}
         self._now = clock.monotonic
         self._on_negotiated = on_negotiated
         self._on_end = on_end
@@ -126,10 +147,17 @@ class FuseSession:
 
     # -- Lifecycle
 
-    def start(self, *, takeover: bool = False) -> None:
-        """Start reading requests. With `takeover`, first recover those that a previous process left unanswered."""
+    def start(self, *, takeover: bool = False, inherited: list[bytes] | None = None) -> None:
+        """Start reading requests. With `takeover`, first recover those that a previous process left unanswered.
+
+        `inherited` is what `give_up_unanswered` returned in that process. Those requests are run again.
+        """
         if takeover:
             self._request_resend()
+        if takeover and inherited:
+            # Keep the order in which the kernel sent them.
+            self._inherited.extend(each for each in sorted(inherited, key=_id_of) if self._is_awaited(_id_of(each)))
+            self._loop.call_soon(self._continue_inherited)
         self._reading = True
         self._loop.add_reader(self._fd, self._on_readable)
 
@@ -153,6 +181,18 @@ class FuseSession:
         for _, _, task in list(self._inflight.values()):
             if task is not None:
                 task.cancel()
+
+    def give_up_unanswered(self) -> list[bytes]:
+        """Stop replying, and return the unanswered requests that the kernel cannot resend, for the next process.
+
+        Call `stop_reading` first. The result is empty on Linux 6.9 and later, and on every call after the first.
+        """
+        if not self._keeps_requests:
+            return []
+        self._keeps_requests, self._reply_fd = False, -1
+        for fuse_request_id in list(self._kept):
+            self._keep_withheld(fuse_request_id)
+        return [*self._kept_withheld.values(), *self._inherited]
 
     @property
     def inflight(self) -> int:
@@ -229,6 +269,33 @@ class FuseSession:
     def _on_readable(self) -> None:
         self._read_requests()
         self._ops.submit()
+        if self._inherited and not self._paused:
+            self._loop.call_soon(self._continue_inherited)
+
+    def _continue_inherited(self) -> None:
+        """Start more inherited requests. They do not make the descriptor readable, so nothing else would."""
+        if self._reading and self._inherited:
+            self._on_readable()
+
+    def _read_inherited(self, space: memoryview) -> None:
+        """Fill the buffers with the next inherited request, as a read from the kernel would."""
+        request, size = self._inherited.popleft(), len(self._header)
+        head, rest = request[:size], request[size:]
+        self._header[: len(head)] = head
+        space[: len(rest)] = rest
+
+    def _is_awaited(self, fuse_request_id: int) -> bool:
+        """Return whether the kernel still waits for the reply to a request that an earlier process has read.
+
+        Running a request that was already answered could undo a later write. The test is an EAGAIN reply to an
+        INTERRUPT for the request, which the kernel rejects with ENOENT if it does not know the request, and with EINVAL
+        if the request was not interrupted. Otherwise it sends the INTERRUPT again, which this process needs anyway.
+        """
+        try:
+            os.write(self._fd, _out_header(16, -errno.EAGAIN, fuse_request_id | abi.INTERRUPT_BIT))
+        except OSError as error:
+            return error.errno == errno.EINVAL
+        return True
 
     def _read_requests(self) -> None:
         """Read and start up to one batch of requests. Pause reading if no buffer is free."""
@@ -241,8 +308,12 @@ class FuseSession:
                 self._paused = True
                 self._loop.remove_reader(self._fd)
                 return
+            self._is_inherited = is_inherited = bool(self._inherited)
             try:
-                read(self._fd, (header, space))
+                if is_inherited:
+                    self._read_inherited(space)
+                else:
+                    read(self._fd, (header, space))
             except BlockingIOError:
                 if not self._should_poll_again(tries):
                     return
@@ -256,14 +327,15 @@ class FuseSession:
                 return
             taken, tries = taken + 1, 0
             length, opcode, fuse_request_id, ino = _in_header(header)
-            if self._must_fail_lost and opcode not in _OUT_OF_ORDER:
-                self._must_fail_lost = False
-                self._fail_lost(fuse_request_id)
-            if fuse_request_id & abi.RESEND_BIT:
+            if is_inherited or fuse_request_id & abi.RESEND_BIT:
                 self.statistics.resent += 1
             elif not self._seen_new_request and opcode not in _OUT_OF_ORDER:
                 self._seen_new_request = True
-                self._pending_resent = {number for number in inflight if number & abi.RESEND_BIT}
+                self._pending_resent = set(inflight)
+                if self._must_fail_lost:
+                    self._fail_lost(fuse_request_id)
+            if self._keeps_requests and opcode in self._answered_later:
+                self._keep(fuse_request_id, length, opcode, space)
             if opcode == _READ:
                 handle, offset, size = _io_in(header, 40)
                 started = now()
@@ -292,6 +364,17 @@ class FuseSession:
             if not self._reading:
                 return
 
+    def _keep(self, fuse_request_id: int, length: int, opcode: int, space: memoryview) -> None:
+        """Remember the request that was read last. A write's payload needs no copy, because its buffer is leased."""
+        rest = space[: max(0, length - len(self._header))]
+        self._kept[fuse_request_id] = (bytes(self._header[:length]), rest if opcode == _WRITE else bytes(rest))
+
+    def _keep_withheld(self, fuse_request_id: int) -> None:
+        """Copy a request that this process will not answer, before its buffer is reused."""
+        kept = self._kept.pop(fuse_request_id, None)
+        if kept is not None:
+            self._kept_withheld[fuse_request_id] = kept[0] + bytes(kept[1])
+
     def _should_poll_again(self, tries: int) -> bool:
         """Return whether to retry an empty read immediately instead of waiting on the event loop.
 
@@ -318,7 +401,8 @@ class FuseSession:
     def _request(self, fuse_request_id: int) -> Request:
         """Build the `Request` for the header that was read last."""
         uid, gid, pid = _caller(self._header, abi.IN_HEADER_START.size)
-        return Request(fuse_request_id & ~abi.RESEND_BIT, fuse_request_id & abi.RESEND_BIT != 0, uid, gid, pid)
+        resent = self._is_inherited or fuse_request_id & abi.RESEND_BIT != 0
+        return Request(fuse_request_id & ~abi.RESEND_BIT, resent, uid, gid, pid)
 
     def _io_request(self, fuse_request_id: int) -> Request:
         fields = abi.IO_IN.unpack_from(self._header, abi.IN_HEADER.size)
@@ -354,6 +438,7 @@ class FuseSession:
             self._send_error(fuse_request_id, errno.EPROTO)
             return
         self.parameters = parameters
+        self._keeps_requests = not parameters.supports_resend
         self._send(fuse_request_id, reply)
         if self._on_negotiated is not None:
             self._on_negotiated(parameters)
@@ -444,6 +529,8 @@ class FuseSession:
         if self._paused and self._reading:
             self._paused = False
             self._loop.add_reader(self._fd, self._on_readable)
+            if self._inherited:
+                self._loop.call_soon(self._continue_inherited)
 
     async def _call(self, operation: Any, fuse_request_id: int, started: float) -> None:
         try:
@@ -462,6 +549,8 @@ class FuseSession:
 
     def _finish(self, fuse_request_id: int) -> None:
         del self._inflight[fuse_request_id]
+        if self._kept:
+            self._kept.pop(fuse_request_id, None)
         if self._pending_resent:
             self._pending_resent.discard(fuse_request_id)
         if self._idle is not None and not self._inflight and not self._idle.done():
@@ -470,13 +559,15 @@ class FuseSession:
     def _handle_failure(self, fuse_request_id: int, error: BaseException) -> None:
         if isinstance(error, asyncio.CancelledError):
             if fuse_request_id not in self._interrupted:
-                # The request was abandoned. It stays unanswered, so that the kernel resends it to the next process.
+                # The request was abandoned. It stays unanswered, so that the next process receives it again.
+                self._keep_withheld(fuse_request_id)
                 return
             self._interrupted.discard(fuse_request_id)
             self._send_error(fuse_request_id, errno.EINTR)
             return
         if self.withhold_errors:
             self.withheld += 1
+            self._keep_withheld(fuse_request_id)
             return
         number = errno_for(error)
         if number not in self._ops.expected_errnos:
@@ -493,33 +584,30 @@ class FuseSession:
 
     def _send(self, fuse_request_id: int, body: bytes | bytearray | memoryview) -> None:
         try:
-            os.writev(self._fd, (_out_header(16 + len(body), 0, fuse_request_id), body))
+            os.writev(self._reply_fd, (_out_header(16 + len(body), 0, fuse_request_id), body))
         except OSError as error:
             self._on_reply_rejected(error)
 
     def _send_write_reply(self, fuse_request_id: int, size: int) -> None:
         try:
-            os.write(self._fd, _write_reply(24, 0, fuse_request_id, size, 0))
+            os.write(self._reply_fd, _write_reply(24, 0, fuse_request_id, size, 0))
         except OSError as error:
             self._on_reply_rejected(error)
 
     def _send_error(self, fuse_request_id: int, number: int) -> None:
         try:
-            os.write(self._fd, _out_header(16, -number, fuse_request_id))
+            os.write(self._reply_fd, _out_header(16, -number, fuse_request_id))
         except OSError as error:
             self._on_reply_rejected(error)
 
     def _on_reply_rejected(self, error: OSError) -> None:
         # ENOENT means that the request was aborted, and ENODEV that the file system was unmounted. Neither needs any
         # action.
-        if error.errno not in (errno.ENOENT, errno.ENODEV):
+        if self._reply_fd >= 0 and error.errno not in (errno.ENOENT, errno.ENODEV):
             self._log.error("the kernel rejected a FUSE reply", reason=str(error))
 
     def _request_resend(self) -> None:
         if self.parameters is not None and not self.parameters.supports_resend:
-            self._log.warning(
-                "the kernel cannot resend FUSE requests; those in flight during the crash will fail with EIO"
-            )
             self._must_fail_lost = True
             return
         try:
@@ -532,7 +620,7 @@ class FuseSession:
             )
 
     def _fail_lost(self, next_request_id: int) -> None:
-        """Reply with EIO to the requests that a previous process read but never answered.
+        """Reply with EIO to the requests that a previous process read, but neither answered nor passed on.
 
         This is the fallback for kernels without RESEND. Request IDs increase by two and are read in order, so all lost
         requests have IDs below that of the next one. The kernel harmlessly rejects replies to IDs that it is not
@@ -540,7 +628,7 @@ class FuseSession:
         """
         failed = 0
         for fuse_request_id in range(next_request_id - 2, max(0, next_request_id - 2 * _LOST_REQUEST_WINDOW), -2):
-            if fuse_request_id in self._inflight:
+            if fuse_request_id in self._inflight or fuse_request_id in self._kept_withheld:
                 continue
             try:
                 os.write(self._fd, _out_header(16, -errno.EIO, fuse_request_id))
@@ -548,7 +636,12 @@ class FuseSession:
             except OSError:
                 continue
         self.statistics.errors += failed
-        self._log.error("returned EIO for FUSE requests that were lost with the previous process", requests=failed)
+        if failed:
+            self._log.error(
+                "returned EIO for FUSE requests that were lost with the previous process",
+                requests=failed,
+                hint="Use Linux 6.9 or newer, which resends them",
+            )
 
     def _end(self, error: OSError) -> None:
         if self._ended:

@@ -1,6 +1,7 @@
 """Helpers for the local operating system.
 
 - `atomic_file`: atomic and durable replacement of small files, with optional checksums.
+- `kernel`: the features of a kernel release.
 - `mirrored_file`: JSON documents that are stored twice, to survive the corruption of one copy.
 - `mountinfo`: the kernel's mount table.
 - `native_threads`: a clean exit of a process that uses a native library with threads of its own.

@@ -6,6 +6,7 @@ The design goal is that nothing short of a reboot breaks a mount. Three kinds of
   supervises the data processes. It serves no I/O itself, so it can be restarted at any time.
 - A data process serves the I/O of one block volume (`volume_process`) or one mount (`filesystem_process`). If it
   dies or is upgraded, a successor takes over its FUSE connection, and the kernel resends the unanswered requests.
+  Before Linux 6.9 it cannot, so an exiting process passes them on itself, and those of a crashed one fail.
 - The keeper (`keeper`) holds a copy of every /dev/fuse descriptor, so that a connection survives its data process.
 
 `block` manages attached volumes and `fs` manages mounts. Both build on `supervisor`, which starts, monitors and

@@ -6,7 +6,6 @@ Operations on the same volume or mount run one at a time.
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Awaitable, Coroutine
 from typing import Any, TypeVar
 
@@ -14,7 +13,6 @@ from curve_storage.aio.tasks import TaskSet, ignore_exception
 from curve_storage.client.config import load_client_config
 from curve_storage.clock import Clock
 from curve_storage.errors import (
-    Aborted,
     Corruption,
     CurveError,
     FailedPrecondition,
@@ -354,12 +352,3 @@ class VolumeHost:
 
 async def _shielded(task: Awaitable[T]) -> T:
     return await asyncio.shield(task)
-
-
-def kernel_supports_resend(release: str = os.uname().release) -> bool:
-    """Return whether the kernel can resend unanswered FUSE requests (Linux 6.9 and newer)."""
-    try:
-        major, minor = (int(part) for part in release.split(".")[:2])
-    except ValueError:
-        raise Aborted(f"cannot read the kernel release {release!r}") from None
-    return (major, minor) >= (6, 9)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from itertools import accumulate
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.telemetry import metrics
 from curve_storage.volumehost.fs import kept_writes
 from curve_storage.volumehost.host import VolumeHost
@@ -35,7 +37,7 @@ class VolumeCollector(Collector):
         errors = CounterMetricFamily("curve_volume_errors", "Block device requests that failed", labels=_LABELS)
         resent = CounterMetricFamily(
             "curve_volume_resent_requests",
-            "Requests that the kernel resent after a data process was replaced",
+            "Requests that were run again after a data process was replaced",
             labels=_LABELS,
         )
         inflight = GaugeMetricFamily(
@@ -78,4 +80,9 @@ class VolumeCollector(Collector):
         )
         for each in kept_writes.find(self._kept):
             kept.add_metric([each.filesystem, each.mount], each.size)
-        return [seconds, transferred, errors, resent, inflight, oldest, takeovers, condition, kept]
+        old_kernel = GaugeMetricFamily(
+            "curve_volumehost_old_kernel",
+            "1 if the kernel is older than Linux 6.9, so that requests in flight fail when a data process crashes",
+            value=float(not supports_fuse_resend(os.uname().release)),
+        )
+        return [seconds, transferred, errors, resent, inflight, oldest, takeovers, condition, kept, old_kernel]

@@ -10,9 +10,10 @@ from curve_storage import __version__
 from curve_storage.errors import CurveError, InvalidArgument, PermissionDenied, Unavailable
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.proto import volumehost_pb2_grpc
+from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.volumehost.block.attachment import Attachment
 from curve_storage.volumehost.fs.mount import FileMount
-from curve_storage.volumehost.host import VolumeHost, kernel_supports_resend
+from curve_storage.volumehost.host import VolumeHost
 from curve_storage.volumehost.probe import probe
 from curve_storage.volumehost.state import Backend
 from curve_storage.volumehost.supervisor.supervised import Health, UpgradeResult
@@ -138,7 +139,7 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         return pb.FilesystemStatsReply(**await probe("statfs", Path(request.path), deadline=_STATS_TIMEOUT))
 
     async def Info(self, request: pb.InfoRequest, context: Any) -> pb.InfoReply:
-        resend = kernel_supports_resend()
+        resend = bool(supports_fuse_resend(os.uname().release))
         messages = list(self._host.problems)
         if self._host.keeper_problem is not None:
             messages.append(self._host.keeper_problem)

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -259,6 +260,50 @@ async def test_takeover_without_kernel_resend_fails_in_flight_requests_with_eio(
         assert await asyncio.wait_for(asyncio.gather(*lost), 60) == [-errno.EIO] * 3
         assert second.statistics.resent == 0 and ops.writes == []
         assert await asyncio.to_thread(write, 8192) == 4096
+
+
+async def test_successor_runs_the_requests_that_the_kernel_cannot_resend(tmp_path: Path) -> None:
+    """The successor has too few buffers to start them all at once, and no new request wakes it."""
+    ops = InMemoryFilesystem(16 * MiB)
+    async with mounted(tmp_path / "m", ops) as found:
+        await asyncio.to_thread(os.statvfs, found.folder)
+        found.session.stop_reading()
+        assert found.session.parameters is not None
+        masked = replace(found.session.parameters, flags=found.session.parameters.flags & ~int(abi.Init.HAS_RESEND))
+        first = found.make(ops, parameters=masked)
+        first.start()
+        ops.gate.clear()
+        size, count = MiB - 4096, 5
+
+        def write(offset: int) -> int:
+            fd = os.open(found.file, os.O_WRONLY)
+            try:
+                return os.pwrite(fd, pattern(offset, size), offset)
+            finally:
+                os.close(fd)
+
+        offsets = [index * MiB for index in range(count)]
+        writers = [asyncio.create_task(asyncio.to_thread(write, offset)) for offset in offsets]
+        await until(lambda: ops.started == count)
+        first.stop_reading()
+        requests = first.give_up_unanswered()
+        first.abandon()
+        await until(lambda: first.inflight == 0)
+        before, ops.asked = ops.asked, []
+        ops.gate.set()
+        second = found.make(ops, parameters=masked, slabs=1)
+        second.start(takeover=True, inherited=requests)
+        assert await asyncio.wait_for(asyncio.gather(*writers), 60) == [size] * count
+        assert sorted(ops.writes) == offsets and second.statistics.errors == 0
+        assert [each.fuse_request_id for each in ops.asked if each.resent] == [each.fuse_request_id for each in before]
+
+        # Requests that were already answered must not run a second time.
+        await second.drain(60)
+        second.stop_reading()
+        found.make(ops, parameters=masked).start(takeover=True, inherited=requests)
+        content = await asyncio.to_thread(found.file.read_bytes)
+        assert sorted(ops.writes) == offsets
+        assert all(content[offset : offset + size] == pattern(offset, size) for offset in offsets)
 
 
 async def test_drain_waits_for_in_flight_requests(tmp_path: Path) -> None:

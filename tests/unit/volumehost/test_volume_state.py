@@ -12,9 +12,9 @@ import pytest
 from curve_storage.config import load
 from curve_storage.errors import ConfigError, Corruption, Fenced, Internal, InUse
 from curve_storage.system import mirrored_file
+from curve_storage.system.kernel import supports_fuse_resend
 from curve_storage.volumehost.block.orphans import volume_id_from_mount_point
 from curve_storage.volumehost.config import VolumeHostConfig
-from curve_storage.volumehost.host import kernel_supports_resend
 from curve_storage.volumehost.ipc.client import decode_error, encode_error
 from curve_storage.volumehost.state import Backend, Phase, StateStore, VolumeState
 from curve_storage.volumehost.volume_process import parse_arguments
@@ -126,7 +126,7 @@ def test_only_paths_under_volume_root_are_recognized(path: str, found: int | Non
     ("release", "resends"), [("6.9.0", True), ("6.8.12-generic", False), ("7.0.0-rc1", True), ("5.15.0-1-amd64", False)]
 )
 def test_fuse_resend_support_is_detected_from_kernel_release(release: str, resends: bool) -> None:
-    assert kernel_supports_resend(release) is resends
+    assert supports_fuse_resend(release) is resends
 
 
 def test_volume_host_config_derives_socket_paths_and_rejects_invalid_values(tmp_path: Path) -> None:

@@ -132,7 +132,7 @@ async def _observe_mds(
 
 
 def parse_node(item: Mapping[str, Any]) -> Node:
-    """Convert a Kubernetes Node object to the fields that placement needs."""
+    """Convert a Kubernetes Node object to the fields that the operator needs."""
     spec = item.get("spec") or {}
     conditions = {entry["type"]: entry["status"] for entry in (item.get("status") or {}).get("conditions") or []}
     return Node(
@@ -142,4 +142,5 @@ def parse_node(item: Mapping[str, Any]) -> Node:
         unschedulable=bool(spec.get("unschedulable")),
         ready=conditions.get("Ready") == "True",
         ready_since=ready_since(item),
+        kernel=((item.get("status") or {}).get("nodeInfo") or {}).get("kernelVersion", ""),
     )

@@ -33,6 +33,8 @@ PROBE_TIMEOUT = 15.0
 CLOSE_TIMEOUT = 8.0
 STOP_TIMEOUT = 5.0
 """Timeout in seconds for a control request, and for a killed process to exit."""
+# Seconds that a data process gets to stop if the kernel cannot resend, because killing it would fail its requests.
+_STOP_TIMEOUT_WITHOUT_RESEND = 30.0
 # Seconds to wait for a restarting keeper while adopting data processes.
 _KEEPER_TIMEOUT = 60.0
 # A process that ran for fewer seconds than this is replaced with exponential backoff.
@@ -67,7 +69,7 @@ async def _cancel_upgrade(process: DataProcess) -> None:
     with suppress(CurveError):
         if not (await process.call("resume", timeout=STOP_TIMEOUT)).get("withheld"):
             return
-    # The kernel resends the requests with withheld replies to the process that takes over.
+    # The process that takes over receives the requests with withheld replies again.
     process.kill()
 
 
@@ -148,6 +150,11 @@ class SupervisedProcess(ABC):
             return Health.STALLED, f"a request has been waiting for {report['oldest']:.0f} s"
         return Health.HEALTHY, ""
 
+    @property
+    def _lacks_resend(self) -> bool:
+        """Whether the FUSE connection is known to lose the requests in flight when its data process is killed."""
+        return self._session_facts is not None and not SessionParameters.from_dict(self._session_facts).supports_resend
+
     def _observe(self, report: dict[str, Any]) -> None:
         if (facts := report.get("facts")) is not None:
             self._session_facts = facts
@@ -190,7 +197,7 @@ class SupervisedProcess(ABC):
     async def _adopt(self) -> None:
         """Take over supervision of the data processes that the previous volume host has left.
 
-        The one that is serving, or else one that is still opening, continues to run. All others are killed.
+        The one that is serving, or else one that is still opening, continues to run. All others are ended.
         """
         found = await self._find_processes()
         ranks: dict[Any, int] = {"serving": 0, "opening": 1, "standby": 2}
@@ -201,7 +208,9 @@ class SupervisedProcess(ABC):
         self.process = best if best is not None and best.report.get("stage") in ("serving", "opening") else None
         for process in found:
             if process is not self.process:
-                process.kill()
+                # A stopping process exits by itself, and may still have to save its unanswered requests.
+                if process.report.get("stage") != "stopping":
+                    process.kill()
                 await process.wait_or_kill(STOP_TIMEOUT)
         # The previous volume host may have been interrupted while upgrading this process.
         if self.process is not None:
@@ -321,7 +330,7 @@ class SupervisedProcess(ABC):
         finally:
             if descriptor is not None:
                 os.close(descriptor)
-        if self._session_facts is not None and not SessionParameters.from_dict(self._session_facts).supports_resend:
+        if self._lacks_resend:
             # Kernels before Linux 6.9 do not resend requests. The ID of a new request tells the new process which
             # earlier requests were lost.
             try:
@@ -388,8 +397,8 @@ class SupervisedProcess(ABC):
     async def _hand_over(self, old: DataProcess, descriptor: int | None) -> UpgradeResult:
         """Start a new data process on standby, stop the old one, and let the new one serve.
 
-        The old process is first told to leave failed requests unanswered, so that the kernel resends them, because the
-        new one may fence it when it opens the volume.
+        The old process is first told to leave failed requests unanswered, so that the new one receives them again,
+        because the new one may fence it when it opens the volume.
         """
         new = None
         try:
@@ -404,7 +413,7 @@ class SupervisedProcess(ABC):
             raise
         stopped = self._clock.monotonic()
         try:
-            await old.call("stop", timeout=STOP_TIMEOUT)
+            await old.call("stop", timeout=_STOP_TIMEOUT_WITHOUT_RESEND if self._lacks_resend else STOP_TIMEOUT)
         except CurveError as error:
             self._log.warning(
                 "old data process did not stop cleanly during an upgrade; killing it", pid=old.pid, reason=str(error)

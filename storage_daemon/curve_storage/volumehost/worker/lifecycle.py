@@ -4,6 +4,7 @@ The volume host starts each data process in its own session. The process passes 
 stopping. During a live upgrade it waits in the stage standby after opening, until the host sends "go".
 
 A process that takes over a FUSE descriptor asks the kernel to resend the requests that its predecessor left unanswered.
+Before Linux 6.9 the kernel cannot do that, so the predecessor saves them when it exits (`saved_requests`).
 """
 
 from __future__ import annotations
@@ -36,9 +37,10 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost.ipc.client import encode_error
 from curve_storage.volumehost.ipc.server import ControlServer, Reply
 from curve_storage.volumehost.supervisor.warm_spare import await_arguments, is_orphaned
+from curve_storage.volumehost.worker import saved_requests
 from curve_storage.volumehost.worker.memory_protection import set_process_name
 
-# Seconds that a stopping process gets to complete its requests. The kernel resends the rest to the successor.
+# Seconds that a stopping process gets to complete its requests. The successor receives the rest again.
 DRAIN_TIMEOUT = 1.0
 _CLOSE_TIMEOUT = 3.0
 """Timeout in seconds for closing the volume or file system."""
@@ -177,10 +179,27 @@ class Worker(ABC):
             on_negotiated=self._on_negotiated,
             on_end=on_end, slabs=slabs,
         )  # fmt: skip
-        session.start(takeover=self._arguments.takeover)
+        # A new connection also takes the saved requests, so that those of an earlier one are discarded.
+        session.start(takeover=self._arguments.takeover, inherited=self._take_saved_requests())
         if self._facts is not None:
             self._on_negotiated(self._facts)
         return session
+
+    def _take_saved_requests(self) -> list[bytes]:
+        try:
+            return saved_requests.take(self._arguments.control.parent)
+        except OSError as error:
+            _log.error("cannot read the requests that the previous data process saved; they fail", reason=str(error))
+            return []
+
+    def _save_requests(self, session: FuseSession) -> None:
+        """Save the unanswered requests for the successor, if the kernel cannot resend them."""
+        if self._facts is None or self._facts.supports_resend or not (requests := session.give_up_unanswered()):
+            return
+        try:
+            saved_requests.save(self._arguments.control.parent, requests)
+        except OSError as error:
+            _log.error("cannot save the unanswered requests for the next data process; they fail", reason=str(error))
 
     def _on_negotiated(self, facts: SessionParameters) -> None:
         self._facts = facts
@@ -200,15 +219,18 @@ class Worker(ABC):
         asyncio.get_running_loop().call_later(10.0, self._finished.set)
 
     def _exit_for_successor(self) -> None:
-        """Exit without failing any request, so that the kernel resends the unanswered ones to a successor."""
+        """Exit without failing any request, so that a successor receives the unanswered ones again."""
         if self._session is not None:
             self._session.stop_reading()
             self._session.withhold_errors = True
+            self._save_requests(self._session)
         self._finished.set()
 
     async def _stop(self) -> int:
         """Stop serving, and return the number of unfinished requests that are left to the successor."""
         if self._stage is WorkerStage.STOPPING:
+            # The caller may start a successor next, which must find the saved requests.
+            await self._finished.wait()
             return 0
         self._stage = WorkerStage.STOPPING
         left = 0
@@ -216,6 +238,7 @@ class Worker(ABC):
             self._session.stop_reading()
             left = await self._session.drain(DRAIN_TIMEOUT)
             await self._on_drained()
+            self._save_requests(self._session)
             self._session.abandon()
         await self._on_stopped()
         asyncio.get_running_loop().call_soon(self._finished.set)
@@ -247,7 +270,7 @@ class Worker(ABC):
             if operation == "prepare":
                 session.withhold_errors = True
             elif session.withheld:
-                # The kernel resends the withheld requests only to a successor.
+                # Only a successor receives the withheld requests again.
                 self._exit_for_successor()
             elif not self._finished.is_set() and self._stage is not WorkerStage.STOPPING:
                 session.withhold_errors = False
