@@ -14,7 +14,7 @@ from typing import Any
 from curve_storage.errors import Aborted, DeadlineExceeded, FailedPrecondition, NotFound
 from e2e.testcluster import packages, preflight
 from e2e.testcluster.command import Argument, CommandFailed, run
-from e2e.testcluster.host import cgroups, network
+from e2e.testcluster.host import cgroups, kernel_modules, network
 from e2e.testcluster.host.network import NodeNetwork
 from e2e.testcluster.host.state import State, StateFile, boot_id, cluster_lock, image_cache_lock, start_time
 from e2e.testcluster.host.supervisor import ProcessSpec
@@ -62,6 +62,7 @@ class KubeCluster:
             stopped_nodes: How many of the last nodes stay off until they are started explicitly.
         """
         with cluster_lock():
+            kernel_modules.load()
             preflight.check(self._configured_paths, 0 if self.running() else extra_space)
             packages.ensure(self._progress)
             GoBuilder(self._configured_paths, self._progress).ensure()

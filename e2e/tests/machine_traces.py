@@ -10,8 +10,8 @@ from pathlib import Path
 
 from curve_storage.system import mountinfo
 from e2e.testcluster.command import run
+from e2e.testcluster.host import cgroups, network
 from e2e.testcluster.host import loop_devices as loops
-from e2e.testcluster.host import network
 
 SYSCTLS = (
     "vm/overcommit_memory",
@@ -68,9 +68,7 @@ def snapshot_host(name: str, data: Path) -> Traces:
     return Traces(
         mounts=frozenset(target for target in targets if not target.startswith(temporary)) - FIRST_USE,
         namespaces=frozenset(each.name for each in network.NAMESPACES.glob("*")),
-        cgroups=frozenset(
-            str(group) for top in Path("/sys/fs/cgroup").iterdir() for group in top.glob("*") if group.is_dir()
-        ),
+        cgroups=frozenset(_top_cgroups()),
         loops=frozenset(f"loop{number} {path}" for number, path in files if not path.startswith(temporary)),
         links=frozenset(link["ifname"] for link in json.loads(run(["ip", "-j", "link"]))),
         sysctls=frozenset(
@@ -81,6 +79,17 @@ def snapshot_host(name: str, data: Path) -> Traces:
         folders=frozenset(str(each) for directory in DIRECTORIES for each in Path(directory).glob("*")) - FIRST_USE,
         processes=frozenset(_processes(name, data)),
     )
+
+
+def _top_cgroups() -> list[str]:
+    """Return the cgroups directly below the root of each hierarchy, except those that systemd or a container needs."""
+    if not cgroups.is_v2():
+        return [str(group) for group in cgroups.ROOT.glob("*/*") if group.is_dir()]
+    return [
+        str(group)
+        for group in cgroups.ROOT.iterdir()
+        if group.is_dir() and group.name != cgroups.CONTAINER_GROUP and group.suffix not in (".slice", ".mount")
+    ]
 
 
 def _backing(number: int) -> str:

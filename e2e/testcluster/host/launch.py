@@ -19,9 +19,10 @@ CLONE_NEWNET = 0x40000000
 PR_SET_PDEATHSIG = 1
 
 
-def enter_cgroup(path: str) -> None:
+def enter_cgroup(path: str, root: Path = Path("/sys/fs/cgroup")) -> None:
     """Move this process into the cgroup `path` in every hierarchy where it exists."""
-    for hierarchy in Path("/sys/fs/cgroup").iterdir():
+    is_v2 = (root / "cgroup.controllers").exists()
+    for hierarchy in [root] if is_v2 else root.iterdir():
         procs = hierarchy / path / "cgroup.procs"
         if procs.exists():
             procs.write_text("0")

@@ -33,7 +33,7 @@ def make_group() -> Iterator[Callable[[int], Path]]:
     base = Path("/sys/fs/cgroup")
     if (base / "memory" / "memory.limit_in_bytes").exists():
         base, limit_name = base / "memory", "memory.limit_in_bytes"
-    elif "memory" in (base / "cgroup.subtree_control").read_text().split():
+    elif (control := base / "cgroup.subtree_control").exists() and "memory" in control.read_text().split():
         limit_name = "memory.max"
     else:
         pytest.skip("no memory cgroup can be made here")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from e2e.lifecycle.cpu_priority import is_on_io_path
+from e2e.lifecycle.cpu_priority import groups_to_raise, is_on_io_path
 
 
 @pytest.mark.parametrize(
@@ -22,3 +24,9 @@ from e2e.lifecycle.cpu_priority import is_on_io_path
 )
 def test_only_io_path_processes_get_cpu_priority(command: str, expected: bool) -> None:
     assert is_on_io_path(command.split()) is expected
+
+
+def test_v2_weights_are_raised_only_below_the_node() -> None:
+    pod = Path("node-1/kubepods/burstable/pod1")
+    assert groups_to_raise(pod / "main") == [pod / "main", pod, pod.parent, Path("node-1/kubepods")]
+    assert groups_to_raise(Path("control-plane")) == []
