@@ -151,7 +151,7 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- $storage := $spec.storage | default dict }}
 {{- if and (kindIs "slice" $storage.directories) (not $storage.directories) }}
 {{- $_ := unset $storage "directories" }}
-{{- if not (or $storage.devices $storage.volumeClaimTemplates) }}
+{{- if not (or $storage.devices $storage.volumeClaimSets) }}
 {{- $_ := set $storage "directories" (list (dict "percentage" 50)) }}
 {{- else if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster" }}
 {{- /* An upgrade keeps a default directory that is in use, unless `directories` is null. */}}

@@ -451,7 +451,7 @@ def test_documented_chart_values_match_the_chart_schemas() -> None:
         elif chart.name != "curve-cluster":
             continue
         storage = values["spec"]["storage"]
-        if storage.get("directories") == [] and not storage.get("devices"):
+        if storage.get("directories") == [] and not storage.keys() & {"devices", "volumeClaimSets"}:
             # The template supplies this default.
             storage["directories"] = [{"percentage": 50}]
         resource = {"metadata": {"name": "curve", "namespace": "curve-system", "uid": "0"}, "spec": values["spec"]}
