@@ -834,7 +834,13 @@ spec:
                   type: string
                 type: array
               notes:
-                description: Notes on deprecated or unusual fields in spec
+                description: Remarks on the spec or the nodes that do not affect readiness
+                items:
+                  type: string
+                type: array
+              oldKernelNodes:
+                description: Up to 100 nodes with a kernel before Linux 6.9, where a crash of a data process fails
+                  the requests in flight
                 items:
                   type: string
                 type: array
