@@ -161,7 +161,7 @@ def render_cli() -> str:
     out = [f"{NOTE}# The `curve` command\n"]
     out.append(
         "Every command has `--help`. `-o json` and `-o yaml` give the same data to programs. Errors go to standard\n"
-        "error: what happened, to what, and after an arrow what to do.\n"
+        "error: what happened, to what, and after an arrow what to do. `curve --version` prints the version.\n"
     )
     statuses = re.findall(r"^- (\d+): (.+)\.$", cli.__doc__ or "", re.MULTILINE)
     out.append(table(("Exit status", "Meaning"), statuses))
@@ -187,7 +187,7 @@ def _command(path: tuple[str, ...], command: Any) -> str:
     for parameter in command.params:
         help_text = str(getattr(parameter, "help", "") or "")
         if parameter.param_type_name == "argument":
-            name = (parameter.metavar or parameter.name).replace("[", "").replace("]", "").upper()
+            name = (parameter.metavar or parameter.name).upper() + ("..." if parameter.nargs == -1 else "")
             words.append(name if parameter.required else f"[{name}]")
             rows.append((f"`{name}`", help_text, _default(parameter)))
             continue

@@ -37,6 +37,14 @@ def parse_size(text: str | int) -> int:
     return int(float(match.group(1)) * _SUFFIX[match.group(2)])
 
 
+def format_quantity(size: int) -> str:
+    """Format a byte count exactly, in the form that `parse_size` and Kubernetes accept, such as '10Gi'."""
+    for suffix in ("Pi", "Ti", "Gi", "Mi", "Ki"):
+        if size and size % _SUFFIX[suffix] == 0:
+            return f"{size // _SUFFIX[suffix]}{suffix}"
+    return str(size)
+
+
 def format_size(size: float) -> str:
     """Format a byte count in binary units with at most one decimal, such as '1 GiB' for 1073741824."""
     value = float(size)

@@ -16,6 +16,7 @@ Exit statuses:
 from __future__ import annotations
 
 import sys
+from typing import Annotated
 
 import typer
 from rich.console import Console
@@ -32,6 +33,7 @@ from curve_storage.cli.commands import (
     scheduler,
     status,
     topology,
+    version,
     volume,
 )
 from curve_storage.errors import CurveError
@@ -56,6 +58,20 @@ app.add_typer(feature_level.app, name="feature-level")
 app.add_typer(metadata.app, name="metadata")
 app.add_typer(playground.app, name="playground")
 app.command("status")(status.status)
+app.command("version")(version.version)
+
+
+@app.callback()
+def _global_options(
+    _version: Annotated[
+        bool,
+        typer.Option(
+            "--version", callback=version.print_and_exit, is_eager=True, help="Print this program's version and exit."
+        ),
+    ] = False,
+) -> None:
+    """Declare the options that come before the command."""
+
 
 _EXIT: tuple[tuple[type[CurveError], int], ...] = (
     (errors.InvalidArgument, 2),

@@ -164,7 +164,7 @@ class MdsContext:
         pools = self.pools_of(poolset)
         if not pools:
             known = sorted({p.poolset for p in self.block_pools()})
-            hint = f"Poolsets with a pool: {', '.join(known)}" if known else "Create one first: curve pool create"
+            hint = f"Poolsets with a pool: {', '.join(known)}" if known else "Create one first: curve pool create NAME"
             raise FailedPrecondition(f"there is no pool in poolset {poolset!r}", where=poolset, todo=hint)
         return pools
 

@@ -145,15 +145,18 @@ def _check_restore(context: MdsContext) -> Iterable[HealthReason]:
 
 def _check_pools(context: MdsContext) -> Iterable[HealthReason]:
     if all(pool.kind != BLOCK for pool in context.tables.pools.values()):
-        yield HealthReason("no_pool", "there is no pool yet, so no volume can be created. Run: curve pool create")
+        yield HealthReason("no_pool", "there is no pool yet, so no volume can be created. Run: curve pool create NAME")
     for pool in context.tables.pools.values():
         if pool.deleting:
             yield HealthReason(
-                "pool_incomplete", f"the deletion of pool {pool.name} is not finished; delete it again to resume"
+                "pool_incomplete",
+                f"the deletion of pool {pool.name} is not finished. To resume it, run: curve pool delete {pool.name}",
             )
         elif not pool.complete:
             yield HealthReason(
-                "pool_incomplete", f"the creation of pool {pool.name} was interrupted; create it again to resume"
+                "pool_incomplete",
+                f"the creation of pool {pool.name} was interrupted. To resume it, run `curve pool create {pool.name}` "
+                "with the same options",
             )
 
 

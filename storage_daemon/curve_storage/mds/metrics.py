@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from curve_storage.mds import health
 from curve_storage.mds.leader_term import LeaderTerm
+from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.telemetry import metrics
 
@@ -35,6 +36,9 @@ class MdsMetrics:
             "curve_mds_removals_waiting", "Deleted volumes whose removal is blocked by unavailable chunkservers"
         )
         self._level = metrics.gauge("curve_mds_feature_level", "Feature level of the cluster")
+        self._schedulers = metrics.gauge(
+            "curve_mds_scheduler_enabled", "1 if the scheduler is enabled, otherwise 0", ("scheduler",)
+        )
         self._operations = metrics.counter(
             "curve_mds_operators", "Replica moves and leader transfers, by outcome", ("outcome",)
         )
@@ -78,4 +82,6 @@ class MdsMetrics:
         self._sessions.set(term.sessions.count())
         self._recycled.set(len(context.tables.recycled()))
         self._level.set(context.tables.level)
+        for name in NAMES:
+            self._schedulers.labels(name).set(context.scheduler_enabled(name))
         self._waiting.set(len(term.garbage_collector.blocked))

@@ -12,7 +12,14 @@ from curve_storage.mds.view.model import ClusterView, Step, StepKind
 from curve_storage.mds.view.operations import FinishedOperation
 from curve_storage.mds.view.reports import OnlineState
 
-NAMES = (recover.NAME, replica_count.NAME, copyset_balance.NAME, leader_balance.NAME, feature_level.NAME)
+_EFFECT_OF_DISABLING = {
+    recover.NAME: "lost replicas are not rebuilt",
+    replica_count.NAME: "missing replicas are not added",
+    copyset_balance.NAME: "chunkservers are not drained or balanced",
+    leader_balance.NAME: "Raft leaders are not balanced",
+    feature_level.NAME: "the feature level does not rise automatically",
+}
+NAMES = tuple(_EFFECT_OF_DISABLING)
 
 
 class SchedulerLoop:
@@ -23,6 +30,17 @@ class SchedulerLoop:
 
     def enabled(self, name: str) -> bool:
         return self._context.scheduler_enabled(name)
+
+    def describe_disabled(self) -> list[str]:
+        """Return a notice for each disabled scheduler.
+
+        These are not health reasons, because the operator waits for a healthy cluster before it restarts a daemon.
+        """
+        return [
+            f"the {name} scheduler is disabled, so {effect}. To enable it, run: curve scheduler enable {name}"
+            for name, effect in _EFFECT_OF_DISABLING.items()
+            if not self.enabled(name)
+        ]
 
     async def set_enabled(self, name: str, enabled: bool) -> None:
         """Enable or disable a scheduler persistently, overriding the configuration."""

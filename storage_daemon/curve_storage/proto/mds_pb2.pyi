@@ -1601,17 +1601,21 @@ class SetChunkServerStateRequest(_message.Message):
 
     CHUNKSERVER_ID_FIELD_NUMBER: _builtins.int
     ADMIN_FIELD_NUMBER: _builtins.int
+    REQUIRE_DESTINATION_FIELD_NUMBER: _builtins.int
     chunkserver_id: _builtins.int
     admin: Global___AdminState.ValueType
+    require_destination: _builtins.bool
+    """Refuse to start a drain if no other chunkserver can take some of the replicas. Release 0.1 ignores this."""
     def __init__(
         self,
         *,
         chunkserver_id: _builtins.int = ...,
         admin: Global___AdminState.ValueType = ...,
+        require_destination: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "chunkserver_id", b"chunkserver_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "chunkserver_id", b"chunkserver_id", "require_destination", b"require_destination"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1626,11 +1630,16 @@ class ServerInfo(_message.Message):
     PHYSICAL_POOL_FIELD_NUMBER: _builtins.int
     CHUNKSERVERS_FIELD_NUMBER: _builtins.int
     ONLINE_FIELD_NUMBER: _builtins.int
+    METASERVERS_FIELD_NUMBER: _builtins.int
+    METASERVERS_ONLINE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     zone: _builtins.str
     physical_pool: _builtins.str
     chunkservers: _builtins.int
     online: _builtins.int
+    """Of the chunkservers."""
+    metaservers: _builtins.int
+    metaservers_online: _builtins.int
     def __init__(
         self,
         *,
@@ -1639,10 +1648,12 @@ class ServerInfo(_message.Message):
         physical_pool: _builtins.str = ...,
         chunkservers: _builtins.int = ...,
         online: _builtins.int = ...,
+        metaservers: _builtins.int = ...,
+        metaservers_online: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "name", b"name", "online", b"online", "physical_pool", b"physical_pool", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunkservers", b"chunkservers", "metaservers", b"metaservers", "metaservers_online", b"metaservers_online", "name", b"name", "online", b"online", "physical_pool", b"physical_pool", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2309,6 +2320,36 @@ class Reason(_message.Message):
 Global___Reason: _TypeAlias = Reason  # noqa: Y015
 
 @_typing.final
+class IoRates(_message.Message):
+    """The recent I/O of all volumes, per second and before replication."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    READ_IOPS_FIELD_NUMBER: _builtins.int
+    WRITE_IOPS_FIELD_NUMBER: _builtins.int
+    READ_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    WRITE_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    read_iops: _builtins.int
+    write_iops: _builtins.int
+    read_bytes_per_second: _builtins.int
+    write_bytes_per_second: _builtins.int
+    def __init__(
+        self,
+        *,
+        read_iops: _builtins.int = ...,
+        write_iops: _builtins.int = ...,
+        read_bytes_per_second: _builtins.int = ...,
+        write_bytes_per_second: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["read_bytes_per_second", b"read_bytes_per_second", "read_iops", b"read_iops", "write_bytes_per_second", b"write_bytes_per_second", "write_iops", b"write_iops"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IoRates: _TypeAlias = IoRates  # noqa: Y015
+
+@_typing.final
 class StatusReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2329,6 +2370,11 @@ class StatusReply(_message.Message):
     OPERATORS_RUNNING_FIELD_NUMBER: _builtins.int
     VOLUME_BYTES_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    METASERVERS_FIELD_NUMBER: _builtins.int
+    METASERVERS_ONLINE_FIELD_NUMBER: _builtins.int
+    MDS_VERSION_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
+    IO_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     health: _builtins.str
     """"healthy" | "degraded" | "unavailable" """
@@ -2343,6 +2389,13 @@ class StatusReply(_message.Message):
     used: _builtins.int
     operators_running: _builtins.int
     volume_bytes: _builtins.int
+    metaservers: _builtins.int
+    """Release 0.1 does not send the following fields.
+    They are not counted in `chunkservers`.
+    """
+    metaservers_online: _builtins.int
+    mds_version: _builtins.str
+    """The version of the leader. `versions` has those of the chunkservers and metaservers."""
     @_builtins.property
     def reasons(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reason]: ...
     @_builtins.property
@@ -2353,6 +2406,12 @@ class StatusReply(_message.Message):
     def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def feature_level(self) -> Global___FeatureLevel: ...
+    @_builtins.property
+    def notices(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reason]:
+        """Deliberate settings that must not be forgotten. They do not affect `health`."""
+
+    @_builtins.property
+    def io(self) -> Global___IoRates: ...
     def __init__(
         self,
         *,
@@ -2373,10 +2432,15 @@ class StatusReply(_message.Message):
         operators_running: _builtins.int = ...,
         volume_bytes: _builtins.int = ...,
         feature_level: Global___FeatureLevel | None = ...,
+        metaservers: _builtins.int = ...,
+        metaservers_online: _builtins.int = ...,
+        mds_version: _builtins.str = ...,
+        notices: _abc.Iterable[Global___Reason] | None = ...,
+        io: Global___IoRates | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["feature_level", b"feature_level", "io", b"io"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "chunkservers", b"chunkservers", "chunkservers_online", b"chunkservers_online", "cluster_id", b"cluster_id", "copysets", b"copysets", "copysets_available", b"copysets_available", "copysets_healthy", b"copysets_healthy", "feature_level", b"feature_level", "health", b"health", "mds", b"mds", "operators_running", b"operators_running", "pools", b"pools", "reasons", b"reasons", "used", b"used", "versions", b"versions", "volume_bytes", b"volume_bytes", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "chunkservers", b"chunkservers", "chunkservers_online", b"chunkservers_online", "cluster_id", b"cluster_id", "copysets", b"copysets", "copysets_available", b"copysets_available", "copysets_healthy", b"copysets_healthy", "feature_level", b"feature_level", "health", b"health", "io", b"io", "mds", b"mds", "mds_version", b"mds_version", "metaservers", b"metaservers", "metaservers_online", b"metaservers_online", "notices", b"notices", "operators_running", b"operators_running", "pools", b"pools", "reasons", b"reasons", "used", b"used", "versions", b"versions", "volume_bytes", b"volume_bytes", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -244,7 +244,7 @@ class VolumeHost:
                     raise FailedPrecondition(
                         f"the volume is already attached as {state.backend}{' read-only' if state.read_only else ''}",
                         where=path or str(volume_id),
-                        todo="Detach it first",
+                        todo=f"Detach it first: curve volume detach {volume_id}",
                     )
                 await attachment.bind()
                 return attachment
@@ -265,9 +265,7 @@ class VolumeHost:
     async def _detach_locked(self, attachment: Attachment, *, force: bool) -> None:
         await attachment.detach(force=force)
         del self.attachments[attachment.volume_id]
-        _log.info(
-            "detached a volume from this node", volume=attachment.volume_id, path=attachment.state.path, force=force
-        )
+        _log.info("detached a volume from this node", volume=attachment.volume_id, path=attachment.path, force=force)
 
     async def resize(self, volume_id: int, size: int) -> Attachment:
         """Apply a volume's new size to its device. Raises OutOfRange if the volume is smaller than `size` bytes."""

@@ -55,7 +55,7 @@ class VolumeCollector(Collector):
             labels=(*_LABELS, "condition"),
         )
         for attachment in self._host.attachments.values():
-            labels = [str(attachment.volume_id), attachment.state.path]
+            labels = [str(attachment.volume_id), attachment.path]
             report = attachment.report
             statistics: dict[str, Any] = report.get("statistics") or {}
             for operation in ("reads", "writes", "others"):

@@ -155,7 +155,7 @@ class VolumeHostService(volumehost_pb2_grpc.VolumeHostServicer):
         process = attachment.process
         described = pb.Attachment(
             volume_id=state.volume_id,
-            path=state.path,
+            path=attachment.path,
             epoch=state.epoch,
             backend=pb.BACKEND_NBD if state.backend is Backend.NBD else pb.BACKEND_LOOP,
             read_only=state.read_only,

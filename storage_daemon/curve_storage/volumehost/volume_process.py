@@ -139,6 +139,8 @@ class VolumeProcess(Worker):
         return {
             **super()._report(),
             **lifecycle.io_statistics(self._session or nbd),
+            # The block client learns of a rename when it renews its session. A fenced device has no path.
+            "path": getattr(device, "path", ""),
             "size": device.size if device is not None else self._arguments.size,
             "stalled": device.stall_reason() if device is not None else self._stall_reason,
             "fenced": isinstance(device, FencedDevice),

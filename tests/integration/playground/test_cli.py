@@ -10,6 +10,7 @@ import subprocess
 import time
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 
@@ -142,6 +143,25 @@ def test_ext4_on_attached_volume_survives_crash_resize_and_reattach(
         sh("umount", str(mounted))
     curve("volume", "detach", "/fs")
     curve("volume", "delete", "/fs", "--force")
+
+
+@needs_root
+@pytest.mark.root
+def test_volume_host_reports_new_path_of_renamed_volume(playground: Playground, curve: Any) -> None:
+    curve("volume", "create", "/before", "--size", "1Gi")
+    curve("volume", "attach", "/before")
+    try:
+        curve("volume", "rename", "/before", "/after")
+        deadline = time.monotonic() + 60
+        while [row["path"] for row in json.loads(curve("volume", "attachments", "-o", "json").stdout)] != ["/after"]:
+            assert time.monotonic() < deadline, "the volume host still reports the old path"
+            time.sleep(2)
+        with urlopen(f"http://{playground.layout().address('volumehost.http')}/metrics", timeout=30) as reply:
+            metrics = reply.read().decode()
+        assert 'path="/after"' in metrics and 'path="/before"' not in metrics
+    finally:
+        curve("volume", "detach", "/after")
+        curve("volume", "delete", "/after", "--force")
 
 
 def test_playground_up_does_not_restart_running_processes(playground: Playground) -> None:

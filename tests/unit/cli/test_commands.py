@@ -128,6 +128,7 @@ async def test_status_shows_health_and_reasons(mds: tuple[FakeMds, Path]) -> Non
     assert out.split()[0] == "degraded" and "chunkserver 2 has been silent for 7 s" in out
     assert "2 of 3 online" in out and "23 of 24 healthy" in out and "mds1 h:1 (leader)" in out and "23/24" in out
     assert len(out.splitlines()) <= 25
+    assert "IOPS" not in out, "an MDS of release 0.1 reports no rates"
     code, _out, _err = await curve(config, "status", "--wait", "0.5")
     assert code == 4
     fake.health, fake.asked = "later", 0
@@ -142,9 +143,9 @@ async def test_status_labels_capacity_as_after_replication(mds: tuple[FakeMds, P
 
 async def test_feature_level_is_shown_and_raised(mds: tuple[FakeMds, Path]) -> None:
     fake, config = mds
-    sentence = "the cluster is at feature level 1. 2: chunkserver 3 (s3) must be upgraded first"
+    sentence = "the cluster is at feature level 1. Next is 2: chunkserver 3 (s3) must be upgraded first"
     assert await curve(config, "feature-level", "show") == (0, sentence + "\n", "")
-    assert "feature level  1; 2: chunkserver 3 (s3) must be upgraded first" in (await curve(config, "status"))[1]
+    assert "1 (next is 2: chunkserver 3 (s3) must be upgraded first)" in (await curve(config, "status"))[1]
     code, _out, err = await curve(config, "feature-level", "raise")
     assert code == 5 and "→ Upgrade it" in err
     fake.health = "later"

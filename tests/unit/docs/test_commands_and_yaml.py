@@ -111,7 +111,7 @@ def test_curve_commands_in_the_text_exist(command: Command) -> None:
 
 @pytest.mark.parametrize(
     "words",
-    [("volume", "snapshot", "/a"), ("volume", "create", "/a"), ("status", "--colour"), ("chunkserver", "drain", "x")],
+    [("volume", "snapshot", "/a"), ("volume", "create", "/a"), ("status", "--colour"), ("metadata", "accept", "x")],
 )
 def test_invalid_curve_commands_are_rejected(words: tuple[str, ...]) -> None:
     with pytest.raises(Exception) as caught:  # typer brings its own copy of click's exceptions

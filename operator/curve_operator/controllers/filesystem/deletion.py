@@ -118,7 +118,9 @@ def plan_teardown(
             f"{desired.name} --yes --leave-objects"
         )
         if observed.on_volume:
-            text += f"; {observed.store_description} also remains: curve volume release, then curve volume delete"
+            text += (
+                f"; {observed.store_description} also remains: use `curve volume release`, then `curve volume delete`"
+            )
         if kept and own_store:
             text = (
                 f"the cluster is gone, so {observed.store_description} is kept. "

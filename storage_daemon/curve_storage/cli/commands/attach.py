@@ -20,10 +20,10 @@ from curve_storage.cli.connect import (
     volume_ref,
 )
 from curve_storage.cli.output import Column, Format, message_to_dict, show, show_rows, size, styled_state
-from curve_storage.errors import CurveError, NotFound, Unavailable
+from curve_storage.errors import CurveError, FailedPrecondition, NotFound, Unavailable
 from curve_storage.proto import mds_pb2, volumehost_pb2
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.units import parse_size
+from curve_storage.units import format_size, parse_size
 
 ATTACH_TIMEOUT = 90.0
 DETACH_TIMEOUT = 60.0
@@ -129,8 +129,8 @@ async def _detach(client: MdsClient, host: VolumeHostClient, volume: str, *, for
     node = await _node_name(host)
     lookup = mds_pb2.GetVolumeRequest(volume=volume_ref(volume))
     if lookup.volume.path:
-        # Resolve the path to an ID. The volume host knows only the path at the time of attaching, which may now belong
-        # to another volume.
+        # Resolve the path to an ID. The volume host learns of a rename with a delay, so the path that it knows may now
+        # belong to another volume.
         with contextlib.suppress(CurveError):
             volume = str((await client.namespace.GetVolume(lookup, timeout=LOOKUP_TIMEOUT)).volume.id)
     volume_id = await _find_attached_id(host, volume)
@@ -140,7 +140,7 @@ async def _detach(client: MdsClient, host: VolumeHostClient, volume: str, *, for
             raise NotFound(
                 "the volume is not attached to this node",
                 where=known.path,
-                todo=f"It is attached to {known.attached_node}: detach it there"
+                todo=f"It is attached to {known.attached_node}. On that node, run: curve volume detach {known.path}"
                 if known.attached_node
                 else "See `curve volume attachments`",
             )
@@ -181,13 +181,20 @@ def extend(
     host_socket: HostOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Increase the size of a volume. If it is attached to this node, its device grows online."""
+    """Increase the size of a volume. If it is attached to this node, its device grows online. Safe to repeat."""
     wanted = parse_size(new_size)
 
     async def work() -> dict[str, Any]:
         async with connect_mds(config) as client:
             request = mds_pb2.ExtendVolumeRequest(volume=volume_ref(volume), size=wanted)
             data = message_to_dict((await client.namespace.ExtendVolume(request)).volume)
+        if data["size"] > wanted:
+            raise FailedPrecondition(
+                f"cannot extend the volume to {format_size(wanted)}: it is already larger, at "
+                f"{format_size(data['size'])}, and volumes cannot shrink",
+                where=data["path"],
+                todo="Specify the new total size, not the amount to add",
+            )
         if data["attached_node"]:
             await _resize_here(data)
         return data
@@ -209,7 +216,7 @@ def extend(
 
 def upgrade(
     volume: Annotated[
-        str | None, typer.Argument(metavar="[VOLUME]", help="Path or ID of the volume. Default: all attached volumes.")
+        str | None, typer.Argument(metavar="VOLUME", help="Path or ID of the volume. Default: all attached volumes.")
     ] = None,
     host_socket: HostOption = None,
     output: OutputOption = Format.TABLE,

@@ -18,7 +18,7 @@ app = typer.Typer(
 def describe_level(level: dict[str, Any]) -> str:
     """Describe the current feature level, and what the next one is waiting for."""
     text = f"the cluster is at feature level {level['level']}"
-    return f"{text}. {level['next']}: {level['note']}" if level["next"] else text
+    return f"{text}. Next is {level['next']}: {level['note']}" if level["next"] else text
 
 
 @app.command("show")

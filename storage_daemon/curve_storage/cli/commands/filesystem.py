@@ -25,6 +25,7 @@ from curve_storage.cli.commands.s3_options import (
 )
 from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, HostOption, OutputOption, connect_volume_host, find_host_socket, run
+from curve_storage.cli.lookup import find_mount, only_match
 from curve_storage.cli.output import (
     Column,
     Format,
@@ -325,7 +326,9 @@ def umount(
 
 @app.command()
 def kept(
-    mount: Annotated[str | None, typer.Argument(metavar="[MOUNT]", help="The ID of a mount in the list.")] = None,
+    mount: Annotated[
+        str | None, typer.Argument(metavar="MOUNT", help="ID, path or file system of one mount in the list.")
+    ] = None,
     export: Annotated[Path | None, typer.Option(help="Write the mount's data to this new directory.")] = None,
     discard: Annotated[bool, typer.Option("--discard", help="Delete the mount's data, after any export.")] = False,
     host_socket: HostOption = None,
@@ -338,21 +341,25 @@ def kept(
     try:
         # Fail if the directory is unreadable, because it would otherwise appear to be empty.
         os.listdir(root)
-        found = [each for each in kept_writes.find(directory_path) if mount in (None, each.mount)]
+        found = [
+            each for each in kept_writes.find(directory_path) if mount in (None, each.mount, each.path, each.filesystem)
+        ]
         if export is None and not discard:
             for each in found:
                 print(f"{each.mount}  {each.filesystem}  {each.path}  {format_size(each.size)}")
             if not found:
                 print("No writes are kept aside.")
             return
-        if mount is None or not found:
+        if not mount:
             raise NotFound(
                 "no kept writes match", where=str(directory_path), todo="Name a mount that `curve fs kept` lists"
             )
-        if export is not None and (problems := kept_writes.export(directory_path / mount, export)):
+        matches = [(f"{each.mount} ({each.path})", directory_path / each.mount) for each in found]
+        source = only_match(mount, matches, kind="mount with kept writes", listing="curve fs kept")
+        if export is not None and (problems := kept_writes.export(source, export)):
             raise FailedPrecondition("; ".join(problems), where=str(export), todo="The rest has been exported")
         if discard:
-            shutil.rmtree(directory_path / mount)
+            shutil.rmtree(source)
     except OSError as error:
         raise FailedPrecondition(
             f"cannot access the kept writes: {error}", where=str(root), todo="Run the command as root on the node"
@@ -362,7 +369,7 @@ def kept(
 @app.command()
 def mounts(
     name: Annotated[
-        str | None, typer.Argument(metavar="[NAME]", help="A file system whose mounts on all nodes to list.")
+        str | None, typer.Argument(metavar="NAME", help="A file system whose mounts on all nodes to list.")
     ] = None,
     config: ConfigOption = None,
     host_socket: HostOption = None,
@@ -410,20 +417,20 @@ def locks(
 @app.command()
 def release(
     name: NameArgument,
-    mount_id: Annotated[str, typer.Argument(metavar="ID", help="ID of the mount, from `curve fs mounts NAME`.")],
+    mount: Annotated[
+        str, typer.Argument(metavar="MOUNT", help="ID, NODE or NODE:PATH of one mount, from `curve fs mounts NAME`.")
+    ],
     config: ConfigOption = None,
 ) -> None:
     """Revoke the mount of a node that is lost or compromised. Metaservers and object servers then reject it."""
 
-    async def work(cluster: Cluster) -> None:
-        known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
-        found = next((each for each in known.mounts if f"{each.id:016x}" == mount_id), None)
-        if found is None:
-            raise NotFound(f"the file system has no mount {mount_id}", where=name, todo=f"See `curve fs mounts {name}`")
-        await eviction.release(cluster, name, found.id)
+    async def work(cluster: Cluster) -> int:
+        known: pb.Filesystem = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
+        mount_id = find_mount(known, mount).id
+        await eviction.release(cluster, name, mount_id)
+        return mount_id
 
-    run_on_cluster(config, work)
-    print(f"mount {mount_id} released")
+    print(f"mount {run_on_cluster(config, work):016x} released")
 
 
 @app.command()
@@ -431,7 +438,7 @@ def publish(
     name: NameArgument,
     nodes: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[NODE]...", help="Node names. If omitted, only list the allowed nodes."),
+        typer.Argument(metavar="NODE", help="Node names. If omitted, only list the allowed nodes."),
     ] = None,
     remove: Annotated[
         bool, typer.Option("--remove", help="Revoke the permission. Existing mounts keep working.")

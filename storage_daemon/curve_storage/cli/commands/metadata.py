@@ -191,9 +191,7 @@ def status(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> 
 
 @app.command("accept")
 def accept(
-    ids: Annotated[
-        list[int] | None, typer.Argument(metavar="[ID]...", help="Default: all except file systems.")
-    ] = None,
+    ids: Annotated[list[int] | None, typer.Argument(metavar="ID", help="Default: all except file systems.")] = None,
     config: ConfigOption = None,
 ) -> None:
     """Accept the findings of a restore. They are no longer reported, and held volumes can leave the recycle bin."""
@@ -222,7 +220,9 @@ def adopt(
         if directory := path.rpartition("/")[0]:
             await namespace.CreateDirectory(mds_pb2.CreateDirectoryRequest(path=directory, create_parents=True))
         await namespace.RenameVolume(mds_pb2.RenameVolumeRequest(volume=volume, target_path=path))
-        await namespace.ExtendVolume(mds_pb2.ExtendVolumeRequest(volume=volume, size=wanted))
+        extended = (await namespace.ExtendVolume(mds_pb2.ExtendVolumeRequest(volume=volume, size=wanted))).volume
+        if 0 < wanted < extended.size:
+            _print_progress(f"note: the volume is already larger than --size, and keeps its {size(extended.size)}")
         await namespace.UpdateVolume(mds_pb2.UpdateVolumeRequest(volume=volume, labels=labels))
         await cluster.mds.metadata.Accept(pb.AcceptRequest(ids=[number], kind="volume_found"))
 

@@ -289,7 +289,7 @@ def status(directory: DirectoryOption = None, output: OutputOption = Format.TABL
 @app.command()
 def logs(
     process: Annotated[
-        str | None, typer.Argument(metavar="[PROCESS]", help="A process, such as mds1. Default: all.")
+        str | None, typer.Argument(metavar="PROCESS", help="A process, such as mds1. Default: all.")
     ] = None,
     directory: DirectoryOption = None,
     lines: Annotated[int, typer.Option("--lines", "-n", help="Number of lines to print from each log.")] = 20,

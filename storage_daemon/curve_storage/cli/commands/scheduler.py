@@ -9,6 +9,7 @@ from rich.console import Console
 
 from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.lookup import find_pool
 from curve_storage.cli.output import Column, Format, message_to_dict, show, table
 from curve_storage.proto import mds_pb2
 
@@ -67,19 +68,24 @@ def enable(name: NameArgument, config: ConfigOption = None) -> None:
 
 @app.command()
 def disable(name: NameArgument, config: ConfigOption = None) -> None:
-    """Disable a scheduler. The setting is persistent and overrides the MDS configuration."""
+    """Disable a scheduler. The setting is persistent and overrides the MDS configuration.
+
+    `curve status` shows a notice until the scheduler is enabled again.
+    """
     _set_enabled(config, name, False)
 
 
 @app.command("rapid-leader")
 def rapid_leader(
-    pool: Annotated[int, typer.Option(help="Pool ID. 0 means all pools.")] = 0, config: ConfigOption = None
+    pool: Annotated[str, typer.Option(help="Name or ID of the pool. Default: all pools.")] = "",
+    config: ConfigOption = None,
 ) -> None:
     """Rebalance the Raft leaders over the chunkservers now, without the usual rate limit."""
 
     async def work() -> None:
         async with connect_mds(config) as client:
-            await client.schedule.RapidLeader(mds_pb2.RapidLeaderRequest(pool_id=pool))
+            pool_id = (await find_pool(client, pool)).id if pool else 0
+            await client.schedule.RapidLeader(mds_pb2.RapidLeaderRequest(pool_id=pool_id))
 
     run(work())
     print("leaders are being rebalanced")

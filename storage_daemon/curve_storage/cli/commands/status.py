@@ -16,9 +16,12 @@ from curve_storage.cli.connect import ConfigOption, OutputOption, TimeoutOption,
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show, size, styled_state, table
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.proto import mds_pb2
+from curve_storage.units import format_size
 
 POOL_COLUMNS = (
     Column("POOL", lambda r: r["name"]),
+    Column("ID", lambda r: str(r["id"]), right=True),
+    Column("KIND", lambda r: r["kind"]),
     Column("REPLICAS", lambda r: str(r["replicas"]), right=True),
     Column("COPYSETS", lambda r: f"{r['copysets_healthy']}/{r['copysets']}", right=True),
     Column("CAPACITY", lambda r: size(r["capacity"]), right=True),
@@ -36,7 +39,7 @@ def status(
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every two seconds until interrupted.")] = False,
     timeout: TimeoutOption = 5.0,
 ) -> None:
-    """Show the cluster's health, the reasons for any problems, and its daemons, pools and capacity."""
+    """Show the cluster's health, the reasons for any problems, and its daemons, pools, capacity and I/O rates."""
     if watch:
         run(_watch(config, timeout))
         return
@@ -72,6 +75,10 @@ async def _watch(config: ConfigOption, timeout: float) -> None:
                 await asyncio.sleep(2)
 
 
+def _online(online: int, total: int) -> Text:
+    return Text(f"{online} of {total} online", style="" if online == total else "yellow")
+
+
 def render_status(data: dict[str, Any]) -> Group:
     """Render the status reply for the terminal."""
     head = Text.assemble(styled_state(data["health"]), "  cluster ", data["cluster_id"] or "without an id")
@@ -79,30 +86,38 @@ def render_status(data: dict[str, Any]) -> Group:
     for reason in data["reasons"]:
         mark = ("  ! ", "bold red") if reason["critical"] else ("  - ", "yellow")
         parts.append(Text.assemble(mark, reason["message"]))
+    parts += [Text.assemble(("  notice: ", "yellow"), notice["message"]) for notice in data["notices"]]
     facts = Table(box=None, pad_edge=False, show_header=False, show_edge=False)
     facts.add_column(style="bold", no_wrap=True)
     facts.add_column()
     leaders = [m for m in data["mds"] if m["leader"]]
     members = ", ".join(f"{m['name']} {m['address']}{' (leader)' if m['leader'] else ''}" for m in data["mds"])
     facts.add_row("mds", members if leaders else Text(f"{members}  no leader", style="red"))
-    online = f"{data['chunkservers_online']} of {data['chunkservers']} online"
-    whole = data["chunkservers_online"] == data["chunkservers"]
-    facts.add_row("chunkservers", Text(online, style="" if whole else "yellow"))
+    facts.add_row("chunkservers", _online(data["chunkservers_online"], data["chunkservers"]))
+    if data["metaservers"]:
+        facts.add_row("metaservers", _online(data["metaservers_online"], data["metaservers"]))
     copysets = f"{data['copysets_healthy']} of {data['copysets']} healthy"
     if data["copysets_available"] != data["copysets"]:
         copysets += f", {data['copysets'] - data['copysets_available']} without a quorum"
     if data["operators_running"]:
         copysets += f", {data['operators_running']} being changed"
     facts.add_row("copysets", copysets)
-    facts.add_row("volumes", f"{data['volumes']}, {size(data['volume_bytes'])}")
+    facts.add_row(
+        "volumes", f"{data['volumes']} with a total size of {size(data['volume_bytes'])}" if data["volumes"] else "none"
+    )
     facts.add_row("disks", f"{size(data['used'])} of {size(data['capacity'])} used, after replication")
+    # An MDS that does not report its version does not report rates either, and zeros would be misleading.
+    if data["mds_version"]:
+        io = data["io"]
+        facts.add_row("volume reads", f"{io['read_iops']} IOPS, {format_size(io['read_bytes_per_second'])}/s")
+        facts.add_row("volume writes", f"{io['write_iops']} IOPS, {format_size(io['write_bytes_per_second'])}/s")
     if len(data["versions"]) > 1:
         facts.add_row("versions", Text(", ".join(data["versions"]), style="yellow"))
     elif data["versions"]:
         facts.add_row("version", data["versions"][0])
     feature = data["feature_level"]
     if feature and feature["next"]:
-        facts.add_row("feature level", f"{feature['level']}; {feature['next']}: {feature['note']}")
+        facts.add_row("feature level", f"{feature['level']} (next is {feature['next']}: {feature['note']})")
     elif feature and feature["level"]:
         facts.add_row("feature level", str(feature["level"]))
     if feature and feature["sessions_behind"]:

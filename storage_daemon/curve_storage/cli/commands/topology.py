@@ -11,12 +11,15 @@ import typer
 
 from curve_storage.cli.commands.status import POOL_COLUMNS
 from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run
+from curve_storage.cli.lookup import daemon_kind, find_chunkserver, find_pool
 from curve_storage.cli.output import Column, Format, message_to_dict, percent, show_rows, size, styled_state
 from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
 
-servers = typer.Typer(help="List the machines on which chunkservers run.", no_args_is_help=True)
-chunkservers = typer.Typer(help="List, drain and retire chunkservers (one per disk).", no_args_is_help=True)
+servers = typer.Typer(help="List the machines on which chunkservers and metaservers run.", no_args_is_help=True)
+chunkservers = typer.Typer(
+    help="List, drain and retire chunkservers (one per disk) and metaservers.", no_args_is_help=True
+)
 pools = typer.Typer(help="Create, list and delete pools of replicated storage.", no_args_is_help=True)
 copysets = typer.Typer(help="List copysets, the Raft groups that store chunks.", no_args_is_help=True)
 
@@ -26,10 +29,12 @@ SERVER_COLUMNS = (
     Column("SERVER", lambda r: r["name"]),
     Column("ZONE", lambda r: r["zone"]),
     Column("PHYSICAL POOL", lambda r: r["physical_pool"]),
-    Column("CHUNKSERVERS", lambda r: f"{r['online']} of {r['chunkservers']} online", right=True),
+    Column("CHUNKSERVERS", lambda r: _online(r["online"], r["chunkservers"]), right=True),
+    Column("METASERVERS", lambda r: _online(r["metaservers_online"], r["metaservers"]), right=True),
 )
 CHUNKSERVER_COLUMNS = (
     Column("ID", lambda r: str(r["id"]), right=True),
+    Column("KIND", lambda r: "metaserver" if r["kind"] == "meta" else "chunkserver"),
     Column("ADDRESS", lambda r: r["address"]),
     Column("SERVER", lambda r: r["server"]),
     Column("ZONE", lambda r: r["zone"]),
@@ -37,7 +42,7 @@ CHUNKSERVER_COLUMNS = (
     Column(
         "DISK", lambda r: styled_state(r["disk"] + (f" {r['format_percent']} %" if r["disk"] == "formatting" else ""))
     ),
-    Column("ADMIN", lambda r: r["admin"]),
+    Column("ADMIN", lambda r: "draining" if r["admin"] == "pending" else r["admin"]),
     Column("USED", lambda r: f"{size(r['used'])} of {size(r['capacity'])}", right=True),
     Column("", lambda r: percent(r["used"], r["capacity"]), right=True),
     Column("COPYSETS", lambda r: str(r["copysets"]), right=True),
@@ -50,8 +55,11 @@ COPYSET_COLUMNS = (
     Column("LEADER", lambda r: str(r["leader"] or "-"), right=True),
     Column("MEMBERS", lambda r: " ".join(str(m["chunkserver_id"]) for m in r["members"])),
     Column("LEARNERS", lambda r: " ".join(map(str, r["learners"]))),
-    Column("EPOCH", lambda r: str(r["epoch"]), right=True),
 )
+
+
+def _online(online: int, total: int) -> str:
+    return f"{online} of {total} online" if total else "-"
 
 
 def _ago(text: str | None) -> str:
@@ -70,7 +78,7 @@ class PoolKind(StrEnum):
 
 @servers.command("list")
 def list_servers(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """List servers with their zone and how many of their chunkservers are online."""
+    """List servers with their zone and how many of their chunkservers and metaservers are online."""
 
     async def work() -> list[dict[str, Any]]:
         async with connect_mds(config) as client:
@@ -85,7 +93,7 @@ def list_chunkservers(
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """List chunkservers with their state, space and load."""
+    """List chunkservers and metaservers with their state, space and load."""
 
     async def work() -> list[dict[str, Any]]:
         async with connect_mds(config) as client:
@@ -95,37 +103,57 @@ def list_chunkservers(
     show_rows(run(work()), CHUNKSERVER_COLUMNS, output, empty="No chunkserver has registered yet.")
 
 
-def _set_state(config: ConfigOption, chunkserver: int, admin: mds_pb2.AdminState.ValueType) -> None:
-    async def work() -> None:
+def _set_state(
+    config: ConfigOption, chunkserver: str, admin: mds_pb2.AdminState.ValueType, *, require_destination: bool = False
+) -> str:
+    """Change the state of a chunkserver or metaserver, and return its kind and ID for a message."""
+
+    async def work() -> str:
         async with connect_mds(config) as client:
-            request = mds_pb2.SetChunkServerStateRequest(chunkserver_id=chunkserver, admin=admin)
+            found = await find_chunkserver(client, chunkserver)
+            request = mds_pb2.SetChunkServerStateRequest(
+                chunkserver_id=found.id, admin=admin, require_destination=require_destination
+            )
             await client.topology.SetChunkServerState(request)
+            return f"{daemon_kind(found)} {found.id}"
 
-    run(work())
+    return run(work())
 
 
-IdArgument = Annotated[int, typer.Argument(metavar="ID", help="ID of the chunkserver, from `curve chunkserver list`.")]
+ChunkServerArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="CHUNKSERVER", help="ID, address or server name, from `curve chunkserver list`. It must match only one."
+    ),
+]
 
 
 @chunkservers.command()
-def drain(chunkserver: IdArgument, config: ConfigOption = None) -> None:
-    """Move all replicas off a chunkserver. It is retired automatically once it is empty."""
-    _set_state(config, chunkserver, mds_pb2.ADMIN_STATE_PENDING)
-    print(f"chunkserver {chunkserver} is being drained; watch it with `curve chunkserver list`")
+def drain(
+    chunkserver: ChunkServerArgument,
+    force: Annotated[
+        bool, typer.Option("--force", help="Start even if nothing can take the replicas. The drain then waits.")
+    ] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Move all replicas off a chunkserver. It is retired automatically once it is empty.
+
+    The drain is refused if no other chunkserver can take the replicas, as in a cluster with three disks.
+    """
+    name = _set_state(config, chunkserver, mds_pb2.ADMIN_STATE_PENDING, require_destination=not force)
+    print(f"{name} is being drained; watch it with `curve chunkserver list`")
 
 
 @chunkservers.command()
-def activate(chunkserver: IdArgument, config: ConfigOption = None) -> None:
+def activate(chunkserver: ChunkServerArgument, config: ConfigOption = None) -> None:
     """Cancel the drain of a chunkserver, and clear the failure history of its disk."""
-    _set_state(config, chunkserver, mds_pb2.ADMIN_STATE_READWRITE)
-    print(f"chunkserver {chunkserver} accepts new data again")
+    print(f"{_set_state(config, chunkserver, mds_pb2.ADMIN_STATE_READWRITE)} accepts new data again")
 
 
 @chunkservers.command()
-def retire(chunkserver: IdArgument, config: ConfigOption = None) -> None:
+def retire(chunkserver: ChunkServerArgument, config: ConfigOption = None) -> None:
     """Permanently remove a chunkserver from the cluster. It must have been drained."""
-    _set_state(config, chunkserver, mds_pb2.ADMIN_STATE_RETIRED)
-    print(f"chunkserver {chunkserver} is retired")
+    print(f"{_set_state(config, chunkserver, mds_pb2.ADMIN_STATE_RETIRED)} is retired")
 
 
 @pools.command("list")
@@ -197,8 +225,10 @@ def delete_pool(name: Annotated[str, typer.Argument(help="Name of the pool.")], 
 
 @copysets.command("list")
 def list_copysets(
-    pool: Annotated[int, typer.Option(help="List only the pool with this ID. 0 means all.")] = 0,
-    chunkserver: Annotated[int, typer.Option(help="List only copysets on this chunkserver. 0 means all.")] = 0,
+    pool: Annotated[str, typer.Option(help="List only the pool with this name or ID.")] = "",
+    chunkserver: Annotated[
+        str, typer.Option(help="List only copysets on the chunkserver with this ID, address or server name.")
+    ] = "",
     unhealthy: Annotated[bool, typer.Option("--unhealthy", help="List only unhealthy copysets.")] = False,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
@@ -207,7 +237,11 @@ def list_copysets(
 
     async def work() -> list[dict[str, Any]]:
         async with connect_mds(config) as client:
-            request = mds_pb2.ListCopysetsRequest(pool_id=pool, chunkserver_id=chunkserver, only_unhealthy=unhealthy)
+            request = mds_pb2.ListCopysetsRequest(
+                pool_id=(await find_pool(client, pool)).id if pool else 0,
+                chunkserver_id=(await find_chunkserver(client, chunkserver)).id if chunkserver else 0,
+                only_unhealthy=unhealthy,
+            )
             return [message_to_dict(one) for one in (await client.topology.ListCopysets(request)).copysets]
 
     show_rows(

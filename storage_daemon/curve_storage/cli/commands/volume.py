@@ -56,9 +56,8 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("owner", data["owner"]),
             ("poolset", data["poolset"]),
             ("attached to", data["attached_node"] + (" read-only" if data["read_only_attach"] else "")),
-            ("epoch", "" if data["directory"] else f"{data['epoch']} (generation {data['generation']})"),
             ("open sessions", str(data["open_sessions"] or "")),
-            ("limits", ", ".join(limit_words)),
+            ("limits", "" if data["directory"] else ", ".join(limit_words) or "none"),
             ("labels", ", ".join(f"{k}={v}" for k, v in sorted(data["labels"].items()))),
             ("created", short_time(data["created"])),
             ("original path", data["original_path"]),
@@ -138,7 +137,7 @@ def mkdir(
 
 @app.command("list")
 def list_(
-    path: Annotated[str, typer.Argument(metavar="[DIRECTORY]", help="The directory to list.")] = "/",
+    path: Annotated[str, typer.Argument(metavar="DIRECTORY", help="The directory to list.")] = "/",
     recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Also list subdirectories.")] = False,
     deleted: Annotated[bool, typer.Option("--deleted", help="List the recycle bin instead.")] = False,
     config: ConfigOption = None,
@@ -236,17 +235,28 @@ def rename(
 @app.command()
 def throttle(
     volume: VolumeArgument,
-    iops: Annotated[int, typer.Option(help="I/O operations per second. 0 means no limit.")] = 0,
-    bandwidth: Annotated[str, typer.Option(help="Bytes per second, such as 100Mi. 0 means no limit.")] = "",
+    iops: Annotated[int | None, typer.Option(help="I/O operations per second. 0 removes the limit.")] = None,
+    bandwidth: Annotated[str | None, typer.Option(help="Bytes per second, such as 100Mi. 0 removes the limit.")] = None,
     config: ConfigOption = None,
     output: OutputOption = Format.TABLE,
 ) -> None:
-    """Set the IOPS and bandwidth limits of a volume. Clients that have it open apply them within seconds."""
-    limits = _throttle(iops, bandwidth)
+    """Set or show the IOPS and bandwidth limits of a volume. Limits that are not given stay unchanged.
+
+    Clients that have the volume open apply new limits within seconds.
+    """
+    limits = _throttle(iops or 0, bandwidth or "")
 
     async def work() -> dict[str, Any]:
         async with connect_mds(config) as client:
-            request = mds_pb2.UpdateVolumeRequest(volume=volume_ref(volume), throttle=limits)
+            found = (await client.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=volume_ref(volume)))).volume
+            if iops is None and bandwidth is None:
+                return message_to_dict(found)
+            # The MDS replaces both limits at once.
+            if iops is None:
+                limits.iops = found.throttle.iops
+            if bandwidth is None:
+                limits.bytes_per_second = found.throttle.bytes_per_second
+            request = mds_pb2.UpdateVolumeRequest(volume=mds_pb2.VolumeRef(id=found.id), throttle=limits)
             return message_to_dict((await client.namespace.UpdateVolume(request)).volume)
 
     show_volume(run(work()), output)

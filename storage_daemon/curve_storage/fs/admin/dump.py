@@ -173,7 +173,7 @@ async def restore(
         raise AlreadyExists(
             "cannot import the dump: a file system with this name already exists",
             where=name,
-            todo="Choose another name. If an earlier import failed, delete that file system first",
+            todo=f"Choose another name. If an earlier import failed, delete it first: curve fs delete {name}",
         )
     with temporary_store() as kv_store:
         partition, incomplete = read(path, kv_store), set[int]()

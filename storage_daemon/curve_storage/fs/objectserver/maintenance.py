@@ -38,7 +38,11 @@ async def open_exclusively(cluster: Cluster, path: str) -> AsyncIterator[BlockVo
             todo="Look up the store's volume with `curve volume list`",
         )
     if known.attached_node and not address_of(known.attached_node) and not known.attached_node.startswith(_NODE_PREFIX):
-        raise InUse(f"the volume is attached to node {known.attached_node}", where=path, todo="Detach it there")
+        raise InUse(
+            f"the volume is attached to node {known.attached_node}",
+            where=path,
+            todo=f"Detach it there: curve volume detach {path}",
+        )
     reference, node = pb.VolumeRef(id=known.id), _NODE_PREFIX + secrets.token_hex(4)
     try:
         request = pb.AttachVolumeRequest(volume=reference, node=node, force=True)

@@ -6,6 +6,7 @@ from typing import Any
 
 import grpc.aio
 
+from curve_storage import __version__
 from curve_storage.mds import health
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.base import Context, Leadership, Service, time_left
@@ -106,7 +107,11 @@ class TopologyService(Service, rpc.TopologyServicer):
         # During a restore, the chunkserver may hold more copysets than the restored metadata shows.
         if term.restore.running:
             raise term.version_guard.restore_in_progress_error()
-        await term.run(term.topology.set_state(request.chunkserver_id, request.admin))
+        await term.run(
+            term.topology.set_state(
+                request.chunkserver_id, request.admin, require_destination=request.require_destination
+            )
+        )
         return pb.Empty()
 
     async def GetCopysets(self, request: pb.GetCopysetsRequest, context: Context[Any, Any]) -> pb.GetCopysetsReply:
@@ -202,6 +207,9 @@ class AdminService(Service, rpc.AdminServicer):
         counts = health.count_copysets(mds_context)
         chunkservers = [convert.chunkserver(mds_context, r) for r in mds_context.tables.chunkservers.values()]
         in_use = [c for c in chunkservers if c.admin != pb.ADMIN_STATE_RETIRED]
+        block = [c for c in in_use if c.kind == pb.POOL_KIND_BLOCK]
+        meta = [c for c in in_use if c.kind == pb.POOL_KIND_META]
+        block_online = [c.id for c in block if c.online == pb.ONLINE_STATE_ONLINE]
         pools = convert.pools(mds_context)
         capacity, used = mds_context.space_of(
             mds_context.tables.pools[p.id] for p in pools if p.kind == pb.POOL_KIND_BLOCK
@@ -213,8 +221,10 @@ class AdminService(Service, rpc.AdminServicer):
             reasons=[pb.Reason(code=r.code, message=r.message, critical=r.critical) for r in reasons],
             mds=[pb.MdsMember(name=n, address=a, leader=a == leader) for n, a in sorted(members)],
             pools=pools,
-            chunkservers=len(in_use),
-            chunkservers_online=sum(1 for c in in_use if c.online == pb.ONLINE_STATE_ONLINE),
+            chunkservers=len(block),
+            chunkservers_online=len(block_online),
+            metaservers=len(meta),
+            metaservers_online=sum(1 for c in meta if c.online == pb.ONLINE_STATE_ONLINE),
             copysets=counts.total,
             copysets_healthy=counts.healthy,
             copysets_available=counts.available,
@@ -225,6 +235,9 @@ class AdminService(Service, rpc.AdminServicer):
             operators_running=len(mds_context.operations.running),
             volume_bytes=sum(mds_context.tables.live_bytes.values()),
             feature_level=convert.feature_level(mds_context, term.feature_levels),
+            mds_version=__version__,
+            notices=[pb.Reason(code="scheduler_disabled", message=m) for m in term.scheduler_loop.describe_disabled()],
+            io=convert.io_rates(mds_context, block_online),
         )
 
     async def ListNodes(self, request: pb.ListNodesRequest, context: Context[Any, Any]) -> pb.ListNodesReply:

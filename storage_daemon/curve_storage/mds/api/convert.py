@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter as Tally
+from collections.abc import Iterable
 from typing import cast
 
 from curve_storage.feature_level import supported_level
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.feature_level import FeatureLevelManager
 from curve_storage.mds.state.records import (
+    BLOCK,
     RECYCLE_ID,
     ChunkServerRecord,
     CopysetRecord,
@@ -21,7 +23,7 @@ from curve_storage.mds.topology.heartbeat import HeartbeatResult
 from curve_storage.mds.topology.metadata_version import MetadataMark
 from curve_storage.mds.view.builder import RETIRED, find_suspect_copysets
 from curve_storage.mds.view.operations import ChangeState
-from curve_storage.mds.view.reports import DiskState, ReplicaReport, ServerReport
+from curve_storage.mds.view.reports import DiskState, OnlineState, ReplicaReport, ServerReport
 from curve_storage.mds.volumes.attachment import attached_by
 from curve_storage.mds.volumes.node_liveness import NodeHoldings
 from curve_storage.mds.volumes.sessions import Sessions
@@ -169,9 +171,25 @@ def servers(context: MdsContext) -> list[pb.ServerInfo]:
             (record.physical_pool, record.server),
             pb.ServerInfo(name=record.server, zone=record.zone, physical_pool=record.physical_pool),
         )
-        info.chunkservers += 1
-        info.online += context.monitor.online(record.id, now).value == 0
+        is_online = context.monitor.online(record.id, now) is OnlineState.ONLINE
+        if record.kind == BLOCK:
+            info.chunkservers += 1
+            info.online += is_online
+        else:
+            info.metaservers += 1
+            info.metaservers_online += is_online
     return [found[key] for key in sorted(found)]
+
+
+def io_rates(context: MdsContext, chunkservers: Iterable[int]) -> pb.IoRates:
+    """Add up the I/O rates in the latest heartbeats of these chunkservers."""
+    beats = [state.beat for each in chunkservers if (state := context.monitor.servers.get(each)) is not None]
+    return pb.IoRates(
+        read_iops=sum(each.read_iops for each in beats),
+        write_iops=sum(each.write_iops for each in beats),
+        read_bytes_per_second=sum(each.read_bps for each in beats),
+        write_bytes_per_second=sum(each.write_bps for each in beats),
+    )
 
 
 def feature_level(context: MdsContext, levels: FeatureLevelManager) -> pb.FeatureLevel:
@@ -201,6 +219,10 @@ def beat(request: pb.HeartbeatRequest) -> ServerReport:
         level=request.level,
         now_ms=request.now_ms,
         kept_ms=request.kept_ms,
+        read_iops=request.read_iops,
+        write_iops=request.write_iops,
+        read_bps=request.read_bps,
+        write_bps=request.write_bps,
     )
 
 

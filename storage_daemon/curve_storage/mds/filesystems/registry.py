@@ -160,7 +160,11 @@ class FilesystemRegistry:
         async with self._lock:
             if (known := self._find_by_name(name)) is not None:
                 if known.id != filesystem_id:
-                    raise AlreadyExists("another file system has this name", where=name, todo="Delete that one first")
+                    raise AlreadyExists(
+                        "another file system has this name",
+                        where=name,
+                        todo=f"Delete that one first: curve fs delete {name}",
+                    )
                 return known
             found = context.tables.findings.get((restore_findings.FILESYSTEM, filesystem_id))
             if found is None:
@@ -233,7 +237,8 @@ class FilesystemRegistry:
                     "cannot delete the file system: it is mounted at "
                     f"{join_truncated([f'{each.node}:{each.path}' for each in mounts])}",
                     where=name,
-                    todo="Unmount it first. If a node is permanently gone, release its mounts: curve fs release",
+                    todo="Unmount it first. If a node is permanently gone, release its mounts: "
+                    "curve fs release NAME NODE",
                 )
             record = replace(record, status=pb.FILESYSTEM_STATUS_DELETING)
             await self._context.state.commit(record)

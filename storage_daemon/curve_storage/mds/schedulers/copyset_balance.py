@@ -38,13 +38,21 @@ def find_stuck_drains(view: ClusterView) -> dict[int, list[CopysetView]]:
     result: dict[int, list[CopysetView]] = {}
     free = view.without_copy_limits()
     for group in view.suspect_groups():
-        anywhere = replace(group, stale_holders=frozenset())
         for member in group.members:
-            if not view.is_draining(member) or member in group.lost:
-                continue
-            if not free.target_for(anywhere, [m for m in group.members if m != member]):
+            if view.is_draining(member) and member not in group.lost and not _has_destination(free, group, member):
                 result.setdefault(member, []).append(group)
     return result
+
+
+def find_immovable(view: ClusterView, chunkserver: int) -> list[CopysetView]:
+    """Return the copysets whose replica on this chunkserver no other chunkserver could take if it were drained."""
+    free = view.without_copy_limits()
+    return [group for group in view.groups_on(chunkserver) if not _has_destination(free, group, chunkserver)]
+
+
+def _has_destination(view: ClusterView, group: CopysetView, member: int) -> bool:
+    anywhere = replace(group, stale_holders=frozenset())
+    return bool(view.target_for(anywhere, [m for m in group.members if m != member]))
 
 
 def find_zone_violations(view: ClusterView) -> list[CopysetView]:

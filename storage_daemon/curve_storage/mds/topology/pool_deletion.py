@@ -66,13 +66,13 @@ def _check_empty(context: MdsContext, pool: PoolRecord) -> None:
         raise InUse(
             "cannot delete the pool: volumes have, or have had, data in it",
             where=where,
-            todo="Delete those volumes and empty the recycle bin first",
+            todo="Delete those volumes first, and empty the recycle bin: curve volume purge",
         )
     if names := [each.name for each in tables.filesystems.values() if any(p == pool.id for p, _ in each.partitions)]:
         raise InUse(
             f"cannot delete the pool: it holds the metadata of the file system {names[0]}",
             where=where,
-            todo="Delete its file systems first",
+            todo=f"Delete its file systems first: curve fs delete {names[0]}",
         )
     if pool.kind == BLOCK and pool.complete:
         pools = context.pools_of(pool.poolset)

@@ -24,13 +24,14 @@ from curve_storage.errors import (
 from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.feature_level import check_chunkserver
+from curve_storage.mds.schedulers import copyset_balance
 from curve_storage.mds.state.records import BLOCK, ChunkServerRecord, CopysetRecord, Place, PoolRecord
 from curve_storage.mds.state.store import MAX_CHANGES
 from curve_storage.mds.topology import pending_moves, placement
 from curve_storage.mds.topology.disk_rollback import check_not_rolled_back, with_disk_age
 from curve_storage.mds.topology.metadata_version import NO_MARK, MetadataMark, MetadataVersionGuard
 from curve_storage.mds.view import failing_disks
-from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED
+from curve_storage.mds.view.builder import PENDING, READWRITE, RETIRED, build_view
 from curve_storage.mds.view.reports import DiskState, OnlineState, ServerReport
 
 DEFAULT_PHYSICAL_POOL = "default"
@@ -249,7 +250,7 @@ class TopologyRegistry:
                 f"chunkserver {record.id} holds copysets of physical pool {record.physical_pool} and cannot change to "
                 f"{changed.physical_pool}",
                 where=registration.address,
-                todo="Set its physical_pool and poolset back, or drain it first",
+                todo=f"Set its physical_pool and poolset back, or drain it first: curve chunkserver drain {record.id}",
             )
         self._check_place(changed)
         if changed != record:
@@ -337,8 +338,11 @@ class TopologyRegistry:
             event, {"chunkserver": chunkserver, "why": beat.failure, "count": len(after.disk_failures)}
         )
 
-    async def set_state(self, chunkserver: int, admin: int) -> None:
-        """Activate, drain or retire a chunkserver. Activating it also clears its failure history and disk age."""
+    async def set_state(self, chunkserver: int, admin: int, *, require_destination: bool = False) -> None:
+        """Activate, drain or retire a chunkserver. Activating it also clears its failure history and disk age.
+
+        With `require_destination`, a drain that could not finish with the present chunkservers is refused.
+        """
         async with self._context.topology_lock:
             record = self._context.tables.chunkservers.get(chunkserver)
             if record is None:
@@ -377,10 +381,35 @@ class TopologyRegistry:
                 raise InvalidArgument(
                     f"the requested chunkserver state {admin} is not known", where=record.address, todo=""
                 )
+            if admin == PENDING and require_destination:
+                self._check_destination(record)
             if admin == READWRITE:
                 record = msgspec.structs.replace(failing_disks.clear_failures(record), kept_ms=0)
             await self._context.state.commit(msgspec.structs.replace(record, admin=admin))
             self._context.on_event("chunkserver_state_changed", {"chunkserver": chunkserver, "admin": admin})
+
+    def _check_destination(self, record: ChunkServerRecord) -> None:
+        """Raise FailedPrecondition if no other chunkserver can take some of this one's replicas."""
+        context, now = self._context, self._context.clock.monotonic()
+        view = build_view(context.tables, context.monitor, {}, now=now, per_node=1)
+        immovable = copyset_balance.find_immovable(view, record.id)
+        if not immovable:
+            return
+        kind = "chunkserver" if record.kind == BLOCK else "metaserver"
+        if context.monitor.in_grace(list(view.nodes), now):
+            raise Unavailable(
+                f"cannot drain {kind} {record.id} yet: this MDS has just become leader and does not know which "
+                f"{kind}s can take its replicas",
+                where=record.address,
+                todo="Retry in a few seconds",
+            )
+        raise FailedPrecondition(
+            f"cannot drain {kind} {record.id}: no other {kind} is online, has space and is in a suitable zone for "
+            f"{len(immovable)} of its copysets",
+            where=record.address,
+            todo=f"Add or start a {kind} in zone {record.zone} or in a new zone. To let the drain wait for one, run: "
+            f"curve chunkserver drain {record.id} --force",
+        )
 
     async def retire_drained(self) -> list[int]:
         """Retire the draining chunkservers that are empty, and return their IDs.

@@ -60,6 +60,7 @@ class ServerReport:
         failure: The error message of that failure.
         now_ms: The wall time of the chunkserver's machine, or 0 if it was not reported.
         kept_ms: The age counter on the disk; see `topology.disk_rollback`.
+        read_bps: The bytes per second that clients have read since the previous heartbeat. The other rates are alike.
     """
 
     disk: DiskState = DiskState.NORMAL
@@ -73,6 +74,10 @@ class ServerReport:
     level: int = 0
     now_ms: int = 0
     kept_ms: int = 0
+    read_iops: int = 0
+    write_iops: int = 0
+    read_bps: int = 0
+    write_bps: int = 0
 
 
 @dataclass(slots=True)

@@ -123,7 +123,7 @@ class Attachments:
                         f"the volume is attached to node {node} "
                         f"{'read-only' if entry.read_only_attach else 'for writing'} already",
                         where=where,
-                        todo="Detach it first",
+                        todo=f"Detach it first: curve volume detach {where}",
                     )
                 return await self.fence(entry, timeout)
             # After a restore, the recorded node may have released the volume since the backup. Its attachment blocks
@@ -133,8 +133,8 @@ class Attachments:
                 raise InUse(
                     f"the volume is attached to node {entry.attached_node}",
                     where=where,
-                    todo="Detach it from that node first. If the node has failed, attach with force, which "
-                    "fences the node",
+                    todo="Detach it from that node first. If the node has failed, fence it and take the volume over: "
+                    f"curve volume attach {where} --force",
                 )
             previous = entry.attached_node
             changes: dict[str, object] = {
@@ -280,7 +280,8 @@ class Attachments:
                 f"another machine with the same node name ({entry.attached_node or 'unknown'}) has taken the volume "
                 "over",
                 where=self._context.tables.path(entry),
-                todo="Give each node a unique name. To use the volume on this machine again, release it and attach it",
+                todo="Give each node a unique name. To use the volume on this machine again, run "
+                "`curve volume release` and attach it",
             )
         own = bool(host or not entry.hosts) and 0 < entry.attach_epoch <= epoch < entry.epoch
         return entry.epoch if own or not epoch else epoch

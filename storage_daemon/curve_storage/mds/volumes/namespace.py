@@ -235,7 +235,7 @@ class Namespace:
                     raise FailedPrecondition(
                         "the directory is not empty",
                         where=self._context.tables.path(entry),
-                        todo="Delete its contents first",
+                        todo="Delete its contents first. `curve volume list` lists them",
                     )
                 await self._context.state.commit(delete=[entry])
                 return
@@ -308,7 +308,7 @@ class Namespace:
             raise FailedPrecondition(
                 "the volume is not deleted",
                 where=self._context.tables.path(entry),
-                todo="To move it, use curve volume rename",
+                todo="To move it, use `curve volume rename`",
             )
         names = paths.split_new(target)
         parent = await self.resolve_parent(names, False, entry.owner)
@@ -362,7 +362,7 @@ class Namespace:
             raise FailedPrecondition(
                 "cannot rename the root directory, the recycle bin or a deleted volume",
                 where=path,
-                todo="Recover a deleted volume before renaming it",
+                todo="To restore a deleted volume under another name, run: curve volume recover VOLUME --to PATH",
             )
         parent = await self.resolve_parent(names, False, entry.owner)
         # Directory moves also lock the root, so that two concurrent moves cannot create a cycle.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from curve_storage.errors import InvalidArgument
 from curve_storage.mds.config import MdsConfig
-from curve_storage.units import format_size
+from curve_storage.units import format_quantity, format_size
 
 MAX_NAME = 255
 MAX_PATH = 4096
@@ -57,18 +57,18 @@ def check_size(size: int, config: MdsConfig, *, where: str) -> None:
         raise InvalidArgument(
             f"a size of {format_size(size)} is below the minimum of {format_size(config.min_volume_size)}",
             where=where,
-            todo=f"Ask for {format_size(config.min_volume_size)} or more",
+            todo=f"Ask for {format_quantity(config.min_volume_size)} or more",
         )
     if size > config.max_volume_size:
         raise InvalidArgument(
             f"a size of {format_size(size)} is above the maximum of {format_size(config.max_volume_size)}",
             where=where,
-            todo=f"Ask for {format_size(config.max_volume_size)} or less",
+            todo=f"Ask for {format_quantity(config.max_volume_size)} or less",
         )
     if size % unit:
         fitting = -(-size // unit) * unit
         raise InvalidArgument(
             f"a size of {size} bytes is not a multiple of {format_size(unit)}",
             where=where,
-            todo=f"Ask for {fitting} bytes ({format_size(fitting)})",
+            todo=f"Ask for {format_quantity(fitting)}",
         )

@@ -68,6 +68,8 @@ class Attachment(SupervisedProcess):
             keeper_key=keeper_key(number) if state.backend is Backend.LOOP else "",
         )  # fmt: skip
         self.state = state
+        self.path = state.path
+        """The volume's current path. After a rename `state.path` keeps the old one, which names the NBD export."""
         self._context = context
         self._log = self._log.bind(volume=number)
         self._loop_detacher = LoopDetacher()
@@ -244,12 +246,13 @@ class Attachment(SupervisedProcess):
         A later volume host needs both even if no data process is running.
         """
         super()._observe(report)
+        self.path = self.where = str(report.get("path") or self.path)
         size, fenced = int(report.get("size") or self.state.size), bool(report.get("fenced"))
         if fenced and not self.state.fenced:
             _log.error(
                 "volume is fenced because it was attached to another node; all I/O on this node fails",
                 volume=self.volume_id,
-                path=self.state.path,
+                path=self.path,
             )
         if (size, fenced) != (self.state.size, self.state.fenced):
             self._save(size=size, fenced=fenced or self.state.fenced)
@@ -280,7 +283,7 @@ class Attachment(SupervisedProcess):
         if size < min_size:
             raise OutOfRange(
                 f"cannot resize the device to {min_size} bytes: the volume has only {size} bytes",
-                where=self.state.path,
+                where=self.path,
                 todo="Extend the volume first with `curve volume extend`",
             )
         return size
@@ -298,7 +301,7 @@ class Attachment(SupervisedProcess):
             try:
                 busy_timeout = 0.2 if force else 2.0
                 await self._loop_detacher.detach(
-                    device, busy_timeout=busy_timeout, deadline=PROBE_TIMEOUT, where=self.state.path
+                    device, busy_timeout=busy_timeout, deadline=PROBE_TIMEOUT, where=self.path
                 )
             except InUse:
                 if not force:
@@ -309,7 +312,7 @@ class Attachment(SupervisedProcess):
         if process is not None and await process.has_nbd_clients(timeout=self._context.config.watchdog):
             raise InUse(
                 "cannot detach the volume: clients are connected to its NBD socket",
-                where=self.state.path,
+                where=self.path,
                 todo="Disconnect them first",
             )
         # The data process exits when the mount is removed, and must not be replaced then.

@@ -28,5 +28,5 @@ class LoopDetacher:
             async with asyncio.timeout(deadline):
                 await asyncio.wrap_future(self._thread.submit(loop.detach, device, timeout=busy_timeout))
         except TimeoutError:
-            todo = "Check `curve status`, or detach with force, which discards data that has not been written yet"
+            todo = "Check `curve status`, or use `curve volume detach --force`, which discards unwritten data"
             raise InUse("cannot detach the loop device: its I/O is stalled", where=where, todo=todo) from None

@@ -119,7 +119,7 @@ class MountRegistry:
                     raise FailedPrecondition(
                         f"cannot mount at this path: {existing.state.filesystem} is mounted there{how}",
                         where=path,
-                        todo="Unmount it first",
+                        todo=f"Unmount it first: curve fs umount {path}",
                     )
                 return existing
         mount = self._add(MountState(secrets.randbits(63) or 1, filesystem, path, read_only))
