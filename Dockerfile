@@ -44,24 +44,26 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,ta
     python3 -m venv /build/venv \
     && /build/venv/bin/pip install --no-cache-dir --require-hashes --no-deps -r /build/requirements.lock
 
-# To use a prebuilt Curve wheel, override this empty stage with `--build-context wheels=DIRECTORY`.
-FROM scratch AS wheels
-
-# Install only Curve, into an empty environment at the same path. `--build-arg COMPILE=0` skips compilation.
-FROM tools AS product
+# Build the Curve wheel. `--build-arg COMPILE=0` skips compilation.
+FROM tools AS build
 ARG COMPILE=1
 WORKDIR /build/source
 COPY pyproject.toml setup.py README.md ./
 COPY storage_daemon storage_daemon
 COPY operator operator
 COPY csi csi
-RUN --mount=type=bind,from=wheels,target=/run/wheels \
-    mkdir /build/wheels \
-    && { cp /run/wheels/*.whl /build/wheels/ 2> /dev/null \
-         || CURVE_COMPILE=${COMPILE} /build/venv/bin/pip wheel --no-deps --no-index --no-build-isolation \
-            --wheel-dir /build/wheels .; } \
-    && rm -rf /opt/curve && python3 -m venv --without-pip /opt/curve \
-    && /build/venv/bin/pip --python /opt/curve/bin/python install --no-deps --no-index /build/wheels/*.whl
+RUN CURVE_COMPILE=${COMPILE} /build/venv/bin/pip wheel --no-deps --no-index --no-build-isolation \
+    --wheel-dir /build/wheels .
+
+# To use a prebuilt wheel and skip the two stages above, override this stage with `--build-context wheels=DIRECTORY`.
+FROM scratch AS wheels
+COPY --from=build /build/wheels /
+
+# Install only Curve, into an empty environment at the same path.
+FROM runtime AS product
+RUN python3 -m venv /build/pip && python3 -m venv --without-pip /opt/curve
+COPY --from=wheels / /build/wheels/
+RUN /build/pip/bin/pip --python /opt/curve/bin/python install --no-deps --no-index /build/wheels/*.whl
 
 FROM environment AS curve
 # This is the only layer that changes when Curve's source code changes.

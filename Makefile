@@ -54,11 +54,11 @@ unit: setup ## Run the unit tests
 packages: setup ## Install missing Debian packages for the test cluster and the integration tests
 	python -m e2e.testcluster packages
 
-tools-packaged: setup ## Install what the tests need and no compiler has to build: Debian packages, etcd, Kubernetes and Helm
+tools-packaged: setup ## Install the packaged programs that the tests need: Debian packages, etcd, Kubernetes and Helm
 	python -m e2e.testcluster packages --tests
 	python -m e2e.testcluster tools etcd etcdctl helm kubectl kube-apiserver kube-controller-manager
 
-tools: setup packages ## Build and cache the test cluster's Go programs (etcd, containerd, Kubernetes and others)
+tools: setup packages ## Install all programs for the tests, and compile those that no package provides
 	python -m e2e.testcluster tools
 
 compiled: build/compiled/ready ## Compile the data path with mypyc into build/compiled (for PYTHONPATH)
@@ -72,6 +72,9 @@ CLUSTERS := $(and $(SEEDS),$(filter cluster,$(KIND)))
 sim: setup $(if $(CLUSTERS),compiled) ## Run the simulations and crash sweeps; SEEDS=100000 [KIND=consensus] runs that many seeds, resumably
 	$(if $(SEEDS),python -m tests.simulation.run_seeds --seeds $(SEEDS) $(if $(KIND),--kind $(KIND)) $(if $(CLUSTERS),--compiled),$(SUITE) simulation)
 
+# The long suites use a current etcd, while `make test` uses the older, packaged one.
+integration test-long: export CURVE_ETCD ?= $(CURVE_CACHE)/bin/etcd-server
+
 integration: tools ## Run the tests with real processes: etcd, FUSE, loop devices, playgrounds, the file system, csi-sanity
 	$(SUITE) services integration files
 
@@ -84,8 +87,8 @@ test: check tools-packaged ## Run the static checks, the unit tests, a few simul
 test-long: tools compiled ## Run one shard of the simulations and of the other integration tests; ALL=1 runs them all
 	$(SUITE) simulation compiled services integration files
 
-up: setup ## Start a local Kubernetes cluster, install Curve and run the smoke test
-	python -m e2e.smoke up
+up: setup ## Start a local Kubernetes cluster, install Curve and run the smoke test; COMPILED=1 compiles the data path, DISK_GIB=6 enlarges the disks
+	python -m e2e.smoke up $(if $(COMPILED),--compiled) $(if $(DISK_GIB),--disk $(DISK_GIB))
 
 down: setup ## Tear down the local Kubernetes cluster
 	python -m e2e.smoke down

@@ -1,4 +1,4 @@
-"""Measure PVC and pod startup times on the running test cluster (`make up`).
+"""Measure PVC and pod startup times on the running test cluster (`make up COMPILED=1 DISK_GIB=6`).
 
 It measures the time from creating a PVC until it is Bound, from creating a pod and its PVC until the pod is Ready, and
 from creating `--burst` PVCs together until the last is Bound. Times come from API server watches, so polling adds no

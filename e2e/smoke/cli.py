@@ -3,23 +3,40 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 
 from curve_storage.errors import CurveError
-from e2e.smoke import block_volume, shared_volume
-from e2e.smoke.install import NAMESPACE, REQUIRED_DISK_SPACE, Installation
+from curve_storage.units import GiB
+from e2e.smoke import block_volume, diagnosis, shared_volume
+from e2e.smoke.install import NAMESPACE, Installation
+from e2e.testcluster import tools
 from e2e.testcluster.cluster import KubeCluster
+from e2e.testcluster.images import wheel
 from e2e.testcluster.progress import Progress
 
+DEFAULT_DISK_GIB = 2
+CHUNKSERVERS = 4
+# These durations, in seconds on two cores, serve only for the estimate of the remaining time.
+START_SECONDS = 90
+FIRST_BUILD_SECONDS = 360
+WHEEL_SECONDS = 240
 
-def up(progress: Progress) -> None:
+
+def up(progress: Progress, disk: int, compiled: bool) -> None:
+    """Run `make up` with `disk` bytes per chunkserver. A compiled wheel is used if it is requested or cached."""
     box = KubeCluster(progress=progress)
-    box.up(extra_space=REQUIRED_DISK_SPACE)
-    installation = Installation(box, progress)
-    installation.install()
-    result = block_volume.run(box, progress)
-    installation.await_filesystem()
-    files = shared_volume.run(box, progress)
+    cached = wheel.is_cached(box.paths)
+    expected = START_SECONDS + FIRST_BUILD_SECONDS * tools.must_compile(box.paths)
+    expected += WHEEL_SECONDS * (compiled and not cached)
+    with progress.step("make up", expected):
+        box.up(extra_space=CHUNKSERVERS * disk, compiled=compiled or cached)
+        installation = Installation(box, progress, disk)
+        installation.install()
+        result = block_volume.run(box, progress)
+        installation.await_filesystem()
+        files = shared_volume.run(box, progress)
+    code = "compiled" if compiled or cached else "pure Python; use `make up COMPILED=1` before you measure performance"
     processes = box.processes()
     status = installation.cluster().get("status", {})
     print(
@@ -29,6 +46,7 @@ Curve runs on {len(box.nodes())} Kubernetes nodes ({len(processes)} supervised p
   claim       Bound after {result.bound:.1f} s, pod with a new volume Ready after {result.ready:.1f} s
   data        written on {result.writer_node}, read back on {result.reader_node}, sha256 {result.read[:16]}…
   shared      a pod on each node had written to one claim after {files.ready:.1f} s; each read the files of all
+  image       {code}
   total       {progress.elapsed:.0f} s
 
 Next:
@@ -44,16 +62,21 @@ Next:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m e2e.smoke", description=__doc__)
     parser.add_argument("action", choices=("up", "down", "job", "install", "uninstall"))
-    action = parser.parse_args().action
+    parser.add_argument("--disk", type=int, default=DEFAULT_DISK_GIB, help="GiB that each chunkserver preallocates")
+    parser.add_argument("--compiled", action="store_true", help="compile the data path, which takes minutes")
+    given = parser.parse_args()
+    if given.disk < DEFAULT_DISK_GIB:
+        parser.error(f"--disk must be at least {DEFAULT_DISK_GIB}")
+    action, disk = given.action, given.disk * GiB
     progress = Progress()
     box = KubeCluster(progress=progress)
     try:
         if action == "up":
-            up(progress)
+            up(progress, disk, given.compiled)
         elif action == "down":
             box.down()
         elif action == "install":
-            Installation(box, progress).install()
+            Installation(box, progress, disk).install()
         elif action == "uninstall":
             Installation(box, progress).uninstall()
         else:
@@ -61,4 +84,8 @@ def main() -> None:
             shared_volume.run(box, progress)
     except (CurveError, AssertionError) as error:
         print(f"{action}: {error}", file=sys.stderr)
+        if action != "down" and os.geteuid() == 0 and box.running():
+            print(diagnosis.collect(box), file=sys.stderr)
         raise SystemExit(1) from error
+    except KeyboardInterrupt:
+        sys.exit("interrupted; run the command again to continue, or `make down` to remove what was started")

@@ -27,6 +27,9 @@ DISK = 6 * GiB
 REQUIRED_DISK_SPACE = 4 * DISK
 """Bytes of host disk space that a three-node installation needs."""
 OVER_PROVISIONING = "20"
+"""The factor that allows a hundred 1 GiB PVCs on disks of `DISK` bytes. Smaller disks get a larger factor."""
+POLL_INTERVAL = 1.0
+"""Seconds between checks while pods start. Each check runs kubectl, which competes with them for the CPU."""
 
 
 def split_image_reference(reference: str) -> dict[str, str]:
@@ -56,7 +59,7 @@ def disks(node: str, *numbers: int, size: int = DISK) -> dict[str, Any]:
     }
 
 
-def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, Any]]:
+def values(names: dict[str, str], nodes: Sequence[str], disk: int = DISK) -> dict[str, dict[str, Any]]:
     """Return the Helm values for each chart. `names` maps short image names to references (`catalog.references`)."""
     product = split_image_reference(names["curve"])
     return {
@@ -66,12 +69,14 @@ def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, A
             "spec": {
                 "image": names["curve"],
                 "etcd": {"image": names["etcd"]},
-                # Allow a hundred 1 GiB PVCs. The tests write to only a small part of them.
-                "mds": {"config": {"over_provisioning": OVER_PROVISIONING}},
+                "mds": {"config": {"over_provisioning": str(int(OVER_PROVISIONING) * max(DISK // disk, 1))}},
                 "storage": {
                     "useAllNodes": False,
                     "useSelectedNodes": True,
-                    "selectedNodes": [disks(nodes[0], 0, 1), *(disks(node, 0) for node in nodes[1:])],
+                    "selectedNodes": [
+                        disks(nodes[0], 0, 1, size=disk),
+                        *(disks(node, 0, size=disk) for node in nodes[1:]),
+                    ],
                 },
             },
             "storageClasses": [storage_class(STORAGE_CLASS, "ext4"), storage_class(XFS_CLASS, "xfs")],
@@ -92,10 +97,10 @@ def values(names: dict[str, str], nodes: Sequence[str]) -> dict[str, dict[str, A
 class Installation:
     """Manages the three Helm releases on the test cluster. Every method is idempotent."""
 
-    def __init__(self, box: KubeCluster, progress: Progress) -> None:
+    def __init__(self, box: KubeCluster, progress: Progress, disk: int = DISK) -> None:
         self._box = box
         self._progress = progress
-        self.values = values(catalog.references(), [node.name for node in box.nodes()])
+        self.values = values(catalog.references(), [node.name for node in box.nodes()], disk)
         """The Helm values that `release` passes to each chart."""
 
     def install(self) -> None:
@@ -103,14 +108,14 @@ class Installation:
         self.install_operator()
         with self._progress.step("helm upgrade --install curve-cluster"):
             self.release("curve-cluster")
-        self._box.wait("CurveCluster healthy", self.healthy, HEALTHY_TIMEOUT)
+        self._box.wait("CurveCluster healthy", self.healthy, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
         with self._progress.step("helm upgrade --install curve-csi"):
             self.release("curve-csi")
-        self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_TIMEOUT)
+        self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
 
     def await_filesystem(self) -> None:
         """Wait for the CurveFilesystem, which becomes ready after the cluster because it stores data on a volume."""
-        self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_TIMEOUT)
+        self._box.wait("CurveFilesystem ready", self.filesystem_ready, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
 
     def filesystem_ready(self) -> bool:
         status = self._box.get("curvefilesystem", FILESYSTEM, "-n", NAMESPACE).get("status", {})

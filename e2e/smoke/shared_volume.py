@@ -66,6 +66,7 @@ def run(box: KubeCluster, progress: Progress) -> Result:
         f"{len(nodes)} pods have written to one claim",
         lambda: box.get("deployment", NAME, "-n", DEFAULT)["status"].get("readyReplicas") == len(nodes),
         300,
+        extend=True,
     )
     ready = time.monotonic() - started
     items = box.get("pods", "-n", DEFAULT, "-l", f"app={NAME}")["items"]

@@ -11,11 +11,10 @@ import typer
 
 from curve_storage.errors import CurveError, InvalidArgument, NotFound
 from e2e.testcluster import packages as debian
+from e2e.testcluster import tools as programs
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.host.state import cluster_lock
-from e2e.testcluster.images import conda
 from e2e.testcluster.images.catalog import references
-from e2e.testcluster.images.gobuild import PROGRAMS, GoBuilder, find
 from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
@@ -35,11 +34,8 @@ def tools(
 
     Packaged programs are downloaded, which needs neither root nor Go. The others are compiled, which takes minutes.
     """
-    places, progress = ClusterPaths.default(), Progress()
-    conda.ensure(places, progress, [conda.PROGRAMS[name] for name in names or () if name in conda.PROGRAMS])
-    built = find(name for name in names if name not in conda.PROGRAMS) if names else PROGRAMS
-    if built:
-        GoBuilder(places, progress).ensure(built)
+    places = ClusterPaths.default()
+    programs.ensure(places, Progress(), names or programs.ALL)
     print(places.bin)
 
 

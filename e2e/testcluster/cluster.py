@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from curve_storage.errors import Aborted, DeadlineExceeded, FailedPrecondition, NotFound
-from e2e.testcluster import packages, preflight
+from e2e.testcluster import packages, pods, preflight, tools
 from e2e.testcluster.command import Argument, CommandFailed, run
-from e2e.testcluster.host import cgroups, kernel_modules, network
+from e2e.testcluster.host import cgroups, loop_devices, network
 from e2e.testcluster.host.network import NodeNetwork
 from e2e.testcluster.host.state import State, StateFile, boot_id, cluster_lock, image_cache_lock, start_time
 from e2e.testcluster.host.supervisor import ProcessSpec
@@ -22,7 +22,6 @@ from e2e.testcluster.host.supervisor_client import SupervisorClient, start_super
 from e2e.testcluster.host.teardown import tear_down
 from e2e.testcluster.images import catalog, dockerfile
 from e2e.testcluster.images.catalog import Archive
-from e2e.testcluster.images.gobuild import GoBuilder
 from e2e.testcluster.images.preload import SeedImageStore
 from e2e.testcluster.kubernetes import control_plane, pki
 from e2e.testcluster.kubernetes.node import Node
@@ -33,6 +32,7 @@ from e2e.testcluster.progress import Progress
 API_PORT = 16443
 API_TIMEOUT = 120.0
 NODE_TIMEOUT = 180.0
+POD_POLL_INTERVAL = 5.0
 SUPERVISOR_GROUP = "supervisor"
 
 
@@ -47,7 +47,14 @@ class KubeCluster:
     # Startup and teardown
 
     def up(
-        self, nodes: int = 3, *, zones: int = 0, product: bool = True, extra_space: int = 0, stopped_nodes: int = 0
+        self,
+        nodes: int = 3,
+        *,
+        zones: int = 0,
+        product: bool = True,
+        compiled: bool = True,
+        extra_space: int = 0,
+        stopped_nodes: int = 0,
     ) -> None:
         """Start the cluster, or update a running one, and wait until it is ready.
 
@@ -58,15 +65,13 @@ class KubeCluster:
             zones: The number of zones to spread the nodes over. With 0 they have no zone label, as in most small
                 clusters.
             product: Whether to build the Curve image from the current sources.
+            compiled: Whether that image must contain the compiled data path, which takes minutes to build.
             extra_space: Bytes of host disk space that the workloads of a new cluster will need.
             stopped_nodes: How many of the last nodes stay off until they are started explicitly.
         """
         with cluster_lock():
-            kernel_modules.load()
             preflight.check(self._configured_paths, 0 if self.running() else extra_space)
-            packages.ensure(self._progress)
-            GoBuilder(self._configured_paths, self._progress).ensure()
-            archives, seed = self._images(product)
+            archives, seed = self._images(product, compiled)
             state = self._file.load()
             if state is None or state.phase != "up" or state.supervisor_pid() is None:
                 self._remove_leftovers(state)
@@ -87,6 +92,12 @@ class KubeCluster:
                 where="test cluster",
                 todo="Stop the processes that use these resources, then run `down` again.",
             )
+        for loop in loop_devices.attached():
+            if not loop.device:
+                self._progress.log(
+                    f"warning: /dev/loop{loop.number} is attached to {loop.path} on a file system that no longer "
+                    f"responds. Unless another program needs it, run `losetup --detach /dev/loop{loop.number}`."
+                )
 
     def exists(self) -> bool:
         """Return whether a cluster, or any remnant of one, exists on this machine."""
@@ -148,7 +159,7 @@ class KubeCluster:
     def refresh_images(self) -> list[str]:
         """Rebuild the images whose sources changed, load them into the nodes, and return their names."""
         with cluster_lock():
-            archives, _ = self._images(product=True)
+            archives, _ = self._images(product=True, compiled=True)
             return self._load_changed(archives)
 
     def nodes(self) -> list[ClusterNode]:
@@ -179,9 +190,22 @@ class KubeCluster:
             spec = ProcessSpec(name, [*map(str, command)], str(log), control_plane.CGROUP, str(inside))
             SupervisorClient(self._configured_paths.control).start(spec)
 
-    def wait(self, what: str, done: Callable[[], object], timeout: float = 120.0, every: float = 0.25) -> None:
-        """Poll until `done` returns a true value, ignoring failed commands. Raise DeadlineExceeded on timeout."""
+    def wait(
+        self,
+        what: str,
+        done: Callable[[], object],
+        timeout: float = 120.0,
+        every: float = 0.25,
+        *,
+        extend: bool = False,
+    ) -> None:
+        """Poll until `done` returns a true value, ignoring failed commands. Raise DeadlineExceeded on timeout.
+
+        With `extend`, the timeout starts again whenever a pod makes progress, so that a slow machine does not fail.
+        """
         end = time.monotonic() + timeout
+        next_look = time.monotonic() + POD_POLL_INTERVAL
+        reached: set[str] = set()
         reason = ""
         with self._progress.step(what) as step:
             while True:
@@ -190,22 +214,39 @@ class KubeCluster:
                         return
                 except CommandFailed as error:
                     reason = step.detail = error.what.splitlines()[-1][:160]
+                if extend and time.monotonic() >= next_look:
+                    next_look = time.monotonic() + POD_POLL_INTERVAL
+                    with suppress(CommandFailed):
+                        listed = self.get("pods", "--all-namespaces")["items"]
+                        step.detail = f"{sum(map(pods.is_ready, listed))} of {len(listed)} pods are ready"
+                        if new := pods.milestones(listed) - reached:
+                            reached |= new
+                            end = time.monotonic() + timeout
                 if time.monotonic() > end:
                     last = f"; last seen: {reason}" if reason else ""
                     raise DeadlineExceeded(
-                        f"not within {timeout:.0f} s{last}", where=what, todo="Check `python -m e2e.testcluster logs`."
+                        f"{'no progress for' if extend else 'not within'} {timeout:.0f} s{last}",
+                        where=what,
+                        todo="Check `python -m e2e.testcluster logs`.",
                     )
                 time.sleep(every)
 
     # Startup steps
 
-    def _images(self, product: bool) -> tuple[list[Archive], Path]:
-        """Build all images, and return their archives and the containerd image store that contains them."""
-        with image_cache_lock(self._configured_paths):
-            archives = catalog.go_archives(self._configured_paths, self._progress)
-            targets = [target for target in dockerfile.TARGETS if product or target.reference != catalog.PRODUCT]
-            archives += dockerfile.archives(self._configured_paths, self._progress, targets)
-            return archives, SeedImageStore(self._configured_paths, self._progress).ensure(archives)
+    def _images(self, product: bool, compiled: bool) -> tuple[list[Archive], Path]:
+        """Provide all programs and images, and return the archives and the containerd image store that has them."""
+        places, progress = self._configured_paths, self._progress
+        targets = [target for target in dockerfile.TARGETS if product or target.reference != catalog.PRODUCT]
+        archives: list[Archive] = []
+
+        def build_dockerfile() -> None:
+            packages.ensure(progress, packages.FOR_CLUSTER | (packages.FOR_COMPILING if product and compiled else {}))
+            archives.extend(dockerfile.archives(places, progress, targets, compiled=compiled))
+
+        with image_cache_lock(places):
+            tools.concurrently(progress, build_dockerfile, lambda: tools.ensure(places, progress, tools.FOR_CLUSTER))
+            archives += catalog.go_archives(places, progress)
+            return archives, SeedImageStore(places, progress).ensure(archives)
 
     def _remove_leftovers(self, state: State | None) -> None:
         if state is None and not self.exists():
@@ -284,7 +325,7 @@ class KubeCluster:
             return bool(status.get("availableReplicas", 0))
 
         self.wait("nodes ready", ready, NODE_TIMEOUT)
-        self.wait("cluster DNS", named, NODE_TIMEOUT)
+        self.wait("cluster DNS", named, NODE_TIMEOUT, extend=True)
 
     # Updating the images of a running cluster
 

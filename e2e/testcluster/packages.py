@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -11,6 +12,8 @@ from pathlib import Path
 
 from curve_storage.errors import FailedPrecondition, PermissionDenied
 from e2e.testcluster.command import CommandFailed, run
+from e2e.testcluster.images.program_cache import ProgramCache
+from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
 _COMMON = {
@@ -26,6 +29,7 @@ FOR_CLUSTER = {
     "iptables": "the portmap plugin's rules",
     "conntrack": "kube-proxy clears stale connections with it",
     "buildah": "builds the Dockerfile without a daemon or a registry",
+    "debian-archive-keyring": "verifies the packages of the base image",
     "mmdebstrap": "makes the base image from the machine's own package sources",
 }
 FOR_COMPILING = {
@@ -48,9 +52,13 @@ FOR_TESTS = {
     "jq": "reads JSON in scripts of the documentation",
 }
 PACKAGES = {**FOR_CLUSTER, **FOR_TESTS}
+CONTAINERD_PROGRAMS = ("containerd", "containerd-shim-runc-v2", "ctr")
 ATTEMPTS = 5
 LOCK_WAIT = "120"
 POSTGRESQL_SETTINGS = Path("/etc/postgresql-common/createcluster.d/curve-tests.conf")
+_APT_OPTIONS = ("-q", "-o", f"DPkg::Lock::Timeout={LOCK_WAIT}", "-o", "Acquire::Retries=3")
+# apt-get does not wait for the lock on its package lists, so threads must take turns.
+_APT_LOCK = threading.Lock()
 _TRANSIENT = re.compile(
     r"Could not get lock|Unable to acquire|Temporary failure|Connection failed|Failed to fetch|timed out"
 )
@@ -89,7 +97,7 @@ def ensure(progress: Progress, packages: Iterable[str] = PACKAGES) -> list[str]:
     with progress.step(f"Debian packages: {' '.join(wanted)}") as step, _without_postgresql_cluster(wanted):
         for attempt in range(1, ATTEMPTS + 1):
             try:
-                _install(wanted)
+                _apt_get("install", "-y", "--no-install-recommends", *wanted)
                 break
             except CommandFailed as error:
                 if attempt == ATTEMPTS or not _TRANSIENT.search(error.output):
@@ -97,6 +105,23 @@ def ensure(progress: Progress, packages: Iterable[str] = PACKAGES) -> list[str]:
                 step.detail = f"attempt {attempt} failed: {error.output.strip().splitlines()[-1]}"
                 time.sleep(2.0**attempt)
     return wanted
+
+
+def ensure_containerd(places: ClusterPaths, progress: Progress) -> None:
+    """Unpack the programs of the distribution's containerd package into the cache, unless they are there.
+
+    Installing the package would start a system service, and would conflict with the containerd that Docker ships.
+    """
+    cache = ProgramCache(places, progress)
+    with cache.workspace("containerd") as directory:
+        if all((cache.key(name) or "").endswith(".deb") for name in CONTAINERD_PROGRAMS):
+            return
+        with progress.step("downloading containerd"):
+            _apt_get("download", "containerd", cwd=directory)
+            (package,) = directory.glob("*.deb")
+            run(["dpkg-deb", "--extract", package, directory / "content"])
+        for name in CONTAINERD_PROGRAMS:
+            cache.install(name, directory / "content/usr/bin" / name, package.name)
 
 
 @contextmanager
@@ -113,14 +138,16 @@ def _without_postgresql_cluster(packages: list[str]) -> Iterator[None]:
         POSTGRESQL_SETTINGS.unlink(missing_ok=True)
 
 
-def _install(packages: list[str]) -> None:
-    environment = {"DEBIAN_FRONTEND": "noninteractive"}
-    options = ["-q", "-o", f"DPkg::Lock::Timeout={LOCK_WAIT}", "-o", "Acquire::Retries=3"]
-    install = ["apt-get", *options, "install", "-y", "--no-install-recommends", *packages]
-    try:
-        run(install, env=environment, timeout=1200)
-    except CommandFailed as error:
-        if not re.search(r"Unable to locate package|404|Failed to fetch|no installation candidate", error.output):
-            raise
-        run(["apt-get", *options, "update"], env=environment, timeout=600)
-        run(install, env=environment, timeout=1200)
+def _apt_get(*arguments: str, cwd: Path | None = None) -> None:
+    """Run apt-get. If the package lists are missing or outdated, update them and run it again."""
+    environment = {"DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C"}
+    command = ["apt-get", *_APT_OPTIONS, *arguments]
+    with _APT_LOCK:
+        try:
+            run(command, env=environment, cwd=cwd, timeout=1200)
+        except CommandFailed as error:
+            outdated = r"Unable to locate package|404|Failed to fetch|no (installation )?candidate|find a source"
+            if not re.search(outdated, error.output):
+                raise
+            run(["apt-get", *_APT_OPTIONS, "update"], env=environment, timeout=600)
+            run(command, env=environment, cwd=cwd, timeout=1200)

@@ -58,6 +58,11 @@ class ClusterPaths:
         return self.cache / "bin"
 
     @property
+    def go(self) -> Path:
+        """The directory of the Go toolchain, its modules and its build cache."""
+        return self.cache / "go"
+
+    @property
     def images(self) -> Path:
         """The directory of cached OCI archives."""
         return self.cache / "images"

@@ -19,6 +19,7 @@ import pytest
 
 from e2e.testcluster.command import CommandFailed, run
 from e2e.testcluster.host import loop_devices
+from e2e.testcluster.images import conda
 from e2e.testcluster.images.catalog import WORKLOAD
 from e2e.testcluster.paths import REPOSITORY, cache_from_environment
 from e2e.tests.machine_traces import Traces, snapshot_host
@@ -91,8 +92,9 @@ class TestUp:
         assert zones == dict(zip(NODES, ("z1", "z2", "z3"), strict=True))
 
     def test_kubernetes_and_helm_report_pinned_versions(self) -> None:
-        assert '"gitVersion": "v1.36.3"' in box("kubectl", "get", "--raw=/version")
-        assert "v4.2.4" in box("helm", "version")
+        server = json.loads(box("kubectl", "get", "--raw=/version"))
+        assert server["gitVersion"] == f"v{conda.PROGRAMS['kube-apiserver'].version}"
+        assert f"v{conda.PROGRAMS['helm'].version}" in box("helm", "version")
 
     def test_up_on_running_cluster_changes_nothing(self) -> None:
         listed = box("status")

@@ -57,7 +57,7 @@ mkdir disk
 mount -o loop disk.img disk
 mkdir -p disk/{cache,work,upper/etc/systemd/system}
 # The guest needs neither the build caches nor the data of a cluster.
-find "$cache" -mindepth 1 -maxdepth 1 ! -name containers ! -name wheels ! -name 'box*' -exec cp -a -t disk/cache {} +
+find "$cache" -mindepth 1 -maxdepth 1 ! -name containers ! -name go ! -name wheels ! -name 'box*' -exec cp -a -t disk/cache {} +
 cp -a packages/usr disk/upper
 cat >disk/upper/etc/curve-vm-command <<END
 #!/bin/bash

@@ -2,11 +2,13 @@
 
 A loop device outlives the process that attached it. Other programs on the host use loop devices too, so a device is
 detached only if it provably belongs to the test cluster: its backing file is one of the cluster's data files, or it was
-attached under a node-only path on a file system that is no longer mounted anywhere.
+attached under a node-only path on a file system that is no longer mounted anywhere, or its backing file system no
+longer responds and only the stopped nodes had the device mounted.
 """
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import struct
@@ -33,7 +35,8 @@ class Loop:
     """An attached loop device.
 
     Attributes:
-        device: The device number of the file system that contains the backing file.
+        device: The device number of the file system that contains the backing file, or 0 if that file system no
+            longer responds.
         inode: The inode number of the backing file.
         backing_device: The device number if the backing file is a block device, otherwise 0.
         path: The path of the backing file at the time it was attached.
@@ -60,8 +63,11 @@ def attached() -> list[Loop]:
         status = bytearray(_STATUS.size)
         try:
             fcntl.ioctl(descriptor, LOOP_GET_STATUS64, status)
-        except OSError:
-            # The device was detached concurrently, or its backing file system no longer responds.
+        except OSError as error:
+            # ENXIO means that the device was detached concurrently. Other errors come from the backing file system,
+            # such as a FUSE mount whose server has exited.
+            if error.errno != errno.ENXIO:
+                found.append(Loop(int(directory.name.removeprefix("loop")), 0, 0, 0, path))
             continue
         finally:
             os.close(descriptor)
@@ -107,6 +113,7 @@ def select_orphaned(loops: Iterable[Loop], files: set[tuple[int, int]], living: 
         for loop in listed
         if (loop.device, loop.inode) in files
         or loop.device in lost - living
+        or (not loop.device and os.makedev(LOOP_MAJOR, loop.number) in lost - living)
         or (loop.path.startswith(NODE_DIRECTORIES) and loop.device not in living)
     ]
     numbers = {os.makedev(LOOP_MAJOR, loop.number) for loop in found}
@@ -146,8 +153,10 @@ def detach(loops: Iterable[Loop]) -> list[Loop]:
             os.close(descriptor)
     end = time.monotonic() + TIMEOUT
     while time.monotonic() < end:
-        numbers = {(loop.number, loop.device, loop.inode) for loop in attached()}
-        remaining = [loop for loop in remaining if (loop.number, loop.device, loop.inode) in numbers]
+        files = {(loop.number, loop.device, loop.inode) for loop in attached()}
+        remaining = [
+            loop for loop in remaining if files & {(loop.number, loop.device, loop.inode), (loop.number, 0, 0)}
+        ]
         if not remaining:
             break
         time.sleep(0.05)

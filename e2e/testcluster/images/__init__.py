@@ -1,6 +1,7 @@
 """Build and cache the programs and container images of the test cluster, without a registry.
 
-`gobuild` compiles the Go programs, and `oci` packs them into images. `dockerfile` builds the Curve image from the
-compiled `wheel`. `catalog` names all images, and `preload` imports them into the image store that the nodes start with.
-Every artifact is cached under a hash of its inputs.
+`conda` downloads packaged programs and `gobuild` compiles the others, both into the `program_cache`. `oci` packs
+programs into images, and `dockerfile` builds the Curve image from the `wheel`. `catalog` names all images, and
+`preload` imports them into the image store that the nodes start with. Every artifact is cached under a hash of its
+inputs.
 """

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from e2e.testcluster.images import gobuild, oci
-from e2e.testcluster.images.gobuild import GoBuilder
+from e2e.testcluster.images import conda, gobuild, oci
+from e2e.testcluster.images.program_cache import ProgramCache
 from e2e.testcluster.kubernetes.node import PAUSE_IMAGE
 from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
@@ -43,20 +43,21 @@ class GoImage:
     entrypoint: tuple[str, ...] = ()
     reference: str = ""
 
-    @property
-    def programs(self) -> list[gobuild.Program]:
-        return gobuild.find(program for _, program in self.files)
-
     def tagged(self) -> str:
         """Return the image reference, which by default is tagged with the version of the first program."""
-        return self.reference or f"localhost/{self.name}:{gobuild.version_of(self.programs[0])}"
+        program = self.files[0][1]
+        if program in conda.PROGRAMS:
+            version = f"v{conda.PROGRAMS[program].version}"
+        else:
+            version = gobuild.version_of(gobuild.PROGRAMS[program])
+        return self.reference or f"localhost/{self.name}:{version}"
 
 
-SIDECARS = ("csi-provisioner", "csi-attacher", "csi-resizer", "csi-snapshotter", "snapshot-controller")
+SIDECARS = ("csi-provisioner", "csi-attacher", "csi-resizer")
 GO_IMAGES = (
     GoImage("pause", (("pause", "pause"),), ("/pause",), PAUSE_IMAGE),
-    GoImage("coredns", (("coredns", "dns"),), ("/coredns",)),
-    GoImage("etcd", (("usr/local/bin/etcd", "etcd"), ("usr/local/bin/etcdctl", "etcdctl"), ("tmp/", "etcd"))),
+    GoImage("coredns", (("coredns", "coredns"),), ("/coredns",)),
+    GoImage("etcd", (("usr/local/bin/etcd", "etcd-server"), ("usr/local/bin/etcdctl", "etcdctl"), ("tmp/", ""))),
     *(GoImage(name, ((name, name),), (f"/{name}",)) for name in SIDECARS),
 )
 
@@ -71,10 +72,9 @@ def references() -> dict[str, str]:
 
 
 def go_archives(places: ClusterPaths, progress: Progress, images: Iterable[GoImage] = GO_IMAGES) -> list[Archive]:
-    """Return the archives of the Go-based images, building any missing programs and archives."""
+    """Return the archives of the Go images, writing those that are missing. Their programs must be cached."""
     wanted = list(images)
-    GoBuilder(places, progress).ensure(gobuild.find({p.name for image in wanted for p in image.programs}))
-    archives = [_go_archive(places, image) for image in wanted]
+    archives = [_go_archive(places, ProgramCache(places, progress), image) for image in wanted]
     missing = [(image, archive) for image, archive in zip(wanted, archives, strict=True) if not archive.path.exists()]
     if missing:
         with progress.step("images of Go programs") as step:
@@ -89,10 +89,9 @@ def go_archives(places: ClusterPaths, progress: Progress, images: Iterable[GoIma
     return archives
 
 
-def _go_archive(places: ClusterPaths, image: GoImage) -> Archive:
+def _go_archive(places: ClusterPaths, cache: ProgramCache, image: GoImage) -> Archive:
     parts = [RECIPE, image.tagged(), repr(image.files), *image.entrypoint]
-    parts += [gobuild.source_hash(program) for program in image.programs]
-    parts += [gobuild.go_version() or ""]
+    parts += [cache.key(program) or "" for _, program in image.files if program]
     key = hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
     return Archive(image.tagged(), key, places.images / f"{image.name}-{key}.tar")
 

@@ -1,8 +1,8 @@
 """Build the Dockerfile's images with buildah, without a registry or a daemon.
 
 buildah uses a private storage directory in the cache. Instead of being pulled, the base image is bootstrapped from the
-host's Debian package sources. The host's apt and pip configuration is passed as build secrets and never ends up in a
-layer.
+host's package sources if they are those of Debian 12, and otherwise from mmdebstrap's default mirror. The host's apt
+and pip configuration is passed as build secrets and never ends up in a layer.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from e2e.testcluster.command import run, stream
-from e2e.testcluster.images import oci
+from e2e.testcluster.images import oci, wheel
 from e2e.testcluster.images.catalog import PRODUCT, WORKLOAD, Archive, remove_older_archives
-from e2e.testcluster.images.wheel import PRODUCT_SOURCES, ensure, is_compatible_with_image, source_files
+from e2e.testcluster.images.wheel import PRODUCT_SOURCES, source_files
 from e2e.testcluster.paths import REPOSITORY, ClusterPaths
 from e2e.testcluster.progress import Progress, Step
 
 BASE = "localhost/curve-base:python3.11-bookworm"
-SOURCES = Path("/etc/apt/sources.list.d")
+SUITE = "bookworm"
+SOURCES = Path("/etc/apt/sources.list.d/debian.sources")
 CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 EPOCH = "1767225600"
 BASE_PACKAGES = ("usr-is-merged", "ca-certificates", "python3", "python3-venv")
@@ -35,7 +36,7 @@ STORAGE_LIMIT = 12 << 30
 # the public base images.
 CLEAN = r"""
 cd "$1"
-rm -rf etc/apt/sources.list.d/* etc/apt/sources.list etc/resolv.conf etc/hostname etc/apt/apt.conf.d/99mmdebstrap
+rm -rf etc/apt/sources.list.d/* etc/resolv.conf etc/hostname etc/apt/apt.conf.d/99mmdebstrap
 rm -rf var/cache/apt/*.bin var/lib/apt/lists/* var/lib/dpkg/*-old var/cache/debconf/*-old var/log/*.log var/log/apt
 echo 'APT::Keep-Downloaded-Packages "false"; DPkg::Post-Invoke { "rm -f /var/cache/apt/archives/*.deb || true"; };' \
     > etc/apt/apt.conf.d/curve-no-archives
@@ -61,8 +62,8 @@ TARGETS = (
 )
 
 
-def content_key(target: Target, repository: Path = REPOSITORY) -> str:
-    digest = hashlib.sha256("\0".join(("2", target.stage, CLEAN, *BASE_PACKAGES)).encode())
+def content_key(target: Target, repository: Path = REPOSITORY, *, compiled: bool = True) -> str:
+    digest = hashlib.sha256("\0".join((str(compiled), target.stage, CLEAN, *BASE_PACKAGES)).encode())
     for file in source_files(target.sources, repository):
         digest.update(f"\0{file.relative_to(repository)}\0".encode() + file.read_bytes())
     return digest.hexdigest()[:16]
@@ -79,16 +80,27 @@ def pip_configuration(listed: str) -> str:
     return "\n".join(dict.fromkeys(lines)) + "\n"
 
 
-def archives(places: ClusterPaths, progress: Progress, targets: Sequence[Target] = TARGETS) -> list[Archive]:
-    """Return the OCI archives of the targets, rebuilding those whose sources have changed."""
+def can_use_sources(file: Path) -> bool:
+    """Return whether a file of apt sources exists, is for the image's Debian release, and refers to no host file."""
+    lines = [line for line in file.read_text().splitlines() if not line.startswith("#")] if file.exists() else []
+    return any(SUITE in line for line in lines) and not any("file:" in line for line in lines)
+
+
+def archives(
+    places: ClusterPaths, progress: Progress, targets: Sequence[Target] = TARGETS, *, compiled: bool = True
+) -> list[Archive]:
+    """Return the OCI archives of the targets, rebuilding those whose sources have changed.
+
+    Unless `compiled` is set, the Curve image contains only Python code, which saves minutes but makes I/O slower.
+    """
     found = []
     for target in targets:
-        key = content_key(target)
+        key = content_key(target, compiled=compiled or target.reference != PRODUCT)
         name = target.reference.partition("/")[2].partition(":")[0]
         archive = Archive(target.reference, key, places.images / f"{name}-{key}.tar")
         if not archive.path.exists():
             with progress.step(f"image {target.reference}") as step:
-                _Builder(places, step).build(target, archive)
+                _Builder(places, step).build(target, archive, compiled)
             remove_older_archives(places, name, archive.path)
         found.append(archive)
     return found
@@ -99,7 +111,7 @@ class _Builder:
         self._places = places
         self._step = step
 
-    def build(self, target: Target, archive: Archive) -> None:
+    def build(self, target: Target, archive: Archive, compiled: bool) -> None:
         self._places.images.mkdir(parents=True, exist_ok=True)
         self._limit_storage()
         # Remove the working containers that an interrupted build may have left.
@@ -108,9 +120,8 @@ class _Builder:
         with tempfile.TemporaryDirectory(prefix="curve-image-") as directory:
             secrets = self._secrets(Path(directory))
             options = ["--isolation", "chroot", "--pull=never", "--layers", "--build-arg", f"BASE={BASE}", *secrets]
-            if target.stage == "curve" and is_compatible_with_image():
-                self._step.detail = "compiling the Curve wheel"
-                options += ["--build-context", f"wheels={ensure(self._places)}"]
+            if target.reference == PRODUCT and (wheels := self._wheels(Path(directory), compiled)):
+                options += ["--build-context", f"wheels={wheels}"]
             self._buildah("bud", *options, "--target", target.stage, "--tag", target.reference, str(REPOSITORY))
         self._step.detail = "writing the archive"
         # Skip compression, because the archive stays on this machine and is rebuilt after every source change.
@@ -119,6 +130,14 @@ class _Builder:
                 "push", "--quiet", "--disable-compression", "--format", "oci", target.reference, f"dir:{directory}"
             )
             oci.archive_from_directory(Path(directory), archive.path, target.reference)
+
+    def _wheels(self, directory: Path, compiled: bool) -> Path | None:
+        """Return a directory with the Curve wheel, or None if the Dockerfile must compile it."""
+        if not compiled:
+            self._step.detail = "building the Curve wheel"
+            return wheel.build(self._places, directory, compiled=False)
+        self._step.detail = "compiling the Curve wheel (2 to 5 minutes)"
+        return wheel.ensure(self._places) if wheel.is_compatible_with_image() else None
 
     def _ensure_base(self) -> None:
         key = hashlib.sha256("\0".join((CLEAN, *BASE_PACKAGES, *APT_OPTIONS, *EXCLUDED_PATHS)).encode()).hexdigest()[
@@ -142,15 +161,18 @@ class _Builder:
         options += [f"--aptopt={option}" for option in APT_OPTIONS]
         options += [f"--dpkgopt=path-exclude={pattern}" for pattern in EXCLUDED_PATHS]
         options += ["--dpkgopt=path-include=/usr/share/doc/*/copyright", f"--customize-hook={CLEAN}"]
-        sources = [str(file) for file in sorted(SOURCES.glob("debian.*"))]
-        command = [*OWN_MOUNTS, "mmdebstrap", *options, "bookworm", str(archive), *sources]
-        run(command, env={"SOURCE_DATE_EPOCH": EPOCH}, todo="Are the machine's Debian package sources reachable?")
+        # An interrupted build is discarded, so dpkg need not sync each file.
+        options += ["--dpkgopt=force-unsafe-io"]
+        sources = [str(SOURCES)] if can_use_sources(SOURCES) else []
+        command = [*OWN_MOUNTS, "mmdebstrap", *options, SUITE, str(archive), *sources]
+        todo = "Are the machine's Debian package sources reachable?"
+        run(command, env={"SOURCE_DATE_EPOCH": EPOCH}, timeout=3600, todo=todo)
 
     def _secrets(self, directory: Path) -> list[str]:
         """Return buildah's `--secret` options for the apt, pip and CA configuration that exists on the host."""
         files: dict[str, Path] = {}
-        if (sources := SOURCES / "debian.sources").exists():
-            files["apt"] = sources
+        if can_use_sources(SOURCES):
+            files["apt"] = SOURCES
         bundle = Path(os.environ.get("SSL_CERT_FILE", CERTIFICATES))
         if bundle.exists():
             pip = directory / "pip.conf"

@@ -15,6 +15,7 @@ from e2e.testcluster.command import CommandFailed, failure, run
 from e2e.testcluster.host.supervisor import with_parent
 from e2e.testcluster.images.catalog import Archive
 from e2e.testcluster.images.oci import copy_without
+from e2e.testcluster.images.program_cache import ProgramCache
 from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
@@ -59,7 +60,13 @@ class SeedImageStore:
     def ensure(self, archives: Sequence[Archive]) -> Path:
         """Import the archives that are missing or outdated, and return the store's directory."""
         wanted = {archive.reference: archive.key for archive in archives}
+        # An older containerd cannot always read the store of a newer one.
+        wanted["containerd"] = ProgramCache(self._places, self._progress).key("containerd") or ""
         present = self._present()
+        if present.get("containerd") != wanted["containerd"]:
+            present = {}
+            shutil.rmtree(self._places.seed, ignore_errors=True)
+            self._list.unlink(missing_ok=True)
         changed = [archive for archive in archives if present.get(archive.reference) != archive.key]
         if not changed:
             return self._places.seed
@@ -106,7 +113,7 @@ class _Containerd:
         socket = self._state / "containerd.sock"
         config = self._state / "config.toml"
         config.write_text(
-            f"""version = 3
+            f"""version = 2
 root = "{self._places.seed}"
 state = "{self._state}/run"
 disabled_plugins = [{", ".join(map(json.dumps, DISABLED_PLUGINS))}]

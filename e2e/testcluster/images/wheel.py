@@ -72,23 +72,33 @@ def ensure(places: ClusterPaths, repository: Path = REPOSITORY) -> Path:
         return directory
     places.wheels.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="build-", dir=places.wheels) as name:
-        source, made = Path(name) / "source", Path(name) / "made"
-        # Build from a copy, because artifacts of earlier builds in the source tree would end up in the wheel.
-        for file in source_files(PRODUCT_SOURCES, repository):
-            copy = source / file.relative_to(repository)
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(file, copy)
-        command = [sys.executable, "-m", "pip", "wheel", "-q", "--disable-pip-version-check", "--no-deps"]
-        command += ["--no-index", "--no-build-isolation", "--wheel-dir", str(made), str(source)]
-        environment = {"CURVE_COMPILE": "1", **_compiler(places, Path(name))}
-        run(command, env=environment, timeout=3600, todo="Is a C compiler installed? See `setup.py`.")
-        made.rename(directory)
+        build(places, Path(name), compiled=True, repository=repository).rename(directory)
     for old in sorted(places.wheels.glob("[0-9a-f]" * 16), key=lambda path: path.stat().st_mtime)[:-MAX_CACHED_WHEELS]:
         shutil.rmtree(old, ignore_errors=True)
     for killed in places.wheels.glob("build-*"):
         if killed.stat().st_mtime < time.time() - DAY:
             shutil.rmtree(killed, ignore_errors=True)
     return directory
+
+
+def is_cached(places: ClusterPaths) -> bool:
+    """Return whether a compiled wheel of the current sources exists and can be used in the image."""
+    return is_compatible_with_image() and (places.wheels / key()).exists()
+
+
+def build(places: ClusterPaths, directory: Path, *, compiled: bool, repository: Path = REPOSITORY) -> Path:
+    """Build a wheel below an empty directory, and return the subdirectory that contains only that wheel."""
+    source, made = directory / "source", directory / "made"
+    # Build from a copy, because artifacts of earlier builds in the source tree would end up in the wheel.
+    for file in source_files(PRODUCT_SOURCES, repository):
+        copy = source / file.relative_to(repository)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(file, copy)
+    command = [sys.executable, "-m", "pip", "wheel", "-q", "--disable-pip-version-check", "--no-deps"]
+    command += ["--no-index", "--no-build-isolation", "--wheel-dir", str(made), str(source)]
+    environment = {"CURVE_COMPILE": str(int(compiled)), **_compiler(places, directory)}
+    run(command, env=environment, timeout=3600, todo="Is a C compiler installed? See `setup.py`." if compiled else "")
+    return made
 
 
 def _compiler(places: ClusterPaths, directory: Path) -> dict[str, str]:

@@ -68,7 +68,7 @@ def _flags(values: dict[str, object]) -> list[str]:
 
 def _etcd(places: ClusterPaths) -> list[str]:
     return [
-        str(places.bin / "etcd"),
+        str(places.bin / "etcd-server"),
         *_flags(
             {
                 "data-dir": places.cluster_dir / "etcd",

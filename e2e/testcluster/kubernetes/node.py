@@ -152,31 +152,30 @@ class Node:
 
 
 def containerd_configuration() -> str:
-    """Return the containerd 2 configuration: overlayfs, Debian's runc, and no AppArmor.
+    """Return the containerd configuration: overlayfs, Debian's runc, and no AppArmor.
 
-    Lowering oom_score_adj is disabled because it needs a capability that the host may not grant.
+    Version 2 of the format works with containerd 1.6 and later. Lowering oom_score_adj is disabled because it needs a
+    capability that the host may not grant.
     """
-    return f"""version = 3
+    return f"""version = 2
 root = "/var/lib/containerd"
 state = "/run/containerd"
 
 [grpc]
   address = "{CONTAINERD_SOCKET}"
 
-[plugins."io.containerd.cri.v1.images"]
-  snapshotter = "overlayfs"
-  [plugins."io.containerd.cri.v1.images".pinned_images]
-    sandbox = "{PAUSE_IMAGE}"
-
-[plugins."io.containerd.cri.v1.runtime"]
+[plugins."io.containerd.grpc.v1.cri"]
+  sandbox_image = "{PAUSE_IMAGE}"
   restrict_oom_score_adj = true
   disable_apparmor = true
-  [plugins."io.containerd.cri.v1.runtime".cni]
-    bin_dirs = ["{CNI_PROGRAMS}"]
+  [plugins."io.containerd.grpc.v1.cri".cni]
+    bin_dir = "{CNI_PROGRAMS}"
     conf_dir = "{CONFIG}/cni"
-  [plugins."io.containerd.cri.v1.runtime".containerd.runtimes.runc]
+  [plugins."io.containerd.grpc.v1.cri".containerd]
+    snapshotter = "overlayfs"
+  [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
     runtime_type = "io.containerd.runc.v2"
-    [plugins."io.containerd.cri.v1.runtime".containerd.runtimes.runc.options]
+    [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
       BinaryName = "/usr/sbin/runc"
       SystemdCgroup = false
 """

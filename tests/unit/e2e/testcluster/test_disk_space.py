@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from curve_storage.errors import NoSpace
+from curve_storage.errors import FailedPrecondition, NoSpace
 from curve_storage.units import GiB
 from e2e.smoke.install import REQUIRED_DISK_SPACE
 from e2e.testcluster import preflight
@@ -22,7 +22,8 @@ def places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterPaths:
     """Provide the test cluster's paths on a machine that passes all other preflight checks."""
     monkeypatch.setattr(preflight.os, "geteuid", lambda: 0)
     monkeypatch.setattr(cgroups, "check", lambda: None)
-    monkeypatch.setattr(Path, "exists", lambda _: True)
+    for check in ("_debian", "_kernel", "_memory"):
+        monkeypatch.setattr(preflight, check, lambda: None)
     return ClusterPaths(tmp_path)
 
 
@@ -34,7 +35,7 @@ def test_insufficient_space_error_includes_sizes_and_remedy(
     with pytest.raises(NoSpace) as refused:
         preflight.check(places, REQUIRED_DISK_SPACE)
     text = str(refused.value)
-    assert "20.0 GiB free, 29 GiB are needed, 24 of them for the workloads" in text
+    assert "20.0 GiB free, 31 GiB are needed, 24 of them for the workloads" in text
     assert "e2e.testcluster down" in text and "CURVE_CACHE" in text
 
 
@@ -43,6 +44,16 @@ def test_preflight_passes_with_enough_space(places: ClusterPaths, monkeypatch: p
         shutil, "disk_usage", lambda _: SimpleNamespace(free=preflight.FREE_SPACE + REQUIRED_DISK_SPACE)
     )
     preflight.check(places, REQUIRED_DISK_SPACE)
+
+
+def test_all_missing_prerequisites_are_reported_together(places: ClusterPaths, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(preflight.os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=GiB))
+    with pytest.raises(FailedPrecondition) as refused:
+        preflight.check(ClusterPaths(places.cache / "not/yet/made"))
+    heading, root, disk = str(refused.value).splitlines()
+    assert heading.startswith("2 prerequisites") and "Run it as root" in root and "CURVE_CACHE" in disk
+    assert not list(places.cache.iterdir())
 
 
 def test_kubelet_eviction_thresholds_are_below_preflight_minimum() -> None:

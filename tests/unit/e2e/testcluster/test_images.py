@@ -171,3 +171,22 @@ def test_runtime_lock_file_matches_tested_versions() -> None:
 
 def test_base_image_packages_include_python() -> None:
     assert "python3" in dockerfile.BASE_PACKAGES
+
+
+def test_pure_python_image_has_its_own_cache_key() -> None:
+    assert content_key(TARGETS[0], compiled=False) != content_key(TARGETS[0])
+
+
+@pytest.mark.parametrize(
+    ("text", "usable"),
+    [
+        ("URIs: http://mirror.example/debian\nSuites: bookworm bookworm-updates\n", True),
+        ("# bookworm\nURIs: http://mirror.example/debian\nSuites: trixie\n", False),
+        ("URIs: mirror+file:///etc/apt/mirrors/debian.list\nSuites: bookworm\n", False),
+        (None, False),
+    ],
+)
+def test_host_sources_are_used_only_if_they_work_in_the_image(tmp_path: Path, text: str | None, usable: bool) -> None:
+    if text is not None:
+        (tmp_path / "sources").write_text(text)
+    assert dockerfile.can_use_sources(tmp_path / "sources") == usable

@@ -143,3 +143,10 @@ def test_removing_cluster_data_keeps_logs(tmp_path: Path) -> None:
     (where / "kubeconfig").touch()
     teardown.remove_data(where)
     assert [entry.name for entry in where.iterdir()] == ["logs"]
+
+
+def test_loop_on_dead_file_system_is_selected_only_if_just_the_stopped_nodes_had_it_mounted() -> None:
+    loop, itself = Loop(3, 0, 0, 0, "/volume"), os.makedev(loop_devices.LOOP_MAJOR, 3)
+    assert select_orphaned([loop], set(), {DISK}, {DISK, itself}) == [loop]
+    assert select_orphaned([loop], set(), {DISK, itself}, {DISK, itself}) == []
+    assert select_orphaned([loop], set(), {DISK}, {DISK}) == []

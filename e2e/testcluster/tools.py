@@ -1,0 +1,62 @@
+"""Install programs into the cache by name, each from its source: conda-forge, Debian or a Go module."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from queue import SimpleQueue
+from threading import Thread
+
+from curve_storage.errors import InvalidArgument
+from e2e.testcluster import packages
+from e2e.testcluster.images import conda, gobuild
+from e2e.testcluster.paths import ClusterPaths
+from e2e.testcluster.progress import Progress
+
+ALL = (*conda.PROGRAMS, *packages.CONTAINERD_PROGRAMS, *gobuild.PROGRAMS)
+ONLY_FOR_TESTS = ("csi-sanity", "versitygw")
+FOR_CLUSTER = tuple(name for name in ALL if name not in ONLY_FOR_TESTS)
+
+
+def ensure(places: ClusterPaths, progress: Progress, names: Collection[str] = ALL) -> None:
+    """Install the named programs unless they are up to date, or raise InvalidArgument for an unknown name."""
+    if unknown := [name for name in names if name not in ALL]:
+        raise InvalidArgument("no such program", where=", ".join(unknown), todo=f"Known are: {', '.join(sorted(ALL))}.")
+
+    def download() -> None:
+        if any(name in packages.CONTAINERD_PROGRAMS for name in names):
+            packages.ensure_containerd(places, progress)
+        conda.ensure(places, progress, [conda.PROGRAMS[name] for name in names if name in conda.PROGRAMS])
+
+    built = [gobuild.PROGRAMS[name] for name in names if name in gobuild.PROGRAMS]
+    concurrently(progress, download, lambda: gobuild.GoBuilder(places, progress).ensure(built))
+
+
+def must_compile(places: ClusterPaths, names: Collection[str] = FOR_CLUSTER) -> bool:
+    """Return whether `ensure` would have to compile a program."""
+    built = [gobuild.PROGRAMS[name] for name in names if name in gobuild.PROGRAMS]
+    return bool(gobuild.GoBuilder(places, Progress()).stale(built))
+
+
+def concurrently(progress: Progress, *tasks: Callable[[], object]) -> None:
+    """Run tasks in threads, and raise the first error once all have ended, so that their results reach the cache."""
+    ended: SimpleQueue[BaseException | None] = SimpleQueue()
+
+    def perform(task: Callable[[], object]) -> None:
+        try:
+            task()
+        except BaseException as error:
+            ended.put(error)
+        else:
+            ended.put(None)
+
+    for task in tasks:
+        # A thread pool would keep the process alive after Ctrl-C until its tasks had finished.
+        Thread(target=perform, args=(task,), daemon=True).start()
+    errors = []
+    for running in reversed(range(len(tasks))):
+        if (error := ended.get()) is not None:
+            errors.append(error)
+            if running:
+                progress.log(f"a step has failed, and the others are left to finish: {error}")
+    if errors:
+        raise errors[0]
