@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -11,9 +12,11 @@ from typing import Any
 import pytest
 import yaml
 
+from curve_operator import helm_hooks
 from curve_operator.components import etcd
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
 from curve_operator.controllers.filesystem.settings import parse_filesystem
+from curve_storage.errors import FailedPrecondition
 from tests.support.chart_objects import CHARTS, rendered
 from tests.support.control_plane import program
 
@@ -109,3 +112,92 @@ def test_digest_pins_the_image_unless_a_chart_has_its_own_tag() -> None:
 def test_default_directory_is_used_only_if_no_storage_is_named(storage: Any, directories: Any) -> None:
     objects = rendered("curve", "curve", {**REGISTRY, "cluster": {"spec": {"storage": storage}}})
     assert only(objects, "CurveCluster")["spec"]["storage"].get("directories") == directories
+
+
+def test_notes_state_the_space_and_repeat_the_registry() -> None:
+    install = ("install", "curve", "--dry-run=client")
+    assert "50% of the free space" in helm(*install, UMBRELLA, "--set=global.imageRegistry=r.example")
+    notes = helm(*install, CHARTS / "curve-operator", "--set=image.registry=r.example").rpartition("NOTES:")[2]
+    assert re.search(r"helm install curve-csi .* --set image.registry=r.example", notes)
+
+
+@pytest.mark.parametrize(("off", "kind"), [("operator", "Job"), ("cluster", "CurveCluster"), ("csi", "DaemonSet")])
+def test_each_chart_can_be_disabled(default: Objects, off: str, kind: str) -> None:
+    objects = rendered("curve", "curve", {**REGISTRY, off: {"enabled": False}})
+    assert {item["kind"] for item in default} - {item["kind"] for item in objects} >= {kind}
+
+
+def test_network_policy_admits_pods_of_aliased_charts() -> None:
+    objects = rendered("curve", "curve", {**REGISTRY, "cluster": {"networkPolicy": {"enabled": True}}})
+    policy = next(item for item in objects if (item["kind"], item["metadata"]["name"]) == ("NetworkPolicy", "curve"))
+    key = "app.kubernetes.io/name"
+    admitted = {peer["podSelector"]["matchLabels"][key] for peer in policy["spec"]["ingress"][0]["from"]}
+    workloads = [item for item in objects if item["kind"] in ("Deployment", "DaemonSet")]
+    labels = {item["spec"]["template"]["metadata"]["labels"][key] for item in workloads}
+    assert labels == {"curve-operator", "curve-csi"} and labels <= admitted
+
+
+def test_chart_works_as_an_aliased_dependency_without_symbolic_links(default: Objects, tmp_path: Path) -> None:
+    """Flux drops symbolic links from a repository, and builds the dependencies from their paths."""
+    shutil.copytree(CHARTS, tmp_path / "all", ignore=shutil.ignore_patterns("charts"))
+    helm("dependency", "build", "--skip-refresh", tmp_path / "all" / "curve")
+    parent = tmp_path / "platform"
+    shutil.copytree(tmp_path / "all" / "curve", parent / "charts" / "curve")
+    needs = [{"name": "curve", "version": "*", "alias": "storage", "condition": "storage.enabled"}]
+    chart = {"apiVersion": "v2", "name": "platform", "version": "1.0.0", "dependencies": needs}
+    (parent / "Chart.yaml").write_text(json.dumps(chart))
+    (parent / "values.yaml").write_text(json.dumps({**REGISTRY, "storage": {"enabled": True}}))
+    text = helm("template", "curve", parent, "--namespace=curve", "--include-crds")
+    found = [each for each in yaml.load_all(text, yaml.CSafeLoader) if each]
+    assert sorted(map(json.dumps, found)) == sorted(map(json.dumps, default))
+
+
+def test_argo_cd_keeps_the_data_skips_the_hooks_and_applies_the_crds_first(default: Objects) -> None:
+    waves: dict[str, int] = {}
+    for item in default:
+        marks = item["metadata"].get("annotations", {})
+        if item["kind"] in ("CustomResourceDefinition", "CurveCluster", "CurveFilesystem"):
+            assert {"Prune=false", "Delete=false"} <= set(marks["argocd.argoproj.io/sync-options"].split(","))
+        assert ("helm.sh/hook" in marks) == (marks.get("argocd.argoproj.io/hook") == "Skip")
+        waves[item["kind"]] = int(marks.get("argocd.argoproj.io/sync-wave", 0))
+    assert waves["CustomResourceDefinition"] < waves["CurveCluster"] == waves["DaemonSet"] < waves["CurveFilesystem"]
+
+
+@pytest.mark.parametrize(
+    ("name", "path"),
+    [("argo-cd.yaml", ("source", "helm", "valuesObject")), ("flux.yaml", ("values",))],
+)
+def test_values_of_gitops_examples_render(name: str, path: tuple[str, ...]) -> None:
+    *_, example = yaml.safe_load_all((CHARTS.parent / "examples" / "gitops" / name).read_text())
+    values = example["spec"]
+    for key in path:
+        values = values[key]
+    objects = [(item["kind"], item["metadata"]["name"]) for item in rendered("curve", "curve", values)]
+    assert ("CurveCluster", "curve") in objects
+    assert name != "argo-cd.yaml" or len(objects) == len(set(objects)), "Argo CD warns about repeated objects"
+
+
+def test_helm_test_checks_a_claim_of_every_class(default: Objects, tmp_path: Path) -> None:
+    pod = only(default, "Pod")["spec"]
+    classes = {item["metadata"]["name"] for item in default if item["kind"] == "StorageClass"}
+    assert {each["ephemeral"]["volumeClaimTemplate"]["spec"]["storageClassName"] for each in pod["volumes"]} == classes
+    (container,) = pod["containers"]
+    for mount in container["volumeMounts"]:
+        (tmp_path / Path(mount["mountPath"]).relative_to(container["workingDir"])).mkdir()
+    command = [*container["command"], *container["args"]]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True)
+    assert {line.partition(":")[0] for line in output.splitlines()} == classes
+    (tmp_path / "curve-fs" / "data").symlink_to("/dev/null")
+    assert subprocess.run(command, cwd=tmp_path, capture_output=True, check=False).returncode != 0
+
+
+@pytest.mark.parametrize("status", [{"volumes": 2, "storeVolumes": 1}, {"filesystemsInUse": 1}])
+def test_uninstall_hook_refuses_a_cluster_with_data_unless_confirmed(status: dict[str, int]) -> None:
+    metadata = {"name": "curve", "namespace": "n"}
+    cluster = {"metadata": metadata, "spec": {}, "status": status}
+    with pytest.raises(FailedPrecondition, match="cannot delete CurveCluster curve"):
+        helm_hooks.check_unused(cluster)
+    helm_hooks.check_unused({**cluster, "status": {"volumes": 1, "storeVolumes": 1}})
+    helm_hooks.check_unused({**cluster, "spec": {"cleanupConfirm": "Confirm"}})
+    marks = {"annotations": {"operator.curve.io/confirm-deletion": "curve"}}
+    helm_hooks.check_unused({**cluster, "metadata": {**metadata, **marks}})
