@@ -62,7 +62,7 @@ FILES: tuple[tuple[str, str, type[BaseModel], str], ...] = (
 TEXTS: dict[str, dict[str, str]] = {
     "*": {
         "name": "Name in logs and in the election",
-        "listen": "host:port to listen on",
+        "listen": "host:port to listen on. The host 0.0.0.0 includes IPv6",
         "http": "host:port of /metrics, /healthz and /readyz",
         "mds": "host:port of the MDS members",
         "keyring": "JSON file of token keys, shared by MDS and chunkservers",

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
 import yaml
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
 from curve_storage.errors import ConfigError, InvalidArgument
+from curve_storage.system.network import with_brackets
 from curve_storage.units import parse_size
 
 
@@ -33,6 +34,8 @@ def as_size(value: Any) -> Any:
 
 Size = Annotated[int, BeforeValidator(as_size)]
 """A configuration field in bytes that also accepts a quantity such as "64Mi"."""
+Address = Annotated[str, AfterValidator(with_brackets)]
+"""A configuration field of the form host:port that also accepts an IPv6 host without brackets."""
 
 
 class ConfigModel(BaseModel):

@@ -19,6 +19,7 @@ from curve_operator.model.etcd_status import NO_ETCD, EtcdView, MemberStatus, Re
 from curve_operator.model.observed import ObservedCluster
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.errors import Unavailable
+from curve_storage.system.network import join_address
 from curve_storage.telemetry import logs
 
 log = logs.get("curve_operator.clients.etcd")
@@ -49,9 +50,7 @@ async def fetch_status(settings: ClusterSettings, observed: ObservedCluster, mem
     """Query the pods of the given members and return etcd's status. Failures are reported in its `error` field."""
     hosts = {name: (pod.get("status") or {}).get("podIP") for name in members for pod in observed.pods_of(name)}
     port = settings.etcd.client_port
-    addresses_by_member = {
-        name: f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for name, host in hosts.items() if host
-    }
+    addresses_by_member = {name: join_address(host, port) for name, host in hosts.items() if host}
     if not addresses_by_member or (settings.tls and not _secret(settings, observed)):
         return NO_ETCD
     found = await asyncio.gather(

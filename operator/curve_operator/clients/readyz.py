@@ -9,6 +9,7 @@ from typing import Any
 import aiohttp
 
 from curve_operator.model.observed import ready_since
+from curve_storage.system.network import join_address
 
 TIMEOUT = 2.0
 """Seconds to wait for a pod's /readyz reply. It is short, so that an unresponsive pod does not delay a reconcile."""
@@ -39,9 +40,8 @@ async def fetch_readiness_errors(pods: Sequence[Mapping[str, Any]], port: int) -
 
 
 async def _query_readyz(session: aiohttp.ClientSession, address: str, port: int) -> str:
-    host = f"[{address}]" if ":" in address else address
     try:
-        async with session.get(f"http://{host}:{port}/readyz") as response:
+        async with session.get(f"http://{join_address(address, port)}/readyz") as response:
             if response.status != 503:
                 return ""
             text = (await response.content.read(4 * MAX_REASON_LENGTH)).decode(errors="replace").strip()

@@ -18,6 +18,7 @@ from curve_operator.kube.termination_message import extract_exit_cause
 from curve_operator.model.daemon_config import ETCD_TOKEN_FLAG
 from curve_operator.model.etcd_status import NO_ETCD, EtcdView
 from curve_operator.model.placement import ExistingDaemon, Node
+from curve_storage.system.network import host_of
 
 Manifest = Mapping[str, Any]
 
@@ -342,7 +343,7 @@ class ObservedCluster(ObservedResource):
         views = sorted(
             (item for item in self.mds.chunkservers if item.address), key=lambda item: not item.missed_heartbeats
         )
-        return {item.address.rsplit(":", 1)[0]: item for item in views}
+        return {host_of(item.address): item for item in views}
 
     @cached_property
     def nodes_by_name(self) -> dict[str, Node]:

@@ -7,7 +7,7 @@ from typing import Literal
 
 from pydantic import Field, model_validator
 
-from curve_storage.config import ConfigModel, EtcdConfig, Size, TlsFiles
+from curve_storage.config import Address, ConfigModel, EtcdConfig, Size, TlsFiles
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, GiB
 
 
@@ -70,7 +70,9 @@ class MdsConfig(ConfigModel):
         default="", description="ID of the cluster. If empty, it is generated once and stored in etcd"
     )
     listen: str = "0.0.0.0:6700"
-    advertise: str = Field(min_length=3, description="The host:port at which clients and other daemons reach this MDS")
+    advertise: Address = Field(
+        min_length=3, description="The host:port at which clients and other daemons reach this MDS"
+    )
     http: str = "0.0.0.0:6701"
     etcd: EtcdConfig
     tls: TlsFiles | None = None

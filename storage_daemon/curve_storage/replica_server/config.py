@@ -7,7 +7,7 @@ from typing import Final
 
 from pydantic import Field, field_validator
 
-from curve_storage.config import ConfigModel, Size, TlsFiles
+from curve_storage.config import Address, ConfigModel, Size, TlsFiles
 from curve_storage.consensus.config import MAX_SEGMENT_SIZE
 from curve_storage.units import GiB, KiB, MiB
 from curve_storage.wire.messages import DEFAULT_MAX_META, MAX_PAYLOAD, MessageType
@@ -42,7 +42,7 @@ class DaemonConfig(ConfigModel):
     name: str = ""
     data: Path
     listen: str = "0.0.0.0:8200"
-    advertise: str = ""
+    advertise: Address = ""
     http: str = "0.0.0.0:8201"
     mds: list[str] = Field(min_length=1)
     server: str = ""

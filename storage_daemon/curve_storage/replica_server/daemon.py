@@ -40,6 +40,7 @@ from curve_storage.replica_server.heartbeat.sender import HeartbeatSender
 from curve_storage.replica_server.leader_handover import LeaderHandover
 from curve_storage.replica_server.store import ReplicaStore
 from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.system.network import WILDCARD_HOSTS, join_address
 from curve_storage.telemetry import logs, metrics
 from curve_storage.telemetry.http import HttpEndpoint
 from curve_storage.wire.channel import ChannelPool, split_address
@@ -141,7 +142,7 @@ class ReplicaDaemon:
         host, port = split_address(config.listen)
         bound = await self.server.start(host, port)
         self.closing.push_async_callback(self.server.stop)
-        self.address = config.advertise or f"{_advertised_host(host)}:{bound}"
+        self.address = config.advertise or join_address(_advertised_host(host), bound)
         self.channels = ChannelPool(
             token=ClusterToken(keyring, self.cluster_clock) if keyring is not None else None,
             client=f"{self.title} {self.address}",
@@ -370,4 +371,4 @@ class ReplicaDaemon:
 
 def _advertised_host(host: str) -> str:
     """Return the host name to advertise, which is the machine's name if `host` is a wildcard address."""
-    return socket.gethostname() if host in ("", "0.0.0.0", "::") else host
+    return socket.gethostname() if host in WILDCARD_HOSTS else host

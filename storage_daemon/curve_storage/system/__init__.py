@@ -6,4 +6,5 @@
 - `mountinfo`: the kernel's mount table.
 - `native_threads`: a clean exit of a process that uses a native library with threads of its own.
 - `syscalls`: system calls that some builds of Python do not expose.
+- `network`: addresses and listening sockets for both IPv4 and IPv6.
 """

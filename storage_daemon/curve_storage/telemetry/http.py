@@ -15,6 +15,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import generate_latest
 
 from curve_storage.errors import Unavailable
+from curve_storage.system.network import join_address, listen_arguments
 from curve_storage.telemetry import logs
 
 _MAX_REQUEST_BYTES = 16 * 1024
@@ -64,11 +65,13 @@ class HttpEndpoint:
     async def start(self) -> int:
         """Start listening and return the bound port. Raise Unavailable if the address cannot be used."""
         try:
-            self._server = await asyncio.start_server(self._serve, self._host, self._port, limit=_MAX_REQUEST_BYTES)
+            self._server = await asyncio.start_server(
+                self._serve, limit=_MAX_REQUEST_BYTES, **listen_arguments(self._host, self._port)
+            )
         except OSError as error:
             raise Unavailable(
                 f"cannot listen for metrics and health requests: {error.strerror or error}",
-                where=f"{self._host}:{self._port}",
+                where=join_address(self._host, self._port),
                 todo="Choose another `http` address",
             ) from error
         return int(self._server.sockets[0].getsockname()[1])

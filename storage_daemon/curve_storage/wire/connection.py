@@ -17,6 +17,7 @@ from typing import Final, cast
 from crc32c import crc32c
 
 from curve_storage.errors import CurveError, InvalidArgument, Unauthenticated, Unavailable, Unimplemented
+from curve_storage.system.network import join_address
 from curve_storage.units import KiB, MiB
 from curve_storage.wire.buffers import BufferPool
 from curve_storage.wire.frame import (
@@ -415,5 +416,6 @@ _EMPTY: Final = memoryview(b"")
 
 def _printable(peer: object) -> str:
     if isinstance(peer, tuple) and len(peer) >= 2:
-        return f"{peer[0]}:{peer[1]}"
+        # A socket that accepts both families reports an IPv4 peer as ::ffff:a.b.c.d.
+        return join_address(str(peer[0]).removeprefix("::ffff:"), str(peer[1]))
     return str(peer) if peer else ""

@@ -30,6 +30,7 @@ from curve_storage.errors import (
     Unavailable,
     Unimplemented,
 )
+from curve_storage.system.network import join_address, listen_arguments
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
 from curve_storage.wire import metrics
@@ -434,11 +435,13 @@ class Server:
         listening: Any
         try:
             listening = await loop.create_server(
-                lambda: ServerConnection(self, loop), host, port, ssl=context, backlog=512
+                lambda: ServerConnection(self, loop), ssl=context, backlog=512, **listen_arguments(host, port)
             )
         except OSError as error:
             raise Unavailable(
-                f"cannot listen: {error.strerror or error}", where=f"{host}:{port}", todo="Choose another `listen`"
+                f"cannot listen: {error.strerror or error}",
+                where=join_address(host, port),
+                todo="Choose another `listen`",
             ) from error
         self._sweeper = loop.call_later(_SWEEP_INTERVAL, self._sweep)
         metrics.collector.add(self)

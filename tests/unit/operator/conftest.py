@@ -47,6 +47,7 @@ from curve_operator.model.settings import ClusterSettings
 from curve_operator.pki import authority as tls
 from curve_operator.pki import keyring
 from curve_operator.planning import manifests
+from curve_storage.system.network import join_address
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 IMAGE = "curve:test"
@@ -84,6 +85,7 @@ class World:
         self.stores: tuple[StoreView, ...] = ()
         self.answers: dict[str, str] = {}
         self.pools_made: list[CreatePool] = []
+        self.ipv6 = False
         self._addresses = 0
 
     @property
@@ -239,6 +241,8 @@ class World:
 
     def _address(self) -> str:
         self._addresses += 1
+        if self.ipv6:
+            return f"fd00::{self._addresses:x}"
         return f"10.0.{self._addresses >> 8}.{self._addresses & 255}"
 
     def run_all(self) -> None:
@@ -266,7 +270,7 @@ class World:
             found.append(
                 ChunkserverView(
                     id=number,
-                    address=f"{address}:8200",
+                    address=join_address(address, 8200),
                     server=annotations[names.ANNOTATION_NODE],
                     zone=annotations[names.ANNOTATION_ZONE],
                     physical_pool="default",
@@ -299,7 +303,7 @@ class World:
 
     def settle(self) -> None:
         """Bring up a working cluster. The result is cached per spec."""
-        key = json.dumps([self.resource["spec"], len(self.nodes)])
+        key = json.dumps([self.resource["spec"], len(self.nodes), self.ipv6])
         if key not in SETTLED:
             for _ in range(4):
                 self.step()

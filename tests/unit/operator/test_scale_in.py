@@ -71,7 +71,11 @@ def die(world: Any, name: str, number: int, *, lost: bool) -> None:
 GONE = [(LAST, "ConfigMap"), (LAST, "StatefulSet")]
 
 
-def test_removed_node_is_drained_and_deleted_after_retirement(four: Any) -> None:
+@pytest.mark.parametrize("ipv6", [False, True])
+def test_removed_node_is_drained_and_deleted_after_retirement(make_world: Any, ipv6: bool) -> None:
+    four = make_world(spec(ALL), nodes=5)
+    four.ipv6 = ipv6
+    assert [(disk.id, disk.state) for disk in serving(four).status().disks] == [(n, "Ready") for n in range(1, 5)]
     four.resource["spec"] = spec(ALL[:3])
     assert four.step().actions == [] and four.step().actions == [], "neither drained at once, nor restarted"
     assert rounds(four) == [(4, "draining")]

@@ -20,6 +20,7 @@ from curve_operator.planning import manifests, mds_spread
 from curve_operator.planning.manifests import Manifest
 from curve_operator.planning.rollout import plan_objects, plan_rollout
 from curve_storage.objectstore.protocol import address_of
+from curve_storage.system.network import host_of
 
 PODS = 2
 REQUESTS = {"requests": {"cpu": "100m", "memory": "128Mi"}}
@@ -125,8 +126,8 @@ def _is_confined_to_one_node(observed: ObservedFilesystem, options: PodOptions) 
 
 def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetime, plan: FilesystemPlan) -> None:
     """Delete the standby object server pod if it shares a node with the active one while another node is free."""
-    holder = observed.volume.holder if observed.volume else ""
-    others = [pod for pod in observed.live_pods if (pod.get("status") or {}).get("podIP") != _host(holder)]
+    active = host_of(address_of(observed.volume.holder)) if observed.volume else ""
+    others = [pod for pod in observed.live_pods if (pod.get("status") or {}).get("podIP") != active]
     steady = sum(
         is_up(pod) and now - (ready_since(pod) or now) >= mds_spread.MOVE_INTERVAL for pod in observed.live_pods
     )
@@ -139,10 +140,6 @@ def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetim
     if free and mds_spread.may_move(metadata, options, mds_spread.latest_arrival(free, observed.daemons, now), now):
         why = f"{metadata['name']} shares its node with the other object server, and {free[0].name} is free"
         plan.add(Delete("v1", "Pod", metadata["name"], why, metadata.get("resourceVersion", "")))
-
-
-def _host(holder: str) -> str:
-    return address_of(holder).rpartition(":")[0].strip("[]")
 
 
 def _workload(desired: FilesystemSettings, cluster: ClusterSettings, pods: PodOptions, config: str) -> Manifest:

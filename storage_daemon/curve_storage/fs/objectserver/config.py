@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pydantic import Field, model_validator
 
-from curve_storage.config import ConfigModel, TlsFiles
+from curve_storage.config import Address, ConfigModel, TlsFiles
 
 
 class VolumeConfig(ConfigModel):
@@ -38,7 +38,7 @@ class ObjectServerConfig(ConfigModel):
     volume: VolumeConfig | None = Field(
         default=None, description="Block volume that stores the objects instead of `data`; several servers can share it"
     )
-    advertise: str = Field(
+    advertise: Address = Field(
         default="",
         pattern=r"^$|.:\d+$",
         description="host:port at which clients and other servers reach this server; required with `volume`",
