@@ -40,6 +40,7 @@ LABEL_INSTANCE = "app.kubernetes.io/instance"
 LABEL_MANAGED_BY = "app.kubernetes.io/managed-by"
 LABEL_DAEMON = f"{GROUP}/daemon"
 LABEL_CLUSTER = f"{GROUP}/cluster"
+LABEL_ON_CLAIM = f"{GROUP}/on-volume-claim"
 LABEL_REVISION = f"{GROUP}/revision"
 ANNOTATION_TEMPLATE = f"{GROUP}/template-hash"
 ANNOTATION_TRUST = f"{GROUP}/trust-hash"
@@ -94,6 +95,16 @@ def abbreviate(items: Sequence[str], shown: int = 5) -> str:
 
 def chunkserver_name(cluster: str, node: str, path: str) -> str:
     return _disk_name(cluster, "cs", node, path)
+
+
+def claim_chunkserver_name(cluster: str, claim_set: str, zone: str, index: int) -> str:
+    """Return the name of a chunkserver of a volume claim set. `index` counts the set's chunkservers in `zone`."""
+    return _disk_name(cluster, "cs", f"{claim_set}/{zone}", str(index))
+
+
+def data_claim(workload: str) -> str:
+    """Return the name of the PVC that Kubernetes creates from a StatefulSet's volume claim template."""
+    return f"data-{workload}-0"
 
 
 def metaserver_name(cluster: str, node: str, path: str) -> str:

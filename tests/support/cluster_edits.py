@@ -17,6 +17,7 @@ BASE: dict[str, Any] = {
         "selectedNodes": [{"node": "n0", "zone": "a"}],
     }
 }
+CLAIM_SET = {"name": "ssd", "storageClassName": "fast", "size": "100Gi"}
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,8 @@ class Edit:
     @property
     def base(self) -> dict[str, Any]:
         """The spec before the edit."""
+        if self.field.startswith("storage.volumeClaimSets"):
+            return {"nodes": ["n0", "n1", "n2"], "storage": {"volumeClaimSets": [CLAIM_SET]}}
         return {**BASE, "metaserver": {}} if self.field.startswith("metaserver.") else BASE
 
     def applied(self) -> dict[str, Any]:
@@ -145,6 +148,17 @@ EDITS = (
             ("path", [{"path": "/d1", "size": "4Gi"}], MORE),
             ("size", [{"path": "/d0", "size": "8Gi"}], ROLLED),
             ("percentage", [{"path": "/d0", "percentage": 50}], ROLLED),
+        )
+    ),
+    *(
+        Edit(f"storage.volumeClaimSets[].{key}", [{**CLAIM_SET, key: value}], refused, why)
+        for key, value, refused, why in (
+            ("name", "other", "", MORE),
+            ("count", 4, "", MORE),
+            ("zones", ["a", "b", "c"], "", MORE),
+            ("percentage", 50, "", ROLLED),
+            ("size", "1Ti", "of a volume claim set cannot change", ""),
+            ("storageClassName", "slow", "of a volume claim set cannot change", ""),
         )
     ),
     *_safe("a disk with this cluster's own label is never cleared", storage__wipeDevices=True),

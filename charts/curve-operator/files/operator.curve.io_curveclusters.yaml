@@ -853,6 +853,64 @@ spec:
                       - *id002
                     maxItems: 64
                     type: array
+                  volumeClaimSets:
+                    items:
+                      description: A group of chunkservers that each store their data on a PersistentVolumeClaim
+                        and can move between nodes.
+                      properties:
+                        name:
+                          description: Name of the set
+                          maxLength: 63
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                        count:
+                          default: 3
+                          description: Number of chunkservers
+                          maximum: 1000
+                          minimum: 1
+                          type: integer
+                        storageClassName:
+                          description: StorageClass of the claims. It must not be served by this cluster, and should
+                            have the volumeBindingMode WaitForFirstConsumer
+                          maxLength: 253
+                          minLength: 1
+                          type: string
+                        size:
+                          description: Size of each claim
+                          maxLength: 32
+                          pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
+                          type: string
+                        percentage:
+                          default: 90
+                          description: Percentage of the free space to preallocate as chunk files
+                          maximum: 100
+                          minimum: 1
+                          type: integer
+                        zones:
+                          items:
+                            maxLength: 63
+                            pattern: ^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$
+                            type: string
+                          maxItems: 32
+                          type: array
+                          description: Values of the node label topology.kubernetes.io/zone over which the chunkservers
+                            are spread evenly. Without them, each chunkserver is its own zone and needs its own
+                            node
+                      required:
+                      - name
+                      - storageClassName
+                      - size
+                      type: object
+                      x-kubernetes-validations:
+                      - message: size and storageClassName of a volume claim set cannot change. Add a set with another
+                          name, and remove this one
+                        rule: self.size == oldSelf.size && self.storageClassName == oldSelf.storageClassName
+                    maxItems: 16
+                    type: array
+                    description: Chunkservers on PersistentVolumeClaims, instead of on the disks of storage nodes
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
                   port:
                     default: 8200
                     maximum: 65535
@@ -1175,8 +1233,10 @@ spec:
                       description: Name of the daemon's StatefulSet
                       type: string
                     node:
+                      description: Node that holds the disk. Empty if the daemon uses a PersistentVolumeClaim
                       type: string
                     path:
+                      description: Device, directory or name of the PersistentVolumeClaim
                       type: string
                     zone:
                       type: string
@@ -1225,8 +1285,10 @@ spec:
                       description: Name of the daemon's StatefulSet
                       type: string
                     node:
+                      description: Node that holds the disk. Empty if the daemon uses a PersistentVolumeClaim
                       type: string
                     path:
+                      description: Device, directory or name of the PersistentVolumeClaim
                       type: string
                     zone:
                       type: string

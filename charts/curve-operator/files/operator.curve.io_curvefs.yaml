@@ -891,8 +891,10 @@ spec:
                       description: Name of the daemon's StatefulSet
                       type: string
                     node:
+                      description: Node that holds the disk. Empty if the daemon uses a PersistentVolumeClaim
                       type: string
                     path:
+                      description: Device, directory or name of the PersistentVolumeClaim
                       type: string
                     zone:
                       type: string
@@ -941,8 +943,10 @@ spec:
                       description: Name of the daemon's StatefulSet
                       type: string
                     node:
+                      description: Node that holds the disk. Empty if the daemon uses a PersistentVolumeClaim
                       type: string
                     path:
+                      description: Device, directory or name of the PersistentVolumeClaim
                       type: string
                     zone:
                       type: string

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field
 
@@ -25,6 +25,7 @@ from curve_operator.api.base import (
 from curve_operator.api.legacy import ChunkserverSection, CurveVersion, Monitor, SnapShotClone
 
 IMMUTABLE = "self == oldSelf"
+ZONE = Annotated[str, Field(max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")]
 
 # These patterns match the `config` keys through which running daemons find each other or their data.
 ETCD_KEYS = (
@@ -243,9 +244,41 @@ class SelectedNode(ApiModel):
     """The zone and disks of one storage node."""
 
     node: NODE_NAME
-    zone: str | None = Field(default=None, max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")
+    zone: ZONE | None = None
     devices: list[Device] | None = Field(default=None, max_length=64)
     directories: list[Directory] | None = Field(default=None, max_length=64)
+
+
+class VolumeClaimSet(ApiModel):
+    """A group of chunkservers that each store their data on a PersistentVolumeClaim and can move between nodes."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            rule(
+                "self.size == oldSelf.size && self.storageClassName == oldSelf.storageClassName",
+                "size and storageClassName of a volume claim set cannot change. Add a set with another name, and "
+                "remove this one",
+            )
+        )
+    )
+    name: str = Field(max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$", description="Name of the set")
+    count: int = Field(default=3, ge=1, le=1000, description="Number of chunkservers")
+    storage_class_name: str = Field(
+        min_length=1,
+        max_length=253,
+        description="StorageClass of the claims. It must not be served by this cluster, and should have the "
+        "volumeBindingMode WaitForFirstConsumer",
+    )
+    size: QUANTITY = Field(description="Size of each claim")
+    percentage: int = Field(
+        default=90, ge=1, le=100, description="Percentage of the free space to preallocate as chunk files"
+    )
+    zones: list[ZONE] | None = Field(
+        default=None,
+        max_length=32,
+        description="Values of the node label topology.kubernetes.io/zone over which the chunkservers are spread "
+        "evenly. Without them, each chunkserver is its own zone and needs its own node",
+    )
 
 
 class Pool(ApiModel):
@@ -295,6 +328,12 @@ class Storage(Daemon):
     selected_nodes: list[SelectedNode] | None = Field(default=None, max_length=1000)
     devices: list[Device] | None = Field(default=None, max_length=64)
     directories: list[Directory] | None = Field(default=None, max_length=64)
+    volume_claim_sets: list[VolumeClaimSet] | None = Field(
+        default=None,
+        max_length=16,
+        description="Chunkservers on PersistentVolumeClaims, instead of on the disks of storage nodes",
+        json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]},
+    )
     port: PORT = 8200
     http_port: PORT = 8201
     copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Number of copysets per chunkserver")

@@ -73,8 +73,8 @@ class DiskStatus(ApiModel):
     """The state of one chunkserver or metaserver and its disk."""
 
     name: str = Field(description="Name of the daemon's StatefulSet")
-    node: str
-    path: str
+    node: str = Field(description="Node that holds the disk. Empty if the daemon uses a PersistentVolumeClaim")
+    path: str = Field(description="Device, directory or name of the PersistentVolumeClaim")
     zone: str = ""
     server: str = Field(default="", description="Server name under which the daemon registers with the MDS")
     target_zone: str = Field(

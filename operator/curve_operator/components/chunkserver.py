@@ -1,4 +1,4 @@
-"""The chunkserver component: one daemon for each device or directory in `spec.storage`, and the block pool."""
+"""The chunkserver component: one daemon for each device, directory or PVC in `spec.storage`, and the block pool."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def count(context: PlanContext) -> DaemonCount:
 
 
 def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
-    return [(slot.node, slot.disk.path) for slot in layout.slots]
+    return [(slot.node, slot.disk.path) for slot in layout.slots if slot.node]
 
 
 def disabled_settings(reader: SpecReader) -> StorageSettings:
@@ -132,11 +132,14 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
         )
         reader.notes.append(f"chunkserver.instances: {len(disks)} directories under {base} on each node")
     requests = _requests(reader, storage, disks)
-    if not storage.use_all_nodes and not requests:
+    claim_sets = tuple(storage.volume_claim_sets or ())
+    if claim_sets:
+        _check_claim_sets(reader, storage)
+    elif not storage.use_all_nodes and not requests:
         reader.problems.append(
             "no storage nodes: list them in storage.nodes or storage.selectedNodes, or set storage.useAllNodes"
         )
-    if not disks and not any(request.disks for request in requests):
+    if not claim_sets and not disks and not any(request.disks for request in requests):
         reader.problems.append(
             "no disks: list block devices in storage.devices or directories in storage.directories "
             "(on each node), or per node in storage.selectedNodes"
@@ -161,13 +164,36 @@ def parse_spec(reader: SpecReader) -> StorageSettings:
             reader.common,
             reader.config("storage", older.config if older else None, storage.config),
         ),
+        claim_sets=claim_sets,
     )
+
+
+def _check_claim_sets(reader: SpecReader, storage: Storage) -> None:
+    spec, pool = reader.spec, storage.pool
+    # A chunkserver on a PVC could move to a storage node, which would then hold two replicas of a chunk.
+    if storage.use_all_nodes or storage.nodes or storage.selected_nodes:
+        reader.problems.append(
+            "storage.volumeClaimSets cannot be combined with storage nodes: set storage.useAllNodes to false, and "
+            "remove storage.nodes and storage.selectedNodes"
+        )
+    if not (spec.nodes or spec.etcd.volume_claim or spec.etcd.endpoints):
+        reader.problems.append(
+            "storage.volumeClaimSets leaves no storage nodes for the data of etcd: set etcd.volumeClaim, or list "
+            "nodes in spec.nodes"
+        )
+    if (pool.zones or pool.replicas) < pool.replicas and any(each.zones for each in storage.volume_claim_sets or ()):
+        reader.problems.append(
+            f"storage.pool.zones {pool.zones} would let two replicas in one zone share a node: remove it, or remove "
+            "the zones of storage.volumeClaimSets"
+        )
 
 
 def _requests(reader: SpecReader, storage: Storage, disks: tuple[DiskRequest, ...]) -> tuple[NodeRequest, ...]:
     selected = {item.node: item for item in storage.selected_nodes or ()}
     if len(selected) < len(storage.selected_nodes or ()):
         reader.problems.append("storage.selectedNodes names a node twice: give each node one entry")
+    if storage.volume_claim_sets:
+        return ()
     if storage.use_selected_nodes or (selected and not storage.nodes and not storage.use_all_nodes):
         chosen = list(selected)
     elif storage.use_all_nodes:

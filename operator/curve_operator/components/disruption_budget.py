@@ -6,6 +6,8 @@ and no other daemon may be evicted meanwhile.
 
 Chunkservers, metaservers and etcd share one budget, so that it changes atomically and the first eviction decides which
 node goes first. With one budget each, two drains could each take one and wait for each other forever.
+
+Chunkservers on PVCs can move, but may find no other node. They share the budget and count towards their pod's node.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import NamedTuple
 from curve_operator.components.base import PlanContext
 from curve_operator.model.actions import Delete, Plan
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids
-from curve_operator.model.observed import ChunkserverView, component_of, is_up, ready_since
+from curve_operator.model.observed import ChunkserverView, component_of, host_path, is_up, ready_since
 from curve_operator.model.placement import ExistingDaemon
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import manifests
@@ -140,7 +142,7 @@ def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonId
     Pods are checked too, because the MDS considers a daemon online for some seconds after its pod has gone.
     """
     mds, daemons = context.observed.mds, context.observed.existing(component)
-    domains = {each.name: _Domain(each.node, each.zone) for each in daemons}
+    domains = {each.name: _Domain(each.node or _current_node(context, each.name), each.zone) for each in daemons}
     down = _down(context, domains)
     degraded = set() if mds.known else {domains[name] for name in down}
     owners = {n: each.name for each in daemons if (i := known.get(each.name)) for n in (i.id, *i.replaces)}
@@ -154,6 +156,27 @@ def _replicas(context: PlanContext, component: str, known: Mapping[str, DaemonId
             else:
                 degraded |= {domains[name] for name in candidates if name in down}
     return _Availability(domains, down, frozenset(degraded), _is_otherwise_healthy(context, component))
+
+
+def _current_node(context: PlanContext, daemon: str) -> str:
+    """Return the node of a daemon that uses a PVC, or "" if it is unknown.
+
+    A pod without a node is attributed to the node that is being drained. Otherwise it would block the eviction of the
+    other daemons there until the drain is given up.
+    """
+    observed = context.observed
+    for pod in observed.pods_of(daemon):
+        if node := (pod.get("spec") or {}).get("nodeName"):
+            return str(node)
+    pinned = {
+        name: place[0]
+        for (kind, name), item in observed.objects.items()
+        if kind == "StatefulSet" and (place := host_path(item))
+    }
+    in_use = {*pinned.values(), *((pod.get("spec") or {}).get("nodeName") for pod in observed.pods)}
+    started = {node for name, node in pinned.items() if not any(map(is_up, observed.pods_of(name)))}
+    cordoned = [node.name for node in observed.nodes if node.unschedulable and node.name in in_use]
+    return min(cordoned, key=lambda node: (node not in started, node), default="")
 
 
 def _may_match(daemon: ExistingDaemon, view: ChunkserverView) -> bool:

@@ -33,9 +33,9 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
     given = spec.metaserver
     if given is None:
         return None
-    nodes = tuple(dict.fromkeys(given.nodes or (() if storage.enabled else spec.nodes) or ()))
-    if not nodes and not storage.enabled:
-        reader.problems.append("no nodes for metaservers: list them in spec.nodes")
+    nodes = tuple(dict.fromkeys(given.nodes or (() if storage.has_nodes else spec.nodes) or ()))
+    if not nodes and not storage.has_nodes:
+        reader.problems.append("no nodes for metaservers: list them in spec.nodes or metaserver.nodes")
     replicas = given.pool.replicas or storage.pool.replicas
     zones = given.pool.zones or (replicas if given.pool.replicas else storage.pool.zones or replicas)
     count = given.count or max(replicas, len(nodes))

@@ -13,8 +13,8 @@ from curve_operator.model import daemon_config
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Plan
 from curve_operator.model.daemon_config import DATA_PATH, KEYRING, TLS
 from curve_operator.model.daemon_ids import match_daemon_ids
-from curve_operator.model.observed import ObservedCluster, component_of, ready_since
-from curve_operator.model.placement import ExistingDaemon, Slot
+from curve_operator.model.observed import ObservedCluster, claim_spec, component_of, ready_since
+from curve_operator.model.placement import ZONE_LABEL, ExistingDaemon, Slot
 from curve_operator.model.settings import ClusterSettings, DiskRequest, PodOptions
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
@@ -30,6 +30,7 @@ REGISTRATION_TIMEOUT = timedelta(minutes=10)
 
 After that it creates the pool without the missing disks, if the others suffice.
 """
+_ON_CLAIM = {names.LABEL_ON_CLAIM: "true"}
 
 
 @dataclass(frozen=True)
@@ -119,13 +120,14 @@ class ReplicaServers:
             "items": [{"key": manifests.OWNER_FILE, "path": manifests.OWNER_FILE}],
             "optional": True,
         }
+        pods, affinity = self._scheduling(slot)
         return manifests.render(
             settings,
             "replicas.yaml.j2",
             name=slot.name,
             role=role,
             labels=labels,
-            pod_labels={**labels, names.LABEL_DAEMON: slot.name},
+            pod_labels={**labels, names.LABEL_DAEMON: slot.name, **(_ON_CLAIM if slot.disk.claim else {})},
             pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(self.configuration(slot), 16)},
             selector={**labels, names.LABEL_DAEMON: slot.name},
             annotations={
@@ -137,8 +139,8 @@ class ReplicaServers:
             },
             service=f"{settings.name}-{role}",
             image=settings.image,
-            pods=self.pods,
-            affinity=manifests.affinity(settings, role, self.pods, slot.node),
+            pods=pods,
+            affinity=affinity,
             prepare=prepare,
             command=serve,
             security=security,
@@ -148,8 +150,27 @@ class ReplicaServers:
             http_port=self.http_port,
             device=device,
             path=slot.disk.path,
+            claim=slot.disk.claim,
+            keep=names.ARGOCD_ANNOTATIONS,
             sources=[*manifests.projected_sources(settings, slot.name, f"{role}.yaml", role), {"configMap": owner}],
         )
+
+    def _scheduling(self, slot: Slot) -> tuple[PodOptions, dict[str, Any]]:
+        """Return the pod options and the affinity that keep a daemon's pod in its failure domain."""
+        affinity = manifests.affinity(self.settings, self.component, self.pods, slot.node)
+        if not slot.disk.claim:
+            return self.pods, affinity
+        if slot.zone != slot.name:
+            return replace(self.pods, node_selector={**self.pods.node_selector, ZONE_LABEL: slot.zone}), affinity
+        # The daemon is its own zone, so any other one may hold a replica of the same data.
+        others = {"labelSelector": {"matchLabels": {**names.labels(self.settings.name, self.component), **_ON_CLAIM}}}
+        affinity["podAntiAffinity"] = {
+            "requiredDuringSchedulingIgnoredDuringExecution": [{**others, "topologyKey": "kubernetes.io/hostname"}],
+            "preferredDuringSchedulingIgnoredDuringExecution": [
+                {"weight": 100, "podAffinityTerm": {**others, "topologyKey": ZONE_LABEL}}
+            ],
+        }
+        return self.pods, affinity
 
     def plan_rollout(
         self, context: PlanContext, plan: Plan, slots: Sequence[Slot], removed: Sequence[ExistingDaemon], blocker: str
@@ -171,7 +192,7 @@ class ReplicaServers:
         done = plan_rollout(
             plan,
             f"{self.component}(s)",
-            [*(self.workload(slot) for slot in slots), *leaving],
+            [*(self.workload(_with_live_claim(context, slot)) for slot in slots), *leaving],
             context.workload,
             gate=blocker or self._restart_blocker(observed, context.now),
             pods=observed.pods_of,
@@ -193,6 +214,7 @@ class ReplicaServers:
         size = pool.get("size", "") if isinstance(pool, dict) else ""
         disk = DiskRequest(item.path, device=any(each["name"] == "dev" for each in pod["volumes"]), size=size)
         slot = Slot(item.name, item.node, disk, item.zone, item.server or item.node, item.target_zone)
+        slot = _with_live_claim(context, slot)
         plan_objects(
             plan, [self.config_map(slot, context.observed.cluster_id, served=self.wipe_devices)], context.observed.get
         )
@@ -265,6 +287,12 @@ class ReplicaServers:
         why = f"{len(online)} {plural} in {len(zones)} zones are registered"
         plan.add(replace(pool, copysets=copysets, reason=why))
         set_condition(False, "Creating", f"pool {pool.name} is being created")
+
+
+def _with_live_claim(context: PlanContext, slot: Slot) -> Slot:
+    """Return the slot with the volume claim template of its StatefulSet, which Kubernetes does not allow to change."""
+    claim = claim_spec(context.workload(slot.name))
+    return replace(slot, disk=replace(slot.disk, claim=claim)) if claim else slot
 
 
 @dataclass(frozen=True)

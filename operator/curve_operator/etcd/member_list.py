@@ -153,7 +153,7 @@ def directory(settings: ClusterSettings, member: str) -> str:
 
 
 def claim_name(member: str) -> str:
-    return f"data-{member}-0"
+    return names.data_claim(member)
 
 
 def wipe_job_name(member: str) -> str:

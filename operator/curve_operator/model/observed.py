@@ -183,7 +183,7 @@ class ObservedCluster(ObservedResource):
         readiness_errors: The reply of /readyz for each unready MDS pod.
         path_conflicts: A message for each requested (node, path) that belongs to another cluster.
         backup_claim_error: Why the backup PVC is unusable, if it is.
-        claims: The PVCs of current and former etcd members.
+        claims: The PVCs of chunkservers and of current and former etcd members, except those being deleted.
     """
 
     objects: Mapping[tuple[str, str], Manifest]
@@ -388,6 +388,12 @@ def host_path(workload: Manifest) -> tuple[str, str] | None:
         volumes = ((workload["spec"].get("template") or {}).get("spec") or {}).get("volumes") or []
         path = next((item["hostPath"]["path"] for item in volumes if item["name"] == "data" and "hostPath" in item), "")
     return (node, path) if node and path else None
+
+
+def claim_spec(workload: Manifest | None) -> dict[str, Any] | None:
+    """Return the spec in a StatefulSet's volume claim template, or None if it has no such template."""
+    templates = ((workload or {}).get("spec") or {}).get("volumeClaimTemplates")
+    return dict(templates[0]["spec"]) if templates else None
 
 
 def ready_replicas(workload: Manifest | None) -> int:

@@ -34,6 +34,7 @@ class Slot:
     If a cluster has fewer nodes than its pool needs zones, the disks of one node are assigned to simulated zones.
 
     Attributes:
+        node: The node with the disk, or "" if the disk is a PVC.
         zone: The zone of its failure domain.
         server: The server name of its failure domain. It differs from `node` if the zone is simulated.
         target_zone: The real zone to which it is moving, if any; see `planning.zone_spread`.
@@ -49,7 +50,7 @@ class Slot:
     @property
     def has_simulated_zone(self) -> bool:
         """Whether the disk is in a made-up zone, which is needed when the cluster has fewer nodes than zones."""
-        return self.server != self.node
+        return bool(self.node) and self.server != self.node
 
     @property
     def reported_domain(self) -> FailureDomain:
@@ -62,6 +63,7 @@ class ExistingDaemon:
     """A chunkserver or metaserver that already exists.
 
     Only `planning.zone_spread` changes its zone and server. `server` is "" if an older release did not record it.
+    `node` is "" if the data is on a PVC, whose name is then in `path`.
     """
 
     name: str
@@ -70,6 +72,11 @@ class ExistingDaemon:
     zone: str
     server: str = ""
     target_zone: str = ""
+
+    @property
+    def location(self) -> str:
+        """Where the daemon's data is, for messages."""
+        return f"{self.path} on {self.node}" if self.node else f"PersistentVolumeClaim {self.path}"
 
 
 class SpreadProgress(NamedTuple):
@@ -154,12 +161,13 @@ def compute_layout(
         position += 1
         slot = Slot(name, request.node, disk, *on_node[name])
         slots.append(replace(slot, target_zone=target_zones.get(slot.node, "")) if slot.has_simulated_zone else slot)
+    slots += _claim_slots(settings)
     kept = {slot.name for slot in slots}
     removed = tuple(item for item in existing if item.name not in kept)
     if settings.nodes:
         candidates = [name for name in settings.nodes if name in known]
     else:
-        candidates = list(dict.fromkeys(slot.node for slot in slots))
+        candidates = list(dict.fromkeys(slot.node for slot in slots if slot.node))
     absent = tuple(name for name in settings.nodes if name not in known)
     members = _etcd_nodes(settings, candidates, etcd_now, known)
     whole = {node: zone for node, on_node in domains.items() for zone, server in on_node.values() if server == node}
@@ -174,6 +182,28 @@ def compute_layout(
         own_zones={**zones, **target_zones, **whole},
         etcd_candidates=there,
     )
+
+
+def _claim_slots(settings: ClusterSettings) -> list[Slot]:
+    """Return the chunkservers of the volume claim sets.
+
+    Each registers as a server of its own, so that it keeps its failure domain when it moves to another node. The zone
+    is part of its name, because a PVC cannot move to another zone.
+    """
+    slots = []
+    for claim_set in settings.storage.claim_sets:
+        zones = list(dict.fromkeys(claim_set.zones or [""]))
+        claim = {
+            "accessModes": ["ReadWriteOnce"],
+            "storageClassName": claim_set.storage_class_name,
+            "resources": {"requests": {"storage": claim_set.size}},
+        }
+        for number in range(claim_set.count):
+            index, position = divmod(number, len(zones))
+            name = names.claim_chunkserver_name(settings.name, claim_set.name, zones[position], index)
+            disk = DiskRequest(names.data_claim(name), device=False, percent=claim_set.percentage, claim=claim)
+            slots.append(Slot(name, "", disk, zones[position] or name, name))
+    return slots
 
 
 FailureDomain = tuple[str, str]

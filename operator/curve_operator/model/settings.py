@@ -8,16 +8,18 @@ from typing import Any
 
 from curve_operator import names
 from curve_operator.api.backup import Backup
-from curve_operator.api.cluster_spec import Daemon, Pool
+from curve_operator.api.cluster_spec import Daemon, Pool, VolumeClaimSet
 
 
 @dataclass(frozen=True)
 class DiskRequest:
-    """A block device or directory that the spec requests on a node.
+    """A block device or directory that the spec requests on a node, or a PVC.
 
     Attributes:
+        path: The path on the node, or the name of the PVC.
         size: The space to preallocate. If it is empty and `percent` is 0, the daemon chooses.
         legacy_path: Where an older release put this directory, if the spec gives no path.
+        claim: The spec of the PVC, or None for a device or directory.
     """
 
     path: str
@@ -25,6 +27,7 @@ class DiskRequest:
     percent: int = 0
     size: str = ""
     legacy_path: str = ""
+    claim: dict[str, Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -100,6 +103,12 @@ class StorageSettings:
     pool: Pool
     pods: PodOptions
     enabled: bool = True
+    claim_sets: tuple[VolumeClaimSet, ...] = ()
+
+    @property
+    def has_nodes(self) -> bool:
+        """Whether the chunkservers are pinned to storage nodes, on which other daemons can then store data too."""
+        return self.enabled and not self.claim_sets
 
 
 @dataclass(frozen=True)

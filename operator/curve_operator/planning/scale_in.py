@@ -14,7 +14,14 @@ from datetime import datetime, timedelta
 from curve_operator import names
 from curve_operator.model.actions import ConditionUpdate, CreatePool, Delete, Plan, SetAdminState
 from curve_operator.model.daemon_ids import DaemonIds, match_daemon_ids, status_entries
-from curve_operator.model.observed import ChunkserverView, ObservedCluster, PoolView, parse_time, ready_replicas
+from curve_operator.model.observed import (
+    ChunkserverView,
+    ObservedCluster,
+    PoolView,
+    claim_spec,
+    parse_time,
+    ready_replicas,
+)
 from curve_operator.model.placement import ExistingDaemon, Slot
 from curve_storage.units import format_size
 
@@ -62,7 +69,7 @@ def plan_scale_in(observed: ObservedCluster, disks: DiskSet, now: datetime, plan
     if disks.removed:
         places: dict[str, list[str]] = {}
         for item in disks.removed:
-            places.setdefault(plan.removal_messages[item.name], []).append(f"{item.path} on {item.node}")
+            places.setdefault(plan.removal_messages[item.name], []).append(item.location)
         text = "; ".join(f"{names.abbreviate(where)}: {what}" for what, where in places.items())
         plan.conditions.append(ConditionUpdate(disks.condition, True, reason, f"removed from spec: {text}"))
     return kept
@@ -119,7 +126,7 @@ class _ScaleInPlanner:
     def release(self, item: ExistingDaemon) -> bool:
         """Plan the deletion of a removed disk's StatefulSet if the MDS no longer needs it, and return whether it did.
 
-        The data stays on the disk.
+        The data stays on a node's disk. A PVC is deleted, but only if the MDS has retired its daemon.
         """
         identity, workload = self._identity(item.name), self._observed.get("StatefulSet", item.name)
         assert workload is not None
@@ -137,6 +144,12 @@ class _ScaleInPlanner:
         if any(each.draining and each.id in self._own_drains[item.name] for each in self._views.values()):
             # The StatefulSet's annotation is still needed to cancel that drain.
             return False
+        if claim_spec(workload):
+            if identity.id in self._observed.mds.retired:
+                # Kubernetes keeps the PVC until the pod is gone.
+                self._plan.add(Delete("v1", "PersistentVolumeClaim", names.data_claim(item.name), why))
+            else:
+                why += ". The claim is kept: delete it if it holds no data"
         # Delete the StatefulSet last, because it is how the next reconcile finds unfinished work.
         if self._observed.get("ConfigMap", item.name):
             self._plan.add(Delete("v1", "ConfigMap", item.name, why))
@@ -158,7 +171,7 @@ class _ScaleInPlanner:
         if hold:
             self._plan.removal_messages[item.name] = f"kept running: {hold}"
             return False
-        self._empty(item.name, view, f"{item.path} on {item.node} was removed from spec")
+        self._empty(item.name, view, f"{item.location} was removed from spec")
         text = f"daemon ID {view.id} is draining, {view.copysets} copysets are left"
         stuck = bool(view.copysets and self._shortage)
         if stuck:
@@ -166,7 +179,7 @@ class _ScaleInPlanner:
         elif view.draining and not view.copysets:
             text += f" (if this persists: curve chunkserver retire {view.id})"
         self._plan.removal_messages[item.name] = text
-        self._plan.wait_for(f"{item.path} on {item.node} to be drained")
+        self._plan.wait_for(f"{item.location} to be drained")
         return not stuck
 
     def _empty(self, name: str, view: ChunkserverView, why: str) -> None:
@@ -186,7 +199,7 @@ class _ScaleInPlanner:
             if view.online and view.missed_heartbeats:
                 return "the daemon has missed heartbeats, and will be drained when it recovers or is declared offline"
             new = [slot for slot in self._disks.slots if slot.node == item.node and not self._identity(slot.name).id]
-            if new:
+            if new and item.node:
                 return (
                     f"{new[0].disk.path} on that node must start first. If that is the same disk by another name, "
                     f"restore the old name, or hand the disk over: kubectl delete sts,cm {item.name}"
@@ -219,7 +232,7 @@ class _ScaleInPlanner:
                 else ""
             )
         staying = [
-            (slot.node, view)
+            (slot.node or slot.name, view)
             for slot in self._disks.slots
             if (view := self._views.get(self._identity(slot.name).id)) and view.accepts_replicas
         ]
@@ -231,7 +244,8 @@ class _ScaleInPlanner:
                 f"pool {pool.name} needs {pool.replicas} disks in {desired.zones} zones, but only {len(staying)} in "
                 f"{len(capacity)} would remain: {hint}"
             )
-        # Count nodes too, because the disks of one node may be in several simulated zones.
+        # Count nodes too, because the disks of one node may be in several simulated zones. Daemons on PVCs share a
+        # node only if they are in the same zone.
         nodes = len({node for node, _ in staying})
         if nodes < min(pool.replicas, len({each.node for each in _all(self._disks) if self._identity(each.name).id})):
             return f"{pool.replicas} replicas would share {nodes} node(s): {hint}"

@@ -75,7 +75,11 @@ async def apply_plan(
             return [], True
     errors = []
     changed = False
+    undeleted_claims: set[str] = set()
     for action in plan.actions:
+        # Only the StatefulSet tells the next reconcile that its PVC must still be deleted.
+        if isinstance(action, Delete) and names.data_claim(action.name) in undeleted_claims:
+            continue
         log.info(
             "applying a planned change to reconcile the cluster",
             cluster=f"{settings.namespace}/{settings.name}",
@@ -89,6 +93,8 @@ async def apply_plan(
                 "failed to apply an action; the next reconcile retries it", action=_describe(action), error=str(error)
             )
             errors.append(f"{_describe(action)}: {error}")
+            if isinstance(action, Delete) and action.kind == "PersistentVolumeClaim":
+                undeleted_claims.add(action.name)
             if isinstance(action, SetFinalizers):
                 # The resource may be gone, and objects created for it now would never be deleted.
                 break

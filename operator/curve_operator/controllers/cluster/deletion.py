@@ -124,7 +124,7 @@ def plan_teardown(settings: ClusterSettings, observed: ObservedCluster, plan: Pl
             )
         waiting = _plan_wipe(settings, observed, plan)
         if observed.claims:
-            plan.wait_for(f"the etcd PersistentVolumeClaims to be deleted: {names.abbreviate(observed.claims)}")
+            plan.wait_for(f"the cluster's PersistentVolumeClaims to be deleted: {names.abbreviate(observed.claims)}")
             return
         if waiting:
             plan.wait_for(f"the cluster's data to be wiped on {', '.join(waiting)}")

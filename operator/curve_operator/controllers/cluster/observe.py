@@ -15,7 +15,15 @@ from curve_operator.controllers.cluster import backup, path_conflicts
 from curve_operator.controllers.cluster.dependents import with_dependents
 from curve_operator.etcd.member_list import load_or_rebuild
 from curve_operator.kube.client import KubeClient
-from curve_operator.model.observed import NO_MDS, MdsView, ObservedCluster, component_of, ready_replicas, ready_since
+from curve_operator.model.observed import (
+    NO_MDS,
+    MdsView,
+    ObservedCluster,
+    claim_spec,
+    component_of,
+    ready_replicas,
+    ready_since,
+)
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.planning import legacy_certificate
@@ -50,7 +58,7 @@ async def observe(
         readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),
     )
     claims: tuple[str, ...] = ()
-    if settings.etcd.claim is not None:
+    if settings.etcd.claim is not None or settings.storage.claim_sets or any(map(claim_spec, objects.values())):
         found = await kube.list("v1", "PersistentVolumeClaim", settings.namespace, selector)
         claims = tuple(item["metadata"]["name"] for item in found if not item["metadata"].get("deletionTimestamp"))
     observed = ObservedCluster(

@@ -46,6 +46,7 @@ def path_claims(settings: ClusterSettings | None, observed: ObservedCluster) -> 
         (item.node, item.path)
         for component in ("chunkserver", "metaserver")
         for item in observed.recorded_in_status(component)
+        if item.node
     }
     requested: list[tuple[str, str]] = []
     if settings is not None:
