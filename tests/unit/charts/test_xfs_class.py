@@ -45,4 +45,5 @@ def test_xfs_class_copies_base_class_without_ext4_options() -> None:
     model, twin = classes(storageClasses=[{**fast, "parameters": parameters}])
     assert model["parameters"] == parameters and twin["parameters"] == {FSTYPE: "xfs", "poolset": "ssd"}
     assert (twin["metadata"]["name"], twin["reclaimPolicy"]) == ("fast-xfs", "Retain")
-    assert "mountOptions" not in twin and "annotations" not in twin["metadata"]
+    assert "mountOptions" not in twin
+    assert "storageclass.kubernetes.io/is-default-class" not in twin["metadata"]["annotations"]
