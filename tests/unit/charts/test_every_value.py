@@ -152,7 +152,7 @@ def test_chart_rejects_filesystem_that_names_another_cluster() -> None:
 
 def read_files(items: list[dict[str, Any]]) -> set[str]:
     """Parse each daemon configuration file in `items` as its daemon would, and return the file names."""
-    data = [item["data"] for item in items if item["kind"] == "ConfigMap"]
+    data = [item.get("data", {}) for item in items if item["kind"] == "ConfigMap"]
     files = {(name, text) for each in data for name, text in each.items() if name in FILES}
     for name, text in files:
         own = {} if name == "volumehost.yaml" else {"name": "from-the-pod", "advertise": "10.0.0.1:1"}
