@@ -236,7 +236,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     box = KubeCluster()
     if not box.running():
-        sys.exit("bench: the test cluster is not running; start it with `make up`")
+        sys.exit("bench: the test cluster is not running; start it with `make up COMPILED=1 DISK_GIB=6`")
     measurement = Measurement(box, options, progress())
     try:
         measurement.all()

@@ -9,6 +9,7 @@ from typing import Any
 from curve_storage.units import GiB
 from e2e.lifecycle.workloads import Loads
 from e2e.smoke.install import FILES_CLASS, NAMESPACE, Installation, disks
+from e2e.testcluster import tools
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.command import CommandFailed
 from e2e.testcluster.host import network
@@ -78,6 +79,8 @@ class LifecycleInstallation:
     def open(self) -> None:
         """Start the S3 server and the workloads. This is idempotent."""
         box, buckets = self.kube_cluster, self.kube_cluster.paths.cluster_dir / "s3"
+        # The test cluster does not need this program, so starting it has not installed it.
+        tools.ensure(box.paths, self.progress, ["versitygw"])
         (buckets / BUCKET).mkdir(parents=True, exist_ok=True)
         keys = ("--access", S3_KEYS["AWS_ACCESS_KEY_ID"], "--secret", S3_KEYS["AWS_SECRET_ACCESS_KEY"])
         box.run_external_server(

@@ -52,7 +52,7 @@ def program(name: str) -> Path:
     found = shutil.which(name)
     if found:
         return Path(found)
-    pytest.skip(f"{name} is not built: `make tools`")
+    pytest.skip(f"{name} is not installed: run `make tools`")
 
 
 class ControlPlane:

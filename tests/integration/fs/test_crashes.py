@@ -177,7 +177,8 @@ def test_new_metaserver_replaces_one_with_lost_disk(
         shutil.rmtree(files.playground.directory / "metaserver1")
         files.playground.start_missing(layout)
         (new,) = until(lambda: known().keys() - before.keys())
-        files.curve("chunkserver", "drain", old)
+        # The new metaserver has registered, but is a destination only after its first heartbeat.
+        files.curve("chunkserver", "drain", old, "--force")
         until(lambda: not known()[old]["copysets"], 300)
         files.curve("chunkserver", "retire", old)
         files.heal()
