@@ -56,6 +56,8 @@ NOTHING_TO_LOSE = {
     "curve_storage/volumehost/owner.py": "a copy of the MDS addresses; if it is damaged, the error says to delete it",
     "curve_storage/volumehost/active_lock.py": "empty locks",
     "curve_storage/volumehost/worker/memory_protection.py": "a setting of the kernel",
+    "curve_storage/volumehost/worker/saved_requests.py": "unacknowledged requests, kept only during a handover",
+    "curve_storage/system/syscalls.py": "only wraps system calls",
     "curve_storage/wire/token.py": "a copy of the keyring that the administrator keeps",
     "curve_operator/codegen/crd.py": "generates sources",
     "curve_operator/clients/mds.py": "certificates, from the API server at each start",
