@@ -18,8 +18,9 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
-_TCP_INFO: Final = struct.Struct("=24xI24xI64xQQ8xI")
-"""The fields unacked, last_data_recv, bytes_acked, bytes_received and notsent_bytes of the kernel's `tcp_info`."""
+_TCP_INFO: Final = struct.Struct("=B23xI24xI64xQQ8xI")
+"""The fields state, unacked, last_data_recv, bytes_acked, bytes_received and notsent_bytes of `struct tcp_info`."""
+_TCP_SYN_SENT: Final = 2
 _CHECKS_PER_TIMEOUT: Final = 30
 _MAX_CHECK_INTERVAL_SECONDS: Final = 1.0
 
@@ -58,8 +59,10 @@ def _read_connection(descriptor: int, now: float) -> Connection:
         info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
     finally:
         borrowed.detach()
-    in_flight, silent_ms, acknowledged, received, unsent = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
-    return Connection(acknowledged, received, bool(in_flight or unsent), now - silent_ms / 1000)
+    state, in_flight, silent_ms, acknowledged, received, unsent = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
+    # An unanswered SYN counts as in flight. An attempt to reach any dead server would then look like a stalled upload.
+    has_backlog = state != _TCP_SYN_SENT and bool(in_flight or unsent)
+    return Connection(acknowledged, received, has_backlog, now - silent_ms / 1000)
 
 
 def _read_connections(now: float) -> dict[str, Connection]:

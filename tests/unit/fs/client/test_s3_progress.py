@@ -11,7 +11,7 @@ from socketserver import BaseRequestHandler, ThreadingTCPServer
 import pytest
 
 from curve_storage.errors import NoSpace, Unavailable
-from curve_storage.objectstore.upload_progress import Connection, upload_deadline
+from curve_storage.objectstore.upload_progress import Connection, UploadMonitor, upload_deadline
 from curve_storage.units import KiB, MiB
 from tests.unit.fs.client.test_s3_errors import Server, server, store_at
 
@@ -111,6 +111,19 @@ async def test_later_uploads_do_not_hide_a_stalled_one(link: Link) -> None:
         await store.put("moving", bytes(256 * KiB))
     with pytest.raises(Unavailable, match="no progress"):
         await stalled
+
+
+async def test_attempt_to_reach_a_dead_server_does_not_cut_short_the_wait_for_a_reply() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as dead,
+        socket.create_connection(dead.getsockname()),
+        socket.socket() as connecting,
+    ):
+        # The listener's queue is full, so the kernel ignores this attempt.
+        connecting.setblocking(False)
+        connecting.connect_ex(dead.getsockname())
+        async with UploadMonitor().watch(timeout=0.1, reply_timeout=60):
+            await asyncio.sleep(0.4)
 
 
 @pytest.mark.parametrize(
