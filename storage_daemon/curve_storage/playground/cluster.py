@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -53,6 +54,8 @@ POLL_INTERVAL = 0.1
 WRITE_BACK_TIMEOUT = 60.0
 METASERVERS = 3
 META_POOL = "files"
+_OWN_NAME = re.compile(r"client\.yaml|keyring\.json|config|demo|etcd|logs|objects|volumehost|(chunk|meta)server[0-9]+")
+"""The names that a playground creates in its directory, apart from its state and lock files."""
 
 Progress = Callable[[str], None]
 
@@ -154,7 +157,7 @@ class Playground:
         Raises:
             NoSpace: The directory's file system is too small.
             NotFound: etcd is not installed.
-            FailedPrecondition: The options conflict with the existing playground.
+            FailedPrecondition: The options conflict with the existing playground, or a new one would adopt other files.
             Unavailable: A process exited, or the cluster was not healthy within `timeout` seconds.
         """
         find_etcd()
@@ -166,6 +169,12 @@ class Playground:
                 where=str(self.directory),
                 todo="Choose another --dir",
             ) from error
+        if (taken := self._own_entries()) and not self.exists:
+            raise FailedPrecondition(
+                f"cannot create a playground: it would overwrite or delete {', '.join(each.name for each in taken)}",
+                where=str(self.directory),
+                todo="Choose another --dir, or move those files away",
+            )
         with state.exclusive(self.directory):
             layout = self._prepare(options)
             began = time.time()
@@ -442,9 +451,6 @@ class Playground:
         time is discarded, as in a power failure.
         """
         if not self.exists:
-            # The lock file shows that this was a playground. Any other directory must not be emptied.
-            if delete and (self.directory / "lock").is_file():
-                self._delete()
             return []
         with state.exclusive(self.directory):
             layout = self.layout()
@@ -493,10 +499,12 @@ class Playground:
         kill(processes)
         return len(processes)
 
+    def _own_entries(self) -> list[Path]:
+        return sorted(entry for entry in self.directory.iterdir() if _OWN_NAME.fullmatch(entry.name))
+
     def _delete(self) -> None:
-        for entry in sorted(self.directory.iterdir()):
-            if entry.name == "lock":
-                continue
+        """Delete the playground's files and no others. The state file goes last, so that this can be repeated."""
+        for entry in [*self._own_entries(), self.directory / "state.json"]:
             if entry.is_dir() and not entry.is_symlink():
                 shutil.rmtree(entry)
             else:

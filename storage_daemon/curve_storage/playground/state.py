@@ -81,7 +81,7 @@ def load(directory: Path) -> PlaygroundState | None:
         raise FailedPrecondition(
             f"cannot read the state of the playground: {error}",
             where=str(path),
-            todo="Choose another --dir, or remove this file after stopping all processes of the playground",
+            todo="Choose another --dir, or stop all processes of the playground and remove its files",
         ) from error
 
 

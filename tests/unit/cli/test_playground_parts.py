@@ -166,7 +166,7 @@ async def test_down_stops_unrecorded_playground_processes(tmp_path: Path) -> Non
     finally:
         terminate([stray, other])
     assert await Playground(tmp_path).down(delete=True) == []
-    assert [p.name for p in tmp_path.iterdir()] == ["lock"]
+    assert [p.name for p in tmp_path.iterdir() if not p.match("log-*")] == ["lock"]
     assert await Playground(tmp_path / "none").down() == []
 
 

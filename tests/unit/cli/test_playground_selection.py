@@ -18,6 +18,7 @@ from curve_storage.cli import connect
 from curve_storage.cli.commands import playground as commands
 from curve_storage.client import config
 from curve_storage.playground import Playground, PlaygroundOptions, demo, state
+from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.units import CHUNK_SIZE, GiB
 
 
@@ -68,6 +69,31 @@ def test_directory_that_was_never_a_playground_is_not_emptied(tmp_path: Path) ->
     (tmp_path / "notes").touch()
     assert asyncio.run(Playground(tmp_path).down(delete=True)) == []
     assert (tmp_path / "notes").exists()
+
+
+def test_delete_removes_only_what_the_playground_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: (20 * GiB, 0, 20 * GiB))
+    monkeypatch.setattr(PlaygroundLayout, "socket_too_long", False)
+    (tmp_path / "chunkserver-notes").mkdir()
+    (tmp_path / "thesis.tex").touch()
+    playground = Playground(tmp_path)
+    playground._prepare(PlaygroundOptions(files=True, sparse=True))
+    assert asyncio.run(playground.down(delete=True)) == []
+    assert sorted(entry.name for entry in tmp_path.iterdir()) == ["chunkserver-notes", "lock", "thesis.tex"]
+
+
+@pytest.mark.parametrize("name", ["config", "logs", "objects", "client.yaml", "chunkserver1"])
+def test_playground_does_not_adopt_files_with_its_own_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setenv("CURVE_ETCD", sys.executable)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: (20 * GiB, 20 * GiB, 0))
+    (tmp_path / name).write_text("mine")
+    (tmp_path / "lock").touch()
+    with pytest.raises(errors.FailedPrecondition, match=name):
+        asyncio.run(Playground(tmp_path).up(PlaygroundOptions()))
+    assert asyncio.run(Playground(tmp_path).down(delete=True)) == []
+    assert (tmp_path / name).read_text() == "mine"
 
 
 def test_smallest_pool_holds_one_volume(tmp_path: Path) -> None:
