@@ -62,6 +62,7 @@ controller:
   extraVolumeMounts: []
   serviceAccountAnnotations: {}
 
+# extraArgs apply to the sidecars of both drivers, but only the first driver gets --http-endpoint or --metrics-address.
 sidecars:
   provisioner:
     image: {registry: registry.k8s.io, repository: sig-storage/csi-provisioner, tag: v6.3.0}

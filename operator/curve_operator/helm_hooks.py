@@ -48,6 +48,31 @@ def check_unused(cluster: Mapping[str, Any]) -> None:
         )
 
 
+def is_uninstalling(release: str, records: Sequence[Mapping[str, str]], resource: Mapping[str, Any]) -> bool:
+    """Return whether a resource may be deleted because Helm is uninstalling `release`.
+
+    Args:
+        records: The labels of the Secrets in which Helm stores the release's revisions. There are none if Helm stores
+            them elsewhere, as Flux may. It must then suffice that Helm installed the resource with this release.
+    """
+    if records:
+        return max(records, key=lambda labels: int(labels["version"]))["status"] == "uninstalling"
+    return (resource["metadata"].get("annotations") or {}).get("meta.helm.sh/release-name") == release
+
+
+async def check_uninstalling(kube: KubeClient, namespace: str, release: str, name: str, filesystem: str) -> None:
+    """Raise FailedPrecondition if something other than `helm uninstall`, such as `kubectl apply`, created the Job."""
+    secrets = await kube.list("v1", "Secret", namespace, f"owner=helm,name={release}")
+    records = [each["metadata"]["labels"] for each in secrets]
+    for kind, each in ((names.KIND, name), (names.FILESYSTEM_KIND, filesystem)):
+        resource = await kube.get(names.API, kind, each, namespace) if each else None
+        if resource and not is_uninstalling(release, records, resource):
+            raise FailedPrecondition(
+                f"refusing to delete {kind} {each}: Helm is not uninstalling the release {release}",
+                todo="Delete this Job, and do not apply the chart's hooks yourself",
+            )
+
+
 async def delete_cluster(kube: KubeClient, namespace: str, name: str, filesystem: str, timeout: float) -> None:
     """Delete a CurveCluster and its CurveFilesystem, if one is named, and wait until both are gone.
 
@@ -90,6 +115,7 @@ def _parser() -> argparse.ArgumentParser:
     commands.add_parser("apply-crds", help="create or update the CustomResourceDefinitions")
     delete = commands.add_parser("delete-cluster", help="delete an unused cluster and wait until it is gone")
     delete.add_argument("--namespace", required=True)
+    delete.add_argument("--release", required=True)
     delete.add_argument("--cluster", required=True)
     delete.add_argument("--filesystem", default="")
     return parser
@@ -100,6 +126,7 @@ async def _run(options: argparse.Namespace) -> None:
         if options.command == "apply-crds":
             await apply_crds(kube)
         else:
+            await check_uninstalling(kube, options.namespace, options.release, options.cluster, options.filesystem)
             await delete_cluster(kube, options.namespace, options.cluster, options.filesystem, TIMEOUT)
 
 

@@ -151,11 +151,16 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- $storage := $spec.storage | default dict }}
 {{- if and (kindIs "slice" $storage.directories) (not $storage.directories) }}
 {{- $_ := unset $storage "directories" }}
-{{- if not (or $storage.devices $storage.volumeClaimSets) }}
+{{- $installed := dict }}
+{{- if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster" }}
+{{- $installed = dig "spec" "storage" dict (lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.name) }}
+{{- end }}
+{{- /* An upgrade adds no default directory to a cluster whose only disks are those of its selected nodes. */}}
+{{- $selectedOnly := and $storage.selectedNodes $installed.selectedNodes (not $installed.directories) }}
+{{- if not (or $storage.devices $storage.volumeClaimSets $selectedOnly) }}
 {{- $_ := set $storage "directories" (list (dict "percentage" 50)) }}
-{{- else if .Capabilities.APIVersions.Has "operator.curve.io/v1/CurveCluster" }}
+{{- else }}
 {{- /* An upgrade keeps a default directory that is in use, unless `directories` is null. */}}
-{{- $installed := dig "spec" "storage" dict (lookup "operator.curve.io/v1" "CurveCluster" .Release.Namespace .Values.name) }}
 {{- $defaults := list `[{"percentage":50}]` `[{"path":"/var/lib/curve/disk0","percentage":50}]` }}
 {{- if has (toJson $installed.directories) $defaults }}
 {{- $_ := set $storage "directories" $installed.directories }}

@@ -86,8 +86,14 @@ affinity: {{- toYaml . | nindent 2 }}
   {{- range .args }}
   - {{ . }}
   {{- end }}
+  {{- /* The containers of a pod share their ports, so only the first driver's sidecar gets a listening address. */}}
+  {{- $previous := "" }}
   {{- range $sidecar.extraArgs }}
+  {{- $flag := "^--?(http-endpoint|metrics-address)" }}
+  {{- if not (and $.prefix (or (regexMatch $flag (toString .)) (regexMatch (print $flag "$") $previous))) }}
   - {{ . | quote }}
+  {{- end }}
+  {{- $previous = toString . }}
   {{- end }}
   # csi-provisioner needs POD_NAME and NAMESPACE to publish capacity. extraArgs may refer to all three variables.
   env:

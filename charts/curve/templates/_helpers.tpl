@@ -6,7 +6,7 @@ helm.sh/chart: curve-{{ .Chart.Version | replace "+" "_" }}
 {{- end }}
 
 {{- /* The metadata of a hook's object. Takes a dict with root, name, event and weight. Argo CD skips these objects,
-       because it applies the CRDs itself and must never delete the cluster. */}}
+       because it applies the CRDs itself. */}}
 {{- define "curve.hookMetadata" -}}
 name: {{ .name }}
 labels: {{- include "curve.labels" .root | nindent 2 }}

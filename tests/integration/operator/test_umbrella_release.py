@@ -90,17 +90,27 @@ class Namespace:
                 process.kill()
         return errors if process.returncode else ""
 
-    def _run_job(self, name: str) -> None:
+    def run_job_command(self, name: str) -> int:
+        """Run a Job's command with its service account, and return the exit status."""
         pod = json.loads(self.kubectl("get", "job", name, "--output=json"))["spec"]["template"]["spec"]
         (container,) = pod["containers"]
         with self.start_operator(pod["serviceAccountName"], *container["command"][1:], *container["args"]) as process:
             try:
-                assert process.wait(90) == 0
+                return process.wait(90)
             finally:
                 process.kill()
+
+    def _run_job(self, name: str) -> None:
+        assert self.run_job_command(name) == 0
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         conditions = [{"type": each, "status": "True"} for each in ("SuccessCriteriaMet", "Complete")]
         self.set_status(f"job/{name}", startTime=now, completionTime=now, succeeded=1, conditions=conditions)
+
+    def uninstall_job(self, release: str) -> list[dict[str, Any]]:
+        """Return the uninstall Job of an installed release, with its service account and permissions."""
+        command = [program("helm"), f"--kubeconfig={self.plane.kubeconfig}", f"--namespace={self.name}"]
+        hooks = yaml.safe_load_all(subprocess.check_output([*command, "get", "hooks", release]))
+        return [each for each in hooks if each and each["metadata"]["name"] == "curve-delete-cluster"]
 
     def await_guard(self, guard: str, text: str) -> None:
         """Wait until the API server refuses to delete a guard with `text`, or allows it if `text` is empty."""
@@ -141,6 +151,14 @@ def test_one_release_is_installed_upgraded_guarded_and_uninstalled(kubernetes: C
     site.kubectl("patch", definition, "--type=json", f"--patch={json.dumps([{'op': 'remove', 'path': field}])}")
     assert site.helm("upgrade", *UMBRELLA, job="curve-apply-crds") == ""
     assert '"lastBackup"' in site.kubectl("get", definition, "--output=json")
+
+    # The uninstall Job deletes nothing if something other than `helm uninstall` creates it.
+    hooks = tmp_path / "hooks.yaml"
+    hooks.write_text(yaml.safe_dump_all(site.uninstall_job("curve")))
+    site.kubectl("apply", f"--filename={hooks}")
+    status = site.run_job_command("curve-delete-cluster")
+    assert (status, site.names("curveclusters,curvefilesystems")) == (1, {"curve", "shared"})
+    site.kubectl("delete", f"--filename={hooks}")
 
     everything = "storageclasses,csidrivers,daemonsets,deployments,configmaps,curveclusters,curvefilesystems"
     before = site.names(everything)
@@ -193,6 +211,13 @@ def test_cluster_release_with_volumes_is_uninstalled_only_after_confirmation(
         assert site.helm(*upgrade) == ""
         assert json.loads(site.kubectl(*directories)) == [{"percentage": 50}]
     assert site.helm(*upgrade, "--set=spec.storage.directories=null") == site.kubectl(*directories) == ""
+
+    # If only the selected nodes have disks, an upgrade does not give the other nodes the default directory.
+    selected = {"selectedNodes": [{"node": "n0", "devices": [{"name": "/dev/sdb"}]}]}
+    for given in (None, []):
+        values = json.dumps({**selected, "directories": given})
+        (tmp_path / "values.json").write_text(f'{{"spec": {{"storage": {values}}}}}')
+        assert site.helm(*upgrade[:3], f"--values={tmp_path / 'values.json'}") == site.kubectl(*directories) == ""
 
     site.kubectl(*refusal.rpartition("kubectl ")[2].split())
     site.await_guard("curve-uninstall-guard", "")

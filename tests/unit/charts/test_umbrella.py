@@ -201,3 +201,35 @@ def test_uninstall_hook_refuses_a_cluster_with_data_unless_confirmed(status: dic
     helm_hooks.check_unused({**cluster, "spec": {"cleanupConfirm": "Confirm"}})
     marks = {"annotations": {"operator.curve.io/confirm-deletion": "curve"}}
     helm_hooks.check_unused({**cluster, "metadata": {**metadata, **marks}})
+
+
+def test_rendering_without_a_cluster_omits_the_uninstall_job(default: Objects) -> None:
+    """`kubectl apply` would run it at once, and Argo CD runs pre-delete hooks even if they are marked Skip."""
+    assert [item["metadata"]["name"] for item in default if item["kind"] == "Job"] == ["curve-apply-crds"]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "owner", "allowed"),
+    [
+        ({9: "superseded", 10: "uninstalling"}, "curve", True),
+        ({9: "uninstalling", 10: "deployed"}, "curve", False),
+        ({}, "curve", True),
+        ({}, "other", False),
+        ({}, None, False),
+    ],
+)
+def test_uninstall_hook_acts_only_for_helm(statuses: dict[int, str], owner: str | None, allowed: bool) -> None:
+    records = [{"version": str(version), "status": status} for version, status in statuses.items()]
+    cluster = {"metadata": {"annotations": owner and {"meta.helm.sh/release-name": owner}}}
+    assert helm_hooks.is_uninstalling("curve", records, cluster) == allowed
+
+
+@pytest.mark.parametrize(
+    "listen", [["--http-endpoint=:8080"], ["--http-endpoint", ":8080"], ["-metrics-address=:8080"]]
+)
+def test_sidecars_of_the_two_drivers_do_not_listen_on_the_same_port(listen: list[str]) -> None:
+    sidecars = {"provisioner": {"extraArgs": [*listen, "--worker-threads=7"]}}
+    deployment = only(rendered("curve-csi", "curve", {"sidecars": sidecars}), "Deployment")
+    arguments = {each["name"]: " ".join(each["args"]) for each in deployment["spec"]["template"]["spec"]["containers"]}
+    assert [name for name, text in arguments.items() if ":8080" in text] == ["provisioner"]
+    assert arguments["fs-provisioner"].endswith("--extra-create-metadata --worker-threads=7")
