@@ -16,7 +16,7 @@ from e2e.smoke.install import Installation
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.progress import Progress
 
-pytestmark = [pytest.mark.box, pytest.mark.timeout(1200), pytest.mark.shard(4, "e2e/lifecycle")]
+pytestmark = [pytest.mark.box, pytest.mark.timeout(1200), pytest.mark.shard(5, "e2e/lifecycle")]
 BY_NAME = {
     event.name: event for event in (*SCENARIOS, Scenario("upgrade-driver", "upgrade the driver", upgrade_driver))
 }

@@ -18,7 +18,7 @@ from e2e.testcluster.progress import Progress
 pytestmark = [
     pytest.mark.box,
     pytest.mark.timeout(900),
-    pytest.mark.shard(4, "csi/curve_csi/fs", "charts/curve-csi", "operator/curve_operator/controllers/filesystem"),
+    pytest.mark.shard(5, "csi/curve_csi/fs", "charts/curve-csi", "operator/curve_operator/controllers/filesystem"),
 ]
 # This script writes numbered files and verifies those of the other pod, while keeping one file open throughout. After
 # each iteration it prints the number of files written, the number read, and the longest iteration in seconds.
