@@ -115,6 +115,17 @@ def test_lock_discards_cached_names(here: Path, there: Path) -> None:
         assert not (there / "lock").exists()
 
 
+def test_append_mode_set_by_fcntl_keeps_the_append_of_another_mount(here: Path, there: Path) -> None:
+    (here / "log").write_bytes(b"start-")
+    with open(here / "log", "r+b", buffering=0) as file:
+        file.read()
+        fcntl.fcntl(file, fcntl.F_SETFL, os.O_APPEND)
+        with open(there / "log", "ab") as other:
+            other.write(b"theirs-")
+        file.write(b"ours")
+    assert (here / "log").read_bytes() == b"start-theirs-ours"
+
+
 def test_flock_is_free_after_close(here: Path, there: Path) -> None:
     for _ in range(10):
         with (here / "lock").open("w") as first, (there / "lock").open("w") as second:

@@ -2,9 +2,11 @@
 
 import asyncio
 import socket
+import ssl
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +14,7 @@ from curve_storage.errors import Corruption, InvalidArgument, NoSpace, Unavailab
 from curve_storage.objectstore import s3
 from curve_storage.objectstore.s3 import S3Store
 from curve_storage.objectstore.transfers import TransferWindow
+from e2e.testcluster.kubernetes.pki import Authority
 
 
 class Server(ThreadingHTTPServer):
@@ -21,6 +24,7 @@ class Server(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.refusals: dict[str, tuple[int, str]] = {}
         self.requests: list[str] = []
+        self.session_tokens: list[str | None] = []
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -30,6 +34,7 @@ class Handler(BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         request = f"{self.command} {self.path.partition('?')[0]}"
         self.server.requests.append(request)
+        self.server.session_tokens.append(self.headers.get("x-amz-security-token"))
         status, code = self.server.refusals.get(request, (206 if self.command == "GET" else 200, ""))
         body = f"<Error><Code>{code}</Code></Error>".encode() if code else b"x"
         self.send_response(status)
@@ -132,6 +137,21 @@ async def test_virtual_hosted_request_goes_through_the_proxy(server: Server) -> 
         session_token="token",
     ).put("x", b"x")
     assert server.requests == ["PUT http://b.s3.invalid/p/x"]
+    assert server.session_tokens == ["token"]
+
+
+async def test_server_with_a_private_ca_is_trusted_only_with_its_bundle(server: Server, tmp_path: Path) -> None:
+    authority = Authority("private")
+    authority.issue("s3", alternatives=["127.0.0.1"]).save(tmp_path, "s3")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "s3.crt", tmp_path / "s3.key")
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    endpoint = f"https://127.0.0.1:{server.server_port}"
+    with pytest.raises(Unavailable, match="certificate"):
+        await store_at(0, endpoint=endpoint).put("x", b"x")
+    assert not server.requests
+    await store_at(0, endpoint=endpoint, ca_bundle=authority.certificate).put("x", b"x")
+    assert server.requests == ["PUT /b/p/x"]
 
 
 async def test_silent_server_is_reported_as_a_timeout() -> None:
