@@ -114,7 +114,7 @@ def read_report(report: Path, root: Path) -> tuple[list[Failure], set[str]]:
         else:
             others[test] = case.find("skipped") is None
     passed = {test for test, ran in others.items() if ran and test not in failed}
-    return [Failure(test, "\n".join(said), kinds[test] == {_TIMEOUT}) for test, said in failed.items()], passed
+    return [Failure(test, "\n".join(errors), kinds[test] == {_TIMEOUT}) for test, errors in failed.items()], passed
 
 
 def _error_messages(text: str) -> str:

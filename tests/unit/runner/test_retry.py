@@ -193,15 +193,15 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> object:
 
 def test_timed_out_tests_are_retried_once_in_isolation(run, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:  # type: ignore[no-untyped-def]
     outcome = run(needed=2)
-    said = capfd.readouterr().out
-    assert (outcome.code, outcome.passed, outcome.failed, outcome.late) == (0, 2, 0, 2), said
+    output = capfd.readouterr().out
+    assert (outcome.code, outcome.passed, outcome.failed, outcome.late) == (0, 2, 0, 2), output
     assert (tmp_path / "tests/log").read_text().splitlines() == ["late a/b.c::d", "late e", "good", "late a/b.c::d"]
     assert len(list((tmp_path / "tests").glob("made*-and-gone"))) == 2, "the fixture was made anew"
     assert (
         "failed first: tests/test_late.py::TestFirst::test_late[a/b.c::d]: tests.support.waiting.WaitTimeout: not"
-        in said
+        in output
     )
-    assert "failed first: tests/test_late.py::test_after_a_late_start: tests.support.waiting.WaitTimeout: not" in said
+    assert "failed first: tests/test_late.py::test_after_a_late_start: tests.support.waiting.WaitTimeout: not" in output
     assert suite.format_counts([outcome]) == "2 passed, 0 failed, 0 skipped, 2 passed on retry"
 
 

@@ -69,10 +69,10 @@ def test_printed_seed_command_matches_executed_command(
     suite.run_new_seeds(outcome)
     ((python, *arguments),) = started
     base = str(seeds.base(suite.ROOT))
-    said = capsys.readouterr().out
+    output = capsys.readouterr().out
     assert python == sys.executable and arguments[arguments.index("--base") + 1] == base
     assert arguments[-2] == "--seconds", "the only thing that a repetition leaves out"
-    assert f"python {' '.join(arguments[:-2])}\n" in said and f"{seeds.COUNT} new seeds" in said and base in said
+    assert f"python {' '.join(arguments[:-2])}\n" in output and f"{seeds.COUNT} new seeds" in output and base in output
     assert outcome.passed == 1
 
 

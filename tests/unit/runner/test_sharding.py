@@ -56,14 +56,14 @@ def test_unmarked_files_are_not_split_across_shards() -> None:
 def test_changed_files_select_affected_tests(changed: str, test: str, touched: bool) -> None:
     assert Shard(0, ("README.md", changed)).affects(test) == touched
     mine = [sharding.select_tests([sharding.Case(test, test, 2)], Shard(number, (changed,))) for number in (0, 1)]
-    assert mine == [[True], [touched]], "out of turn, too"
+    assert mine == [[True], [touched]], "outside its shard, too"
 
 
 def test_marker_can_list_paths_that_trigger_its_test() -> None:
-    turn = Shard(0, ("storage_daemon/curve_storage/consensus/raft/core.py",))
-    assert turn.affects(FILE, ("storage_daemon/curve_storage/consensus",))
-    assert turn.affects(FILE, ("storage_daemon/curve_storage/consensus/raft/core.py",))
-    assert not turn.affects(FILE, ("storage_daemon/curve_storage/consensus/raft/log.py",))
+    shard = Shard(0, ("storage_daemon/curve_storage/consensus/raft/core.py",))
+    assert shard.affects(FILE, ("storage_daemon/curve_storage/consensus",))
+    assert shard.affects(FILE, ("storage_daemon/curve_storage/consensus/raft/core.py",))
+    assert not shard.affects(FILE, ("storage_daemon/curve_storage/consensus/raft/log.py",))
 
 
 # --- which files have changed ----------------------------------------------------------------------------------------
@@ -171,14 +171,14 @@ class Seen:
 def collected(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[str]]:
     """Provide a function that returns the names of the tests collected for a shard, or none on a collection error."""
 
-    def collected(turn: Shard | None, **files: str) -> list[str]:
+    def collected(shard: Shard | None, **files: str) -> list[str]:
         pytester.makepyfile(**files)
         pytester.makeini("[pytest]\nmarkers = shard(n)\nasyncio_default_fixture_loop_scope = function")
         monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
         monkeypatch.delenv(sharding.VARIABLE, raising=False)
-        if turn is not None:
-            turn.save(pytester.path / "turn.json")
-            monkeypatch.setenv(sharding.VARIABLE, str(pytester.path / "turn.json"))
+        if shard is not None:
+            shard.save(pytester.path / "shard.json")
+            monkeypatch.setenv(sharding.VARIABLE, str(pytester.path / "shard.json"))
         seen = Seen()
         record = pytester.inline_run(
             "--collect-only", "-p", "tests.runner.sharding", "-p", "no:cacheprovider", plugins=[seen]
@@ -237,8 +237,8 @@ def test_sharded_run_counts_skipped_tests_and_retries_failures(
     )
     assert (outcome.code, outcome.passed, outcome.failed, outcome.left) == (1, 2, 1, 4)
     assert suite.left(outcome) == ", 4 in other shards: python -m tests.runner.suite --all slow"
-    said = capfd.readouterr().out
-    assert "failed first: test_slow.py::test_slow[4]" in said and "no tests ran" not in said
+    output = capfd.readouterr().out
+    assert "failed first: test_slow.py::test_slow[4]" in output and "no tests ran" not in output
 
 
 def test_all_option_runs_every_seed(monkeypatch: pytest.MonkeyPatch) -> None:
