@@ -57,7 +57,7 @@ ATTEMPTS = 5
 LOCK_WAIT = "120"
 POSTGRESQL_SETTINGS = Path("/etc/postgresql-common/createcluster.d/curve-tests.conf")
 _APT_OPTIONS = ("-q", "-o", f"DPkg::Lock::Timeout={LOCK_WAIT}", "-o", "Acquire::Retries=3")
-# apt-get does not wait for the lock on its package lists, so threads must take turns.
+# apt-get does not wait for the lock on its package lists, so only one thread may run it at a time.
 _APT_LOCK = threading.Lock()
 _TRANSIENT = re.compile(
     r"Could not get lock|Unable to acquire|Temporary failure|Connection failed|Failed to fetch|timed out"

@@ -57,7 +57,7 @@ class Step:
 
 
 class Progress:
-    """Prints lines such as `[  12.3s] text`, with the time since this object was created. Threads may share it."""
+    """A thread-safe progress reporter that prefixes each line with the elapsed time, as in `[  12.3s] text`."""
 
     def __init__(self, out: TextIO | None = None, clock: Clock | None = None) -> None:
         self._out = out or sys.stderr

@@ -1,8 +1,10 @@
 """A pytest plugin that shards slow tests, so that each run includes only one in n of them.
 
 On a function, `@pytest.mark.shard(n)` shards its parametrized cases. As a module's `pytestmark`, it keeps the module's
-tests together so that they can share fixtures. If both are marked, the function's cases take turns within the runs of
-its module. `suite.Stage.shards` multiplies n, and shards unmarked modules. `shard(1)` exempts a test from sharding.
+tests together so that they can share fixtures. If both are marked, the function's cases are divided among the shards
+that run its module.
+
+`suite.Stage.shards` multiplies n, and shards unmarked modules. `shard(1)` exempts a test from sharding.
 
 The shard is derived from a hash of the code, so the same code always runs the same tests, and each change selects
 again. Tests that the change affects always run. The mark can list additional files and directories after n whose

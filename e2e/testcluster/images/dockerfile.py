@@ -132,7 +132,7 @@ class _Builder:
             oci.archive_from_directory(Path(directory), archive.path, target.reference)
 
     def _wheels(self, directory: Path, compiled: bool) -> Path | None:
-        """Return a directory with the Curve wheel, or None if the Dockerfile must compile it."""
+        """Build the Curve wheel on this host and return its directory, or None if the image build must compile it."""
         if not compiled:
             self._step.detail = "building the Curve wheel"
             return wheel.build(self._places, directory, compiled=False)

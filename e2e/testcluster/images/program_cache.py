@@ -32,7 +32,7 @@ class ProgramCache:
         return stamp.get("key") if (self._bin / name).exists() else None
 
     def install(self, name: str, file: Path, key: str) -> None:
-        """Move a file from a `workspace` into the cache. Processes that run the previous version are not affected."""
+        """Install a downloaded or compiled program in the cache, without affecting running copies of the old one."""
         stamp = self._stamps / f"{name}.json"
         stamp.unlink(missing_ok=True)
         file.chmod(0o755)

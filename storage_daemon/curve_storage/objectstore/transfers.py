@@ -26,9 +26,10 @@ class TransferWindow:
         self._waiters: list[asyncio.Future[None]] = []
 
     async def run(self, transfer: Callable[[float], Awaitable[T]], timeout: float) -> T:
-        """Wait for a free slot, then call `transfer` with the seconds that it may wait for its reply.
+        """Run one upload or download, waiting first if the limit on concurrent transfers has been reached.
 
-        The transfer enforces that time itself, and raises TimeoutError.
+        `transfer` receives the timeout for the server's reply in seconds. It must enforce that timeout itself, and
+        raise TimeoutError when it expires.
         """
         loop = asyncio.get_running_loop()
         while self._active >= self.limit:

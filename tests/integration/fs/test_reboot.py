@@ -90,7 +90,10 @@ def lose_mount(files: FsPlayground, pid: int, *others: str) -> None:
 
 
 def create_files_and_leave_them_unsent(files: FsPlayground, directory: Path, first: int) -> int:
-    """Stop the metaservers, create ten numbered files under the mount's lease, and return the next free number.
+    """Create ten files that the mount has acknowledged but has not yet sent to the metaservers.
+
+    The files are named with consecutive numbers from `first`, and the result is the next unused number. The metaservers
+    are paused with SIGSTOP first, and stay paused.
 
     The mount's quota reservation expires within a second, after which a write waits for the metaservers. If that
     happens, resume them and try again with the next ten numbers.

@@ -49,7 +49,7 @@ class DirectStub:
 
 
 class Site:
-    """An in-memory cluster and a way to run `curve` on it. It also serves as the MDS's `Leadership`."""
+    """Runs `curve` commands against an in-memory MDS, and implements that MDS's `Leadership` interface."""
 
     def __init__(
         self, cluster: MiniCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -203,7 +203,7 @@ def test_shard_count_of_stage_multiplies_that_of_marker(collected: Callable[...,
     assert collected(Shard(1, (), every=2), test_slow=SLOW) == ["test_slow[1]"]
 
 
-def test_marked_cases_take_turns_within_the_runs_of_a_marked_module(collected: Callable[..., list[str]]) -> None:
+def test_marked_cases_are_divided_among_the_shards_of_a_marked_module(collected: Callable[..., list[str]]) -> None:
     module = SLOW + "pytestmark = pytest.mark.shard(2)"
     assert [collected(Shard(number, ()), test_slow=module) for number in range(4)] == [
         ["test_slow[0]", "test_slow[3]", "test_always"],
