@@ -35,6 +35,7 @@ from curve_storage.cli.commands import (
     topology,
     version,
     volume,
+    warmup,
 )
 from curve_storage.errors import CurveError
 
@@ -48,6 +49,7 @@ app = typer.Typer(
 attach.register(volume.app)
 app.add_typer(volume.app, name="volume")
 filesystem_tools.register(filesystem.app)
+filesystem.app.command("warmup")(warmup.warmup)
 app.add_typer(filesystem.app, name="fs")
 app.add_typer(topology.servers, name="server")
 app.add_typer(topology.chunkservers, name="chunkserver")

@@ -155,6 +155,7 @@ class FilesystemProcess(Worker):
             # An application may wait for a file lock indefinitely, so an old request does not indicate a stall.
             "oldest": 0.0,
             "lost": str(lost or ""),
+            "cache": mount.cache_statistics() if mount is not None else {},
         }
 
 

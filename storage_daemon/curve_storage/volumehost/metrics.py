@@ -1,4 +1,4 @@
-"""Prometheus metrics of the attached volumes, taken from the latest reports of their data processes."""
+"""Prometheus metrics of the attached volumes and the mounts, taken from the latest reports of their data processes."""
 
 from __future__ import annotations
 
@@ -28,6 +28,26 @@ class VolumeCollector(Collector):
         self._host = host
 
     def collect(self) -> Iterable[Metric]:
+        return [*self._collect_volumes(), *self._collect_caches()]
+
+    def _collect_caches(self) -> Iterable[Metric]:
+        labels = ("filesystem", "mount")
+        families: dict[str, GaugeMetricFamily | CounterMetricFamily] = {
+            "used": GaugeMetricFamily("curve_fs_cache_bytes", "Size of a mount's disk cache", labels=labels),
+            "store_reads": CounterMetricFamily(
+                "curve_fs_store_reads", "Read requests of a mount to the object store", labels=labels
+            ),
+            "store_read_bytes": CounterMetricFamily(
+                "curve_fs_store_read_bytes", "Bytes that a mount has read from the object store", labels=labels
+            ),
+        }
+        for mount in self._host.mounts.by_id.values():
+            for key, family in families.items():
+                if (value := mount.report.get("cache", {}).get(key)) is not None:
+                    family.add_metric([mount.state.filesystem, mount.state.name], value)
+        return families.values()
+
+    def _collect_volumes(self) -> Iterable[Metric]:
         seconds = HistogramMetricFamily(
             "curve_volume_request_seconds", "Duration of block device requests", labels=(*_LABELS, "operation")
         )

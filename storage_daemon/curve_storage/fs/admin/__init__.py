@@ -1,9 +1,10 @@
 """Administrative operations on file systems, for the CLI, the operator and the CSI driver.
 
-They talk to the MDS, the metaservers and the object store directly, and need no mount.
+Except for `warmup`, they talk to the MDS, the metaservers and the object store directly, and need no mount.
 
 - `lifecycle`: create and delete file systems, change their object store settings and collect garbage.
 - `quotas`: manage quota directories.
 - `dump`, `fsck`: export, import and check the metadata.
 - `eviction`, `lock_holders`: end a mount from outside, and find out which mounts hold a file's locks.
+- `warmup`: load files into the disk cache of a mount.
 """

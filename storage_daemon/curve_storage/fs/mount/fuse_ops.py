@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from curve_storage.fs.client.cache.warmer import CacheWarmer
 from curve_storage.fs.client.filesystem import Filesystem, bypasses_cache, may_write
 from curve_storage.fs.client.locks import LockManager, run_uninterrupted
 from curve_storage.fs.mount import privileges, replies
@@ -23,6 +24,7 @@ from curve_storage.fs.mount.size_cache import KernelSizeCache
 from curve_storage.fs.mount.xattr_cache import NegativeXattrCache
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_INT64, FileLock, Inode
+from curve_storage.fs.protocol.warmup import XATTR_PREFIX as WARMUP_PREFIX
 from curve_storage.fuse import abi, handshake
 from curve_storage.fuse.abi import Init, Opcode, SetAttr
 from curve_storage.fuse.ops import Buffer, Operations
@@ -86,6 +88,8 @@ class FilesystemOperations(Operations):
         self._cache = cache or KernelCache(filesystem, CacheTimeouts(), inherited=False)
         self.handlers = HANDLERS
         self.granted = 0
+        disk_cache = filesystem.cache
+        self._warmer = None if disk_cache is None else CacheWarmer(disk_cache, filesystem.metadata, filesystem.objects)
         self._passthrough = passthrough
         self._files = filesystem
         self._metadata = filesystem.metadata
@@ -324,6 +328,8 @@ class FilesystemOperations(Operations):
 
     async def _getxattr(self, request: Request, ino: int, body: memoryview) -> bytes | int:
         name = _xattr_name(body, abi.XATTR_SIZE.size)
+        if self._warmer is not None and name.startswith(WARMUP_PREFIX):
+            return _xattr_reply(await self._warmer.serve(ino, name), body)
         value = None if self._xattr_cache.has_none(ino) else await self._files.get_xattr(ino, name)
         return errno.ENODATA if value is None else _xattr_reply(value, body)
 
@@ -339,6 +345,8 @@ class FilesystemOperations(Operations):
             more, start = abi.SETXATTR_IN_EXT.unpack_from(body, start)[0], start + abi.SETXATTR_IN_EXT.size
         value, drop = bytes(body[len(body) - size :]), bool(more & abi.SETXATTR_ACL_KILL_SGID)
         command = r.SetXattr(ino, _xattr_name(body, start), value, self._files.now(), flags, drop)
+        if command.name.startswith(WARMUP_PREFIX):
+            raise _error(errno.EPERM)
         with self._xattr_cache.changing(ino):
             self._files.check_not_replaced(await self._files.change_inode(ino, command, request.fuse_request_id))
         return b""

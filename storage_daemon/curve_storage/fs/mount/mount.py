@@ -90,6 +90,15 @@ class FilesystemMount:
         """The error that has permanently stopped the mount, or None."""
         return self._metadata.calls.fatal_error
 
+    def cache_statistics(self) -> dict[str, int]:
+        """Return the size of the disk cache, and how much this process has read from the object store instead."""
+        cache = None if self._filesystem is None else self._filesystem.cache
+        return {
+            "used": 0 if cache is None else cache.used,
+            "store_reads": self._objects.reads,
+            "store_read_bytes": self._objects.read_bytes,
+        }
+
     def limit_late_writes(self, limit: float, kept_writes: KeptWriteStore) -> None:
         """Configure what happens to unsynced writes if the mount loses contact with the metaservers.
 

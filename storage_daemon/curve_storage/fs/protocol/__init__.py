@@ -8,4 +8,5 @@ slices. This package does no I/O of its own.
 - `requests`: the commands and queries that clients send to a partition, and their replies.
 - `dump_format`: the `CURVEFS` file format, for metadata dumps and Raft snapshots.
 - `wal_format`: the key-value change records that `curve fs waldump` writes.
+- `warmup`: the requests that `curve fs warmup` sends to a mount.
 """

@@ -73,6 +73,11 @@ def align_up(offset: int) -> int:
     return offset + -offset % PIECE_SIZE
 
 
+def estimate_disk_usage(size: int) -> int:
+    """Return the bytes that a completely cached file of `size` bytes and its checksums occupy in blocks of 4 KiB."""
+    return sum(length + -length % _PAGE for length in (size, _checksum_offset(align_up(size))))
+
+
 class CachedFile:
     """A cached file and its checksums. Methods raise OSError.
 
@@ -121,6 +126,11 @@ class CachedFile:
         """Return whether the cache has all data between the file offsets `start` and `end`."""
         step = 16384 * PIECE_SIZE
         return all(0 not in self._read_checksums(at, min(at + step, end)) for at in range(align_down(start), end, step))
+
+    def count_cached(self, start: int, end: int) -> int:
+        """Return how many bytes of a nonempty range are cached. `start` must be a multiple of PIECE_SIZE."""
+        sums = self._read_checksums(start, end)
+        return (len(sums) - sums.count(0)) * PIECE_SIZE - (align_up(end) - end if sums[-1] else 0)
 
     def _read_checksums(self, start: int, end: int) -> array[int]:
         length = (align_up(end) - start) // PIECE_SIZE * 4

@@ -98,21 +98,37 @@ class DiskCache:
         `data` must consist of whole pieces (PIECE_SIZE bytes) of this version of the file, and must not be modified
         afterwards.
         """
-        ino, stamp, size = inode.ino, ContentStamp.of(inode), len(data)
+        self._submit_if_idle(inode.ino, len(data), partial(self._put, inode.ino, ContentStamp.of(inode), offset, data))
 
-        def put() -> None:
+    async def fill_and_wait(self, inode: Inode, offset: int, data: bytes | bytearray) -> None:
+        """Like `fill`, but wait for a busy disk instead of dropping the data. Raises OSError, such as ENOSPC."""
+        ino, stamp = inode.ino, ContentStamp.of(inode)
+
+        def put() -> bool:
+            try:
+                return ino in self._pinned or self._put(ino, stamp, offset, data)
+            except OSError:
+                self._drop(ino)
+                raise
+
+        if not await self._run_in_worker(put):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._directory))
+
+    async def count_cached(self, inode: Inode, start: int, end: int) -> int:
+        """Return how many bytes of a range of exactly this version of the file are cached. Raises OSError."""
+        ino, stamp = inode.ino, ContentStamp.of(inode)
+
+        def count() -> int:
             file = self._find_or_adopt(ino, stamp)
-            if (file is None or file.stamp.version <= stamp.version) and self._make_space(size, ino):
-                if file is None or file.stamp != stamp:
-                    file = self._create_file(ino, stamp)
-                if file is not None:
-                    file.put(offset, data)
-                    file.seal()
-                    self._update_size(ino, file)
+            return file.count_cached(start, end) if file is not None and file.stamp == stamp else 0
 
-        self._submit_if_idle(ino, size, put)
+        return await self._run_in_worker(count)
 
-    def _submit_if_idle(self, ino: int, size: int, work: Callable[[], None]) -> None:
+    def capacity(self) -> int:
+        """Return the bytes that the cache may occupy, given its limits and the disk's free space. Raises OSError."""
+        return max(0, min(self._limits.size, self.used - self._shortfall(0, self._limits.free)[0]))
+
+    def _submit_if_idle(self, ino: int, size: int, work: Callable[[], object]) -> None:
         def done(_: object) -> None:
             self._pending_bytes -= size
 
@@ -265,6 +281,24 @@ class DiskCache:
             self._drop(ino)
             return None
         return file
+
+    def _put(self, ino: int, stamp: ContentStamp, offset: int, data: bytes | bytearray) -> bool:
+        """Cache data of one version of a file, unless a newer one is cached. Return False if there is no space."""
+        file = self._find_or_adopt(ino, stamp)
+        if file is not None and file.stamp.version > stamp.version:
+            return True
+        if file is not None and file.stamp != stamp:
+            # The outdated version may occupy the space that this one needs.
+            self._drop(ino)
+            file = None
+        present = file.count_cached(offset, offset + len(data)) if file is not None and data else 0
+        if not self._make_space(len(data) - present, ino):
+            return False
+        if (file := file or self._create_file(ino, stamp)) is not None:
+            file.put(offset, data)
+            file.seal()
+            self._update_size(ino, file)
+        return True
 
     def _advance(self, before: Inode | None, after: Inode, ranges: Sequence[tuple[int, int]], read: ReadRange) -> None:
         ino, stamp = after.ino, ContentStamp.of(after)

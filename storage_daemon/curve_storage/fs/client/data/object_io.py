@@ -61,11 +61,14 @@ class SliceStore:
 
     Attributes:
         healthy: Whether the most recent upload succeeded.
+        reads: The number of successful read requests to the store.
+        read_bytes: The bytes that they returned.
     """
 
     def __init__(self, store: ObjectStore, metadata: MetadataClient, stall: StallMonitor, generation: int) -> None:
         self.store = store
         self.healthy = False
+        self.reads = self.read_bytes = 0
         self._session = metadata.session
         self._calls = metadata.calls
         self._stall = stall
@@ -232,6 +235,7 @@ class SliceStore:
             file_slice.objects.name(ino, start // OBJECT_SIZE),
         )
         data = await self._with_retries(lambda: self.store.get(name, start % OBJECT_SIZE, end - start))
+        self.reads, self.read_bytes = self.reads + 1, self.read_bytes + len(data)
         if len(data) != end - start or not file_slice.objects.checksums.startswith(
             checksums_of(data), start // PIECE_SIZE * 4
         ):

@@ -1,0 +1,63 @@
+"""Serve the requests of `curve fs warmup` in a data process. `protocol.warmup` describes them."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+
+import msgspec
+
+from curve_storage.aio import eager
+from curve_storage.fs.client.cache.disk_cache import MAX_FILES, DiskCache
+from curve_storage.fs.client.data.object_io import SliceStore
+from curve_storage.fs.client.data.reader import ContentReader
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode
+from curve_storage.fs.protocol.warmup import MAX_CONCURRENT_REQUESTS, RANGE_BYTES, CacheStatus, decode_request
+
+
+class CacheWarmer:
+    """Copies ranges of files into the disk cache of one mount.
+
+    The limit on concurrent requests bounds the memory that warm-ups use, and how long other work waits for the cache's
+    thread.
+    """
+
+    def __init__(self, cache: DiskCache, metadata: MetadataClient, objects: SliceStore) -> None:
+        self._cache = cache
+        self._metadata = metadata
+        self._objects = objects
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+
+    async def serve(self, ino: int, name: bytes) -> bytes:
+        """Perform the request in an attribute name, and return the attribute's value.
+
+        Raises:
+            OSError: EINVAL for a malformed name, ENOSPC if the data does not fit, or an error of the node's disk.
+            CurveError: The file cannot be read.
+        """
+        action, start = decode_request(name)
+        await eager.ensure_task()
+        async with self._slots:
+            # A new reader does not read ahead, so it cannot displace what was read ahead for applications.
+            content = ContentReader(ino, self._metadata, self._objects)
+            inode, capacity = await content.refresh(), self._cache.capacity()
+            size = inode.size if inode.is_file and inode.size > INLINE_LIMIT else 0
+            end, cached = min(start + RANGE_BYTES[action], size), 0
+            if start < end:
+                if action == "fetch":
+                    if size > capacity:
+                        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                    await self._fetch(content, inode, start, end)
+                cached = await self._cache.count_cached(inode, start, end)
+        # The cache keeps room for one more file.
+        return msgspec.json.encode(CacheStatus(ino, inode.version, size, cached, capacity, MAX_FILES - 1))
+
+    async def _fetch(self, content: ContentReader, inode: Inode, start: int, end: int) -> None:
+        # Reading verifies the checksums, so data that a power loss has damaged is fetched again.
+        if await self._cache.read(inode, start, end) is None:
+            data = await content.read(start, end - start)
+            # If the version changed during the read, the data may be a mixture of both versions.
+            if content.update_inode(None).version == inode.version:
+                await self._cache.fill_and_wait(inode, start, data)
