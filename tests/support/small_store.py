@@ -61,7 +61,7 @@ def check_space(store: VolumeObjectStore) -> None:
     owned = sorted(block for start, count in free + used for block in range(start, start + count))
     assert owned == [block for block in range(store._end) if block >= layout.data(block // layout.stripe)]
     assert all(sum(one) < other[0] for one, other in pairwise(free))
-    total, left = store.space()
+    total, left, _ = store.space()
     assert total - left == B * sum(count for _, count in used)
 
 

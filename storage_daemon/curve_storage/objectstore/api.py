@@ -6,7 +6,7 @@ that may be temporary (network, credentials, an unmounted disk), all methods rai
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 MARKER_NAME: Final = "filesystem"
 """The name of the marker object that identifies the file system. A store without it is not the right store."""
@@ -19,6 +19,20 @@ VOLUME_LABEL: Final = "object-store"
 def release_marker(session: int) -> str:
     """Return the name of the object whose presence makes an object server refuse the mount with this session ID."""
     return f"{session:016x}{RELEASED_SUFFIX}"
+
+
+class StoreSpace(NamedTuple):
+    """The space of a store in bytes. File systems that share a disk or volume see the same values.
+
+    Attributes:
+        total: The current capacity.
+        free: The part of `total` that puts can use now.
+        limit: The capacity up to which the store will still grow by itself. It equals `total` if it cannot grow.
+    """
+
+    total: int
+    free: int
+    limit: int
 
 
 class ObjectStore(Protocol):
@@ -55,6 +69,10 @@ class ObjectStore(Protocol):
 
     async def listing(self, after: str) -> list[tuple[str, int]]:
         """Return the next page of names that sort after `after`, with sizes in bytes. An empty page marks the end."""
+        ...
+
+    async def space(self) -> StoreSpace | None:
+        """Return the store's capacity and free space, or None if this kind of store has no known capacity (S3)."""
         ...
 
     async def clear(self) -> None:

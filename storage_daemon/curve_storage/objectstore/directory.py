@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from curve_storage.errors import Corruption, NoSpace, NotFound, Unavailable
-from curve_storage.objectstore.api import MARKER_NAME
+from curve_storage.objectstore.api import MARKER_NAME, StoreSpace
 from curve_storage.system.atomic_file import fsync_directory
 
 T = TypeVar("T")
@@ -24,6 +24,15 @@ LISTING_PAGE_SIZE = 10_000
 """The number of names in one page of a listing. It is large because each page rescans whole directories."""
 _CORRUPTION_ERRNOS = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 """The errors for a bad sector, and those with which ext4 and XFS report damage to their own structures."""
+
+
+def disk_space(directory: Path) -> StoreSpace:
+    """Return the space of the local file system that holds `directory`. Raises OSError."""
+    disk = os.statvfs(directory)
+    total = disk.f_blocks * disk.f_frsize
+    # Each object needs an inode. File systems that allocate inodes on demand report a total of zero.
+    out_of_inodes = disk.f_files and not disk.f_favail
+    return StoreSpace(total, 0 if out_of_inodes else disk.f_bavail * disk.f_frsize, total)
 
 
 class DirectoryStore:
@@ -140,6 +149,9 @@ class DirectoryStore:
                 if len(names) < LISTING_PAGE_SIZE:
                     break
                 after = names[-1]
+
+    async def space(self) -> StoreSpace:
+        return await self._run(lambda: disk_space(self._root))
 
     async def clear(self) -> None:
         def remove() -> None:

@@ -23,6 +23,7 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.objectstore import protocol
+from curve_storage.objectstore.api import StoreSpace
 from curve_storage.objectstore.protocol import MAX_DELETE_NAMES, ObjectRequest, address_of, encode
 from curve_storage.wire.channel import Channel, ChannelPool
 
@@ -82,6 +83,9 @@ class ObjectServerClient:
         return protocol.decode_listing(
             await self._call(protocol.LIST, ObjectRequest(self._filesystem, after), min_timeout=_MAX_TIMEOUT)
         )
+
+    async def space(self) -> StoreSpace:
+        return protocol.decode_space(await self._call(protocol.SPACE, ObjectRequest(self._filesystem)))
 
     async def clear(self) -> None:
         await self._call(protocol.CLEAR, ObjectRequest(self._filesystem), min_timeout=_MAX_TIMEOUT)

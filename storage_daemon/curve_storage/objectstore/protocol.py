@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from curve_storage.objectstore.api import StoreSpace
 from curve_storage.units import MiB
 from curve_storage.wire import frame
 
@@ -32,13 +33,15 @@ PING: Final = 88
 """Test the connection. Every object server replies immediately."""
 SUPERSEDED: Final = 89
 """Notify the formerly active server, whose name is the metadata, that another server has taken the volume."""
+SPACE: Final = 90
+"""Ask for the store's capacity and free space. The reply's payload is a `StoreSpace`."""
 
 MAX_OBJECT_SIZE: Final = 4 * MiB
 MAX_DELETE_NAMES: Final = 1000
 """The maximum number of names in one DELETE request."""
 _HOLDER_PREFIX: Final = "objects@"
 
-for _kind in (PUT, GET, DELETE, LIST, PROBE):
+for _kind in (PUT, GET, DELETE, LIST, PROBE, SPACE):
     frame.declare(_kind, payload=MAX_OBJECT_SIZE)
 for _kind in (PREPARE, CLEAR, RELIEVE, PING, SUPERSEDED):
     frame.declare(_kind)
@@ -80,3 +83,4 @@ decode_request: Final = msgspec.msgpack.Decoder(ObjectRequest).decode
 decode_names: Final = msgspec.msgpack.Decoder(Annotated[list[str], Meta(max_length=MAX_DELETE_NAMES)]).decode
 decode_offsets: Final = msgspec.msgpack.Decoder(list[int]).decode
 decode_listing: Final = msgspec.msgpack.Decoder(list[tuple[str, int]]).decode
+decode_space: Final = msgspec.msgpack.Decoder(StoreSpace).decode

@@ -265,6 +265,9 @@ class S3Store:
                 return [(each["path"], each["size"]) for each in found]
         return []
 
+    async def space(self) -> None:
+        """Return None, because the S3 API does not report a bucket's capacity."""
+
     async def clear(self) -> None:
         with self._errors():
             async for found in obstore.list(self._client(), chunk_size=1000):

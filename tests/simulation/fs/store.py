@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from curve_storage.errors import CurveError, NotFound, Unavailable
+from curve_storage.errors import CurveError, NoSpace, NotFound, Unavailable
+from curve_storage.objectstore.api import StoreSpace
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from tests.simulation.runtime.loop import RUNNING
 
@@ -19,6 +20,7 @@ class Store:
 
     Attributes:
         away: Whether it refuses all requests.
+        capacity: Its size in bytes, or None for a store without a known capacity.
         flaky: The share of requests that fail, before or after taking effect.
         on_delete: Called with an object's name before it is deleted.
     """
@@ -29,6 +31,7 @@ class Store:
         self.world = world
         self.objects: dict[str, bytes] = {}
         self.away = False
+        self.capacity: int | None = None
         self.flaky = 0.0
         self.on_delete: Callable[[str], None] = lambda name: None
 
@@ -37,6 +40,8 @@ class Store:
 
     async def put(self, name: str, data: bytes) -> None:
         def put(data: bytes = bytes(data)) -> None:
+            if name not in self.objects and (space := self._space()) and len(data) > space.free:
+                raise NoSpace("the store is full", where=self.where)
             if self.objects.setdefault(name, data) != data:
                 self.world.fail(f"the object {name} is written again with other data")
 
@@ -57,6 +62,14 @@ class Store:
                 self.world.counts["objects deleted"] += self.objects.pop(name, None) is not None
 
         await self._ask(delete)
+
+    async def space(self) -> StoreSpace | None:
+        return await self._ask(self._space)
+
+    def _space(self) -> StoreSpace | None:
+        if self.capacity is None:
+            return None
+        return StoreSpace(self.capacity, max(0, self.capacity - sum(map(len, self.objects.values()))), self.capacity)
 
     async def clear(self) -> None:
         await self.delete(list(self.objects))

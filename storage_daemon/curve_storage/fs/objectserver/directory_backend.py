@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 from curve_storage.errors import ConfigError, InUse, NotLeader
-from curve_storage.objectstore.api import ObjectStore
-from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.objectstore.api import ObjectStore, StoreSpace
+from curve_storage.objectstore.directory import DirectoryStore, disk_space
 from curve_storage.objectstore.protocol import ObjectRequest
 
 
@@ -59,12 +58,11 @@ class DirectoryBackend:
             self._stores[object_request.filesystem] = DirectoryStore(self._data / str(object_request.filesystem))
         yield self._stores[object_request.filesystem]
 
-    def space(self) -> tuple[int, int] | None:
+    def space(self) -> StoreSpace | None:
         try:
-            usage = shutil.disk_usage(self._data)
+            return disk_space(self._data)
         except OSError:
             return None
-        return usage.total, usage.free
 
     def health_problem(self) -> str | None:
         """Return why the directory is inaccessible, or None.

@@ -30,7 +30,7 @@ from curve_storage.fs.objectserver.reachability import WatchedVolume, can_reach
 from curve_storage.fs.objectserver.relay import RelayStore
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.api import ObjectStore
+from curve_storage.objectstore.api import ObjectStore, StoreSpace
 from curve_storage.objectstore.protocol import ObjectRequest
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import logs, metrics
@@ -161,7 +161,7 @@ class FailoverBackend:
         """Whether this server has the volume attached or is taking it over, as far as it knows."""
         return self._taking or self._current_term() is not None
 
-    def space(self) -> tuple[int, int] | None:
+    def space(self) -> StoreSpace | None:
         term = self._term
         return None if term is None or term.is_over else term.objects.space()
 

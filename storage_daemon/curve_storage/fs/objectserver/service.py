@@ -32,7 +32,7 @@ from curve_storage.errors import (
 )
 from curve_storage.fs.protocol.requests import SCOPE
 from curve_storage.objectstore import protocol
-from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, release_marker
+from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, StoreSpace, release_marker
 from curve_storage.objectstore.protocol import ObjectRequest
 from curve_storage.telemetry import logs
 from curve_storage.units import MiB
@@ -66,8 +66,8 @@ class StorageBackend(Protocol):
         """Return a context that yields the object store of the request's file system, for one request."""
         ...
 
-    def space(self) -> tuple[int, int] | None:
-        """Return the total and free bytes, or None if this server does not know them."""
+    def space(self) -> StoreSpace | None:
+        """Return the capacity and free space, or None if this server does not know them."""
         ...
 
 
@@ -85,7 +85,7 @@ class ObjectService:
     def register(self, server: Server) -> None:
         routes: dict[int, Handler] = {
             protocol.PUT: self._put, protocol.GET: self._get, protocol.DELETE: _delete, protocol.LIST: _list,
-            protocol.PREPARE: _prepare, protocol.CLEAR: _clear,
+            protocol.PREPARE: _prepare, protocol.CLEAR: _clear, protocol.SPACE: _space,
         }  # fmt: skip
         for kind, work in routes.items():
             server.handle(kind, partial(self._begin, work), scope=SCOPE)
@@ -111,7 +111,7 @@ class ObjectService:
         object_request = protocol.decode_request(request.meta)
         if request.identity is not None:
             request.identity.check(
-                SCOPE, object_request.filesystem, write=request.type not in (protocol.GET, protocol.LIST)
+                SCOPE, object_request.filesystem, write=request.type not in (protocol.GET, protocol.LIST, protocol.SPACE)
             )
         self._start(request, self._run_in_store(work, request, object_request))
 
@@ -214,6 +214,11 @@ async def _list(request: Request, object_request: ObjectRequest, store: ObjectSt
     _require_administrator(request)
     await _check_marker(store)
     return protocol.encode(await store.listing(object_request.name))
+
+
+async def _space(request: Request, object_request: ObjectRequest, store: ObjectStore) -> bytes:
+    await _check_marker(store)
+    return protocol.encode(await store.space())
 
 
 async def _prepare(request: Request, object_request: ObjectRequest, store: ObjectStore) -> None:

@@ -167,7 +167,7 @@ async def test_transaction_larger_than_journal_lap_is_durable() -> None:
 async def test_full_store_accepts_deletes_and_repeated_puts_and_reuses_every_gap() -> None:
     blocks, store, directory = await made(2 * STRIPE)
     names = await fill(directory)
-    assert store.space() == (len(names) * B, 0)
+    assert store.space()[:2] == (len(names) * B, 0)
     await directory.put(names[0], b"x")
     with pytest.raises(NoSpace):
         await directory.put(names[0], b"y")

@@ -31,7 +31,7 @@ from curve_storage.fs.objectserver.volume_backend.extents import Extent, slice_e
 from curve_storage.fs.objectserver.volume_backend.index import Index, IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
-from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore
+from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore, StoreSpace
 from curve_storage.units import BLOCK_SIZE
 
 T = TypeVar("T")
@@ -162,10 +162,11 @@ class VolumeObjectStore:
         """Return the view of the store that contains one file system's objects."""
         return _Namespace(self, self._device, filesystem)
 
-    def space(self) -> tuple[int, int]:
-        """Return the total and free bytes for objects. Each object and its footer occupy whole blocks of 4 KiB."""
+    def space(self) -> StoreSpace:
+        """Return the space for objects. Each object and its footer occupy whole blocks of 4 KiB."""
         total = self._layout.capacity(self._device.size)
-        return total * BLOCK_SIZE, (total - self._layout.capacity(self._end) + self._free) * BLOCK_SIZE
+        free = total - self._layout.capacity(self._end) + self._free
+        return StoreSpace(total * BLOCK_SIZE, free * BLOCK_SIZE, total * BLOCK_SIZE)
 
     async def close(self) -> None:
         """Close the store without writing or waiting. Calls in progress raise Unavailable. This is idempotent."""
@@ -455,6 +456,10 @@ class _Namespace:
 
     async def listing(self, after: str) -> list[tuple[str, int]]:
         return await self._start(self._store._listing(self._namespace, after))
+
+    async def space(self) -> StoreSpace:
+        await self._start(self._store._pages.sync())
+        return self._store.space()
 
     async def clear(self) -> None:
         await self._start(self._store._clear(self._namespace))
