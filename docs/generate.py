@@ -24,6 +24,7 @@ from curve_storage.cli import main as cli
 from curve_storage.client.config import ClientConfig
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.objectserver.config import ObjectServerConfig
+from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.mds.config import MdsConfig
 from curve_storage.units import format_size
 from curve_storage.volumehost.config import VolumeHostConfig
@@ -41,6 +42,7 @@ FILES: tuple[tuple[str, str, type[BaseModel], str], ...] = (
     ),
     ("Metaserver", "metaserver", MetaServerConfig, "`curve-metaserver --config FILE`."),
     ("Object server", "objectserver", ObjectServerConfig, "`curve-objectserver --config FILE`."),
+    ("Maintenance worker", "fs-worker", WorkerConfig, "`curve-fs-worker --config FILE`."),
     (
         "Volume host",
         "volumehost",
@@ -123,6 +125,7 @@ TEXTS: dict[str, dict[str, str]] = {
         "open_chunks": "Maximum number of open chunk files",
     },
     "objectserver": {},
+    "fs-worker": {},
     "volumehost": {},
     "client": {},
 }

@@ -27,6 +27,7 @@ from curve_storage.cli.commands import (
     attach,
     feature_level,
     filesystem,
+    filesystem_space,
     filesystem_tools,
     metadata,
     playground,
@@ -47,6 +48,7 @@ app = typer.Typer(
 )
 attach.register(volume.app)
 app.add_typer(volume.app, name="volume")
+filesystem_space.register(filesystem.app)
 filesystem_tools.register(filesystem.app)
 app.add_typer(filesystem.app, name="fs")
 app.add_typer(topology.servers, name="server")

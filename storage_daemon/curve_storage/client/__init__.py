@@ -10,5 +10,6 @@ routes while the MDS is unavailable.
 - `copyset_client`, `retry`: sending a request until it succeeds.
 - `sequence`: the sequence numbers that make retried mutations apply exactly once.
 - `stall_monitor`: reporting what stalled I/O is waiting for.
+- `token_bucket`: rate limits.
 - `metadata_backup`: backup and restore of the cluster's metadata through the MDS.
 """

@@ -71,6 +71,7 @@ class PlaygroundOptions:
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.
+        fs_worker: Settings of the maintenance worker. They apply from its next start.
     """
 
     chunkservers: int | None = None
@@ -81,6 +82,7 @@ class PlaygroundOptions:
     files: bool = False
     places: Mapping[str, state.Place] | None = None
     file_cache: Mapping[str, bool | float | str] | None = None
+    fs_worker: Mapping[str, int | float | str] | None = None
 
 
 @dataclass(frozen=True)
@@ -248,6 +250,8 @@ class Playground:
                 known.places = dict(options.places)
         if options.file_cache is not None:
             known.file_cache = dict(options.file_cache)
+        if options.fs_worker is not None:
+            known.fs_worker = dict(options.fs_worker)
         adds_files = options.files and not known.metaservers
         known.metaservers = METASERVERS if adds_files else known.metaservers
         layout = PlaygroundLayout(self.directory, known)
@@ -488,7 +492,7 @@ class Playground:
             known = layout.state.identity(name)
             if known is not None:
                 kinds.setdefault(kind_of(name), []).append(known)
-        for kind in ("keeper", "metaserver", "chunkserver", "mds", "etcd"):
+        for kind in ("keeper", "fs-worker", "metaserver", "chunkserver", "mds", "etcd"):
             left += terminate(kinds.get(kind, []))
         left += terminate(find_marked(layout.state.mark))
         return [f"process {known.pid} did not exit after SIGKILL" for known in left if is_alive(known)]

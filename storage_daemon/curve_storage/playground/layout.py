@@ -67,6 +67,8 @@ def process_names(state: PlaygroundState) -> list[str]:
     found = ["etcd", *(f"mds{n}" for n in range(1, MDS_COUNT + 1))]
     found += [f"chunkserver{n}" for n in range(1, state.chunkservers + 1)]
     found += [f"metaserver{n}" for n in range(1, state.metaservers + 1)]
+    if state.metaservers:
+        found.append("fs-worker")
     if state.volumehost:
         found += ["keeper", "volumehost"]
     return found
@@ -80,6 +82,8 @@ def needed_ports(state: PlaygroundState) -> list[str]:
         found += [f"chunkserver{n}.data", f"chunkserver{n}.http"]
     for n in range(1, state.metaservers + 1):
         found += [f"metaserver{n}.data", f"metaserver{n}.http"]
+    if state.metaservers:
+        found.append("fs-worker.http")
     if state.volumehost:
         found.append("volumehost.http")
     return found
@@ -138,6 +142,7 @@ DAEMON_MODULES = {
     "mds": "curve_storage.mds.main",
     "chunkserver": "curve_storage.block.chunkserver.main",
     "metaserver": "curve_storage.fs.metaserver.main",
+    "fs-worker": "curve_storage.fs.worker.main",
     "objectserver": "curve_storage.fs.objectserver.main",
     "volumehost": "curve_storage.volumehost.main",
 }
@@ -165,7 +170,7 @@ class PlaygroundLayout:
         """Return a list of the playground's daemons for the user."""
         parts = ["etcd", f"{MDS_COUNT} MDS", f"{self.state.chunkservers} chunkservers"]
         if self.state.metaservers:
-            parts.append(f"{self.state.metaservers} metaservers")
+            parts.append(f"{self.state.metaservers} metaservers, maintenance worker")
         if self.state.volumehost:
             parts.append("volume host")
         return ", ".join(parts)
@@ -199,6 +204,8 @@ class PlaygroundLayout:
             for path_to_create in (self.objects, self.directory / f"metaserver{n}"):
                 path_to_create.mkdir(exist_ok=True)
             self._yaml(f"config/metaserver{n}.yaml", self._metaserver(n))
+        if self.state.metaservers:
+            self._yaml("config/fs-worker.yaml", self._fs_worker())
         self._yaml("config/client.yaml", {"mds": self.mds_addresses})
         if self.state.volumehost:
             self.host_root.mkdir(exist_ok=True)
@@ -256,6 +263,9 @@ class PlaygroundLayout:
 
     def _metaserver(self, n: int) -> dict[str, Any]:
         return self._with_replicas(f"metaserver{n}", n, self.directory / f"metaserver{n}")
+
+    def _fs_worker(self) -> dict[str, Any]:
+        return {"mds": self.mds_addresses, "http": self.address("fs-worker.http"), **self.state.fs_worker}
 
     def _with_replicas(self, name: str, n: int, data: Path) -> dict[str, Any]:
         return {

@@ -44,6 +44,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
         processes: The (PID, start time) of each started process, by name.
         places: The processes that do not use the default address, namespace or data directory.
         file_cache: The `file_cache` settings of the volume host.
+        fs_worker: The settings of the maintenance worker that differ from its defaults.
     """
 
     version: int = 1
@@ -58,6 +59,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     processes: dict[str, tuple[int, int]] = {}
     places: dict[str, Place] = {}
     file_cache: dict[str, bool | float | str] = {}
+    fs_worker: dict[str, int | float | str] = {}
 
     def place(self, name: str) -> Place:
         return self.places.get(name, _DEFAULT_PLACE)
@@ -91,7 +93,7 @@ def save(directory: Path, state: PlaygroundState) -> None:
     temporary = directory / ".state.json.new"
     fields = msgspec.to_builtins(state)
     # Release 0.1.0 rejects a state file with unknown fields.
-    for name in ("metaservers", "sparse"):
+    for name in ("metaservers", "sparse", "fs_worker"):
         if not fields[name]:
             del fields[name]
     data = json.dumps(fields, indent=2) + "\n"

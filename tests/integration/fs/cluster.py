@@ -125,6 +125,20 @@ class FsPlayground:
         finally:
             restart(before)
 
+    @contextmanager
+    def worker_configured(self, **settings: float | str) -> Iterator[None]:
+        """Run the maintenance worker with the given settings for the duration of the context."""
+
+        def restart(wanted: Mapping[str, float | str]) -> None:
+            self.kill("fs-worker")
+            asyncio.run(self.playground.up(PlaygroundOptions(fs_worker=wanted), timeout=UP_TIMEOUT))
+
+        restart(settings)
+        try:
+            yield
+        finally:
+            restart({})
+
     def make_lead(self, name: str, change: Callable[[], Any]) -> None:
         """Make the named metaserver the Raft leader.
 

@@ -40,10 +40,10 @@ from curve_storage.cli.output import (
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
 from curve_storage.errors import FailedPrecondition, InvalidArgument, NotFound
-from curve_storage.fs.admin import eviction, lifecycle, quotas
+from curve_storage.fs.admin import eviction, lifecycle, quotas, space
 from curve_storage.fs.admin.lifecycle import DEFAULT_RETENTION, MIN_RETENTION
 from curve_storage.fs.admin.lock_holders import list_locks
-from curve_storage.fs.protocol.model import MAX_INT64, QuotaUsage
+from curve_storage.fs.protocol.model import MAX_INT64, QuotaUsage, SpaceUsage
 from curve_storage.fs.protocol.requests import DeletionBacklog, SetQuota
 from curve_storage.objectstore.location import server_of
 from curve_storage.proto import filesystems_pb2 as pb
@@ -476,31 +476,73 @@ def _usage_fields(usage: QuotaUsage) -> dict[str, Any]:
     return {"bytes": usage.bytes, "files": usage.files, "max_bytes": usage.max_bytes, "max_files": usage.max_files}
 
 
-def _show_usage(used: QuotaUsage, output: Format, **more: Any) -> None:
+def _show_usage(used: QuotaUsage, output: Format) -> None:
     data = _usage_fields(used)
-    show_fields(data | more, (("data", _format_bytes(data)), ("files", _format_files(data))), output)
+    show_fields(data, (("data", _format_bytes(data)), ("files", _format_files(data))), output)
+
+
+def _space_fields(used: SpaceUsage) -> dict[str, int]:
+    return {f"{kind}_bytes": getattr(used, kind) for kind in ("live", "hidden", "pending", "trash", "inline")}
+
+
+def _format_store(report: space.SpaceReport) -> str:
+    if report.capacity is None:
+        text = "size unknown"
+    else:
+        text = f"{size(report.free or 0)} free of {size(report.capacity)}"
+        if report.limit and report.limit > report.capacity:
+            text += f", grows up to {size(report.limit)}"
+    return text + (" (nearly full)" if report.nearly_full else "")
+
+
+_TREE_COLUMNS = (
+    Column("TREE", lambda r: Text(r["name"])),
+    Column("DATA", _format_bytes),
+    Column("FILES", _format_files),
+    Column("HIDDEN", lambda r: size(r["hidden_bytes"])),
+    Column("PENDING", lambda r: size(r["pending_bytes"])),
+    Column("TRASH", lambda r: size(r["trash_bytes"])),
+    Column("THROTTLED", lambda r: "yes" if r["throttled"] else "no"),
+)
 
 
 @app.command()
 def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """Show the usage and quota of a file system and of each quota directory. Directories count as files."""
+    """Show the usage and quota of a file system and of each quota directory, and what occupies the object store.
 
-    async def work(cluster: Cluster) -> tuple[QuotaUsage, dict[str, QuotaUsage], DeletionBacklog]:
-        held = await lifecycle.usage(cluster, name)
-        return held, await quotas.usages(cluster, name), await lifecycle.backlog(cluster, name)
+    Hidden data has been overwritten and awaits compaction. Pending data awaits deletion. Directories count as files.
+    """
 
-    held, of_trees, backlog = run_on_cluster(config, work)
-    rows = [{"name": tree, **_usage_fields(each)} for tree, each in of_trees.items()]
-    _show_usage(held, output, trees=rows, deletion_backlog=msgspec.structs.asdict(backlog))
+    async def work(cluster: Cluster) -> tuple[QuotaUsage, dict[str, QuotaUsage], DeletionBacklog, space.SpaceReport]:
+        whole, trees = await lifecycle.usage(cluster, name), await quotas.usages(cluster, name)
+        return whole, trees, await lifecycle.backlog(cluster, name), await space.report(cluster, name)
+
+    whole, trees, backlog, report = run_on_cluster(config, work)
+    rows = []
+    for tree, used in trees.items():
+        found = report.directories.get(tree)
+        stored = _space_fields(found.usage if found else SpaceUsage())
+        rows.append({"name": tree, **_usage_fields(used), **stored, "throttled": bool(found and found.throttled)})
+    data = {
+        **_usage_fields(whole),
+        **_space_fields(report.usage),
+        "store": {field: getattr(report, field) for field in ("capacity", "free", "limit", "nearly_full")},
+        "worker_active": report.worker_active,
+        "trees": rows,
+        "deletion_backlog": msgspec.structs.asdict(backlog),
+    }
+    fields = (
+        ("data", _format_bytes(data)),
+        ("files", _format_files(data)),
+        ("store", _format_store(report)),
+        *((kind, size(data[f"{kind}_bytes"])) for kind in ("live", "hidden", "pending", "trash")),
+        ("worker", "active" if report.worker_active else "not active; no space is freed until curve-fs-worker runs"),
+    )
+    show_fields(data, fields, output)
     if backlog.objects and output is Format.TABLE:
         print(f"\n{backlog.objects} objects ({size(backlog.size)}) could not be deleted for {backlog.age_seconds} s")
     if rows and output is Format.TABLE:
-        columns = (
-            Column("TREE", lambda r: Text(r["name"])),
-            Column("DATA", _format_bytes),
-            Column("FILES", _format_files),
-        )
-        console().print("", table(rows, columns))
+        console().print("", table(rows, _TREE_COLUMNS))
 
 
 @app.command()
@@ -552,18 +594,3 @@ def delete_tree(
 
     run_on_cluster(config, work)
     print(f"{tree} deleted")
-
-
-@app.command()
-def gc(name: NameArgument, config: ConfigOption = None) -> None:
-    """Run garbage collection now: delete the objects of deleted files and quota directories that have expired.
-
-    Mounts do this automatically, so this is needed only for a file system that is not mounted.
-    """
-
-    async def work(cluster: Cluster) -> None:
-        while not await lifecycle.collect_garbage(cluster, name):
-            pass
-
-    run_on_cluster(config, work)
-    print("garbage collection is complete")

@@ -71,12 +71,20 @@ def _printable(text: str) -> str:
     return text if text.isprintable() else ascii(text)
 
 
-def dump(name: NameArgument, file: DumpArgument, config: ConfigOption = None) -> None:
+def dump(
+    name: NameArgument,
+    file: DumpArgument,
+    keep_hours: Annotated[
+        int,
+        typer.Option(min=0, max=24 * 365, help="Hours to keep the objects that the dump refers to, if space allows."),
+    ] = 24,
+    config: ConfigOption = None,
+) -> None:
     """Write a consistent snapshot of a file system's metadata to a dump file. File data is not included."""
     from curve_storage.fs.admin import dump as dumps
 
     with _local_files(file):
-        pairs = run_on_cluster(config, lambda cluster: dumps.save(cluster, name, file))
+        pairs = run_on_cluster(config, lambda cluster: dumps.save(cluster, name, file, keep_hours * 3600))
         print(f"{file}: {pairs} pairs, {size(file.stat().st_size)}")
 
 

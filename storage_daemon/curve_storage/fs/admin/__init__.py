@@ -2,8 +2,9 @@
 
 They talk to the MDS, the metaservers and the object store directly, and need no mount.
 
-- `lifecycle`: create and delete file systems, change their object store settings and collect garbage.
-- `quotas`: manage quota directories.
+- `lifecycle`: create and delete file systems, and change their object store settings.
+- `quotas`: manage quota directories. `space`: report what occupies the object store.
+- `paths`: find files by their paths.
 - `dump`, `fsck`: export, import and check the metadata.
 - `eviction`, `lock_holders`: end a mount from outside, and find out which mounts hold a file's locks.
 """

@@ -32,7 +32,7 @@ from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.state_machine import FORMAT
 from curve_storage.fs.protocol import dump_format
 from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, ROOT_INO
-from curve_storage.fs.protocol.requests import ExportPage, GetUsage, ImportPage
+from curve_storage.fs.protocol.requests import ExportPage, GetUsage, HoldGarbage, ImportPage
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.system.atomic_file import fsync_directory
@@ -79,13 +79,14 @@ def temporary_store() -> Iterator[KvStore]:
             kv_store.close()
 
 
-async def save(cluster: Cluster, name: str, path: Path) -> int:
+async def save(cluster: Cluster, name: str, path: Path, keep_seconds: int = 0) -> int:
     """Write a dump of a file system to `path`, atomically and durably, and return the number of pairs.
 
-    Raises CurveError or OSError.
+    The objects that the dump refers to are kept for `keep_seconds`, unless the store runs short of space. Raises
+    CurveError or OSError.
     """
     try:
-        return await _save(cluster, name, path)
+        return await _save(cluster, name, path, keep_seconds)
     except OSError as error:
         if error.filename is not None and Path(error.filename).resolve().parent == path.parent.resolve():
             # Report the path that the user gave, not that of a temporary file.
@@ -93,11 +94,13 @@ async def save(cluster: Cluster, name: str, path: Path) -> int:
         raise
 
 
-async def _save(cluster: Cluster, name: str, path: Path) -> int:
+async def _save(cluster: Cluster, name: str, path: Path, keep_seconds: int) -> int:
     with tempfile.TemporaryFile(dir=path.parent) as spool:
         count = 1
         spool.write(dump_format.encode([(keys.FORMAT, bytes((FORMAT,)))]))
         async with lifecycle.admin_access(cluster, name) as (grant, metadata):
+            for partition_ino in metadata.partition_inos if keep_seconds else ():
+                await metadata.execute(partition_ino, HoldGarbage(keep_seconds))
             async for page in export_pages(metadata, grant.filesystem.id):
                 count += len(page)
                 spool.write(dump_format.encode(page))

@@ -6,10 +6,11 @@ reporting data as missing.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -24,7 +25,7 @@ from curve_storage.fs.metadata import consistency, keys
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, OBJECT_SIZE, PIECE_SIZE, ROOT_INO, Slice
-from curve_storage.fs.protocol.requests import GetSlices
+from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, GetSlices
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore
 
 MAX_FINDINGS: Final = 1000
@@ -70,10 +71,8 @@ async def run(cluster: Cluster, name: str, *, read_data: bool = False) -> FsckRe
         marker_missing = await has_objects_without_marker(store)
         if not marker_missing:
             await check_store(store, grant.filesystem)
-        with dump.temporary_store() as kv_store:
-            async for page in dump.export_pages(metadata, grant.filesystem.id):
-                kv_store.write(dict(page))
-            report = await _ObjectCheck(kv_store, metadata, store, read_data).report(grant.filesystem.id)
+        async with open_check(metadata, store, read_data=read_data) as check:
+            report = await check.run()
     if marker_missing:
         report.problems += 1
         what = f"the marker object `{MARKER_NAME}` is missing; run `curve fs repair-marker {name}`"
@@ -93,10 +92,8 @@ async def repair_marker(cluster: Cluster, name: str) -> bool:
             await store.get(MARKER_NAME, 0, 1)
             await check_store(store, filesystem)
             return False
-        with dump.temporary_store() as kv_store:
-            async for page in dump.export_pages(metadata, filesystem.id):
-                kv_store.write(dict(page))
-            if not await _ObjectCheck(kv_store, metadata, store, True).has_matching_data(filesystem.id):
+        async with open_check(metadata, store) as check:
+            if not await check.has_matching_data():
                 raise FailedPrecondition(
                     f"cannot repair the marker of {name}: the store has no object that matches its checksums",
                     where=store.where,
@@ -106,10 +103,27 @@ async def repair_marker(cluster: Cluster, name: str) -> bool:
     return True
 
 
-class _ObjectCheck:
-    """Compares exported metadata with the contents of the object store."""
+@asynccontextmanager
+async def open_check(
+    metadata: RemoteMetadataClient, store: ObjectStore, *, read_data: bool = False
+) -> AsyncIterator[FilesystemCheck]:
+    """Export the metadata into a temporary database, and provide a check of it. Raises CurveError."""
+    with dump.temporary_store() as kv_store:
+        async for page in dump.export_pages(metadata, metadata.filesystem_id):
+            kv_store.write(dict(page))
+        yield FilesystemCheck(kv_store, metadata, store, read_data)
+
+
+class FilesystemCheck:
+    """Compares exported metadata with the contents of the object store.
+
+    Attributes:
+        partitions: The exported partitions, by number.
+    """
 
     def __init__(self, kv_store: KvStore, metadata: RemoteMetadataClient, store: ObjectStore, read_data: bool) -> None:
+        numbers = [ino >> INO_BITS for ino in metadata.partition_inos]
+        self.partitions = {number: Partition(kv_store, metadata.filesystem_id, number) for number in numbers}
         self._kv_store = kv_store
         self._metadata = metadata
         self._store = store
@@ -117,7 +131,8 @@ class _ObjectCheck:
         self._report = FsckReport()
         self._found: list[consistency.Problem] = []
 
-    async def report(self, filesystem: int) -> FsckReport:
+    async def run(self) -> FsckReport:
+        """Check the metadata and the objects. Raises CurveError if either cannot be read."""
         report, after = self._report, ""
         # List the objects after exporting the metadata. Objects are uploaded before their slices are committed, so
         # every exported slice's objects are listed.
@@ -129,11 +144,13 @@ class _ObjectCheck:
             self._kv_store.write({key: size.to_bytes(8) for key, size in sizes.items()})
             report.unnamed += len(sizes)
             report.unnamed_bytes += sum(sizes.values())
-        for partition_ino in self._metadata.partition_inos:
-            partition = Partition(self._kv_store, filesystem, partition_ino >> INO_BITS)
+        for partition in self.partitions.values():
             report.files += partition.state.usage.files
-            for problem in consistency.find_problems(partition):
-                self._add_problem(problem)
+            for problem in consistency.check_in_steps(partition):
+                if problem is None:
+                    await asyncio.sleep(0)
+                else:
+                    self._add_problem(problem)
             slices = consistency.iter_slices(partition)
             await gather_or_cancel(self._check_slices(slices) for _ in range(_MAX_CONCURRENT_READS))
             for ino, _, file_slice in consistency.iter_slices(partition, keys.GARBAGE):
@@ -144,17 +161,22 @@ class _ObjectCheck:
             self._found.clear()
         return report
 
-    async def has_matching_data(self, filesystem: int) -> bool:
+    def unreferenced_objects(self) -> Iterator[dict[str, int]]:
+        """Yield pages of the names and sizes of the objects that no slice refers to. Call `run` first."""
+        start = _LISTED_PREFIX
+        while page := self._kv_store.scan(start, keys.prefix_end(_LISTED_PREFIX), MAX_PAGE_ITEMS):
+            yield {os.fsdecode(key.removeprefix(_LISTED_PREFIX)): int.from_bytes(size) for key, size in page}
+            start = page[-1][0] + b"\0"
+
+    async def has_matching_data(self) -> bool:
         """Return whether the object store holds this file system's data, judging by a sample of its objects.
 
         One object that matches the checksums in the metadata is enough. The result is also True if no file has any
         object.
         """
         slices, mismatches = 0, 0
-        for partition_ino in self._metadata.partition_inos:
-            for ino, _, file_slice in consistency.iter_slices(
-                Partition(self._kv_store, filesystem, partition_ino >> INO_BITS)
-            ):
+        for partition in self.partitions.values():
+            for ino, _, file_slice in consistency.iter_slices(partition):
                 assert file_slice.objects is not None
                 slices += 1
                 name, length = file_slice.objects.name(ino, 0), min(OBJECT_SIZE, file_slice.length)
@@ -183,6 +205,7 @@ class _ObjectCheck:
 
     async def _check_slices(self, slices: Iterator[tuple[int, int, Slice]]) -> None:
         for ino, seq, file_slice in slices:
+            await asyncio.sleep(0)  # The worker must go on renewing its sessions during a long check.
             assert file_slice.objects is not None
             for block, name in enumerate(file_slice.objects.names(ino, file_slice.length)):
                 self._report.objects += 1

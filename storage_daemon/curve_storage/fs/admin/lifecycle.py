@@ -10,17 +10,14 @@ from typing import Final
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NoSpace, NotFound, Unavailable
-from curve_storage.fs.client.data.gc import delete_batch
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol.model import ROOT_INO, QuotaUsage
 from curve_storage.fs.protocol.requests import (
-    CollectGarbage,
     DeletionBacklog,
     DropPartition,
     FormatPartition,
     GetDeletionBacklog,
-    GetGcWork,
     GetUsage,
     SetQuota,
 )
@@ -93,10 +90,14 @@ async def _check_permissions(store: ObjectStore, filesystem: pb.Filesystem) -> N
 
 
 @asynccontextmanager
-async def _connect(cluster: Cluster, access: pb.Access) -> AsyncIterator[tuple[AccessGrant, RemoteMetadataClient]]:
+async def _connect(
+    cluster: Cluster, access: pb.Access, session: int = 0
+) -> AsyncIterator[tuple[AccessGrant, RemoteMetadataClient]]:
     request = pb.NameRequest(name=access.filesystem.name)
     grant = AccessGrant(access, lambda: cluster.mds.filesystems.Administer(request))
-    metadata = RemoteMetadataClient(cluster, grant, StallMonitor(cluster.clock, grant.where), timeout=_REQUEST_TIMEOUT)
+    metadata = RemoteMetadataClient(
+        cluster, grant, StallMonitor(cluster.clock, grant.where), session=session, timeout=_REQUEST_TIMEOUT
+    )
     try:
         yield grant, metadata
     finally:
@@ -105,9 +106,16 @@ async def _connect(cluster: Cluster, access: pb.Access) -> AsyncIterator[tuple[A
 
 
 @asynccontextmanager
-async def admin_access(cluster: Cluster, name: str) -> AsyncIterator[tuple[AccessGrant, RemoteMetadataClient]]:
-    """Provide administrative access to a file system without mounting it. Raises NotFound or CurveError."""
-    async with _connect(cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name))) as granted:
+async def admin_access(
+    cluster: Cluster, name: str, *, session: int = 0
+) -> AsyncIterator[tuple[AccessGrant, RemoteMetadataClient]]:
+    """Provide administrative access to a file system without mounting it. Raises NotFound or CurveError.
+
+    `session` is the ID of a maintenance session, or 0 for ordinary administrator commands.
+    """
+    async with _connect(
+        cluster, await cluster.mds.filesystems.Administer(pb.NameRequest(name=name)), session
+    ) as granted:
         yield granted
 
 
@@ -248,29 +256,3 @@ async def backlog(cluster: Cluster, name: str) -> DeletionBacklog:
                 total.objects + part.objects, total.size + part.size, max(total.age_seconds, part.age_seconds)
             )
     return total
-
-
-async def collect_garbage(cluster: Cluster, name: str, *, seconds: float = 20.0) -> bool:
-    """Run garbage collection as mounts do in the background, and return whether nothing more is due.
-
-    No new step starts after `seconds`. Deleted quota directories are due immediately. Unlinked files expire on the
-    partition's clock; without a mount only these calls advance it, by up to five seconds each.
-
-    Raises CurveError, in particular FailedPrecondition if the object store is not the file system's.
-    """
-    deadline = cluster.clock.monotonic() + seconds
-    async with admin_access(cluster, name) as (grant, metadata):
-        store, checked = grant.store(cluster), False
-        failure: CurveError | None = None
-        for partition_ino in metadata.partition_inos:
-            await metadata.execute(partition_ino, CollectGarbage())
-            while (due := await metadata.query(partition_ino, GetGcWork())).garbage or due.inodes_due:
-                if cluster.clock.monotonic() >= deadline:
-                    return False
-                if due.garbage and not checked:
-                    await check_store(store, grant.filesystem)
-                    checked = True
-                failure = await delete_batch(store, metadata, partition_ino, due.garbage) or failure
-    if failure is not None:
-        raise Unavailable(f"some objects could not be deleted and were postponed: {failure.what}", where=failure.where)
-    return True

@@ -7,15 +7,14 @@ does not exist, InvalidArgument for an invalid name or limit, and CurveError if 
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
-from contextlib import suppress
 from typing import Final
 
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import AlreadyExists, CurveError, InvalidArgument, NoSpace, NotFound
-from curve_storage.fs.admin.lifecycle import admin_access, collect_garbage
+from curve_storage.errors import AlreadyExists, InvalidArgument, NoSpace, NotFound
+from curve_storage.fs.admin.lifecycle import admin_access
+from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import MAX_INT64, MAX_NAME_LENGTH, ROOT_INO, QuotaDirectory, QuotaUsage
 from curve_storage.fs.protocol.requests import (
     CreateQuotaDirectory,
@@ -25,8 +24,6 @@ from curve_storage.fs.protocol.requests import (
     SetQuota,
 )
 
-_GC_SECONDS: Final = 1.0
-"""Seconds that `delete` spends on garbage collecting the directory's contents."""
 _ABSENT: Final = (errno.ENOENT,)
 
 
@@ -91,25 +88,27 @@ async def set_quota(
 async def delete(cluster: Cluster, filesystem: str, name: str) -> None:
     """Permanently delete a quota directory, even while it is in use. Does nothing if it does not exist.
 
-    Its name and its share of the file system's quota are freed immediately. Contents that cannot be removed within a
-    second are removed later by mounts or by `lifecycle.collect_garbage`.
+    Its name and its share of the file system's quota are freed immediately. The maintenance worker removes its
+    contents.
     """
     async with admin_access(cluster, filesystem) as (_, metadata):
         quota_dir = (await metadata.query(ROOT_INO, GetQuotaDirectory(_encode_name(name)), expected=_ABSENT)).quota_dir
         if quota_dir is not None:
             await metadata.execute(ROOT_INO, DeleteQuotaDirectory(quota_dir.ino, _now(cluster)))
-    # The object store may be unreachable from here. The garbage stays recorded, so it is collected later.
-    with suppress(CurveError, TimeoutError):
-        async with asyncio.timeout(3 * _GC_SECONDS):
-            await collect_garbage(cluster, filesystem, seconds=_GC_SECONDS)
+
+
+async def list_directories(metadata: MetadataClient) -> list[QuotaDirectory]:
+    """Return all quota directories, sorted by inode number."""
+    found: list[QuotaDirectory] = []
+    while page := (await metadata.query(ROOT_INO, ListQuotaDirectories(found[-1].ino if found else 0))).quota_dirs:
+        found += page
+    return found
 
 
 async def usages(cluster: Cluster, filesystem: str) -> dict[str, QuotaUsage]:
     """Return the usage of every quota directory, sorted by name."""
-    found: list[QuotaDirectory] = []
     async with admin_access(cluster, filesystem) as (_, metadata):
-        while page := (await metadata.query(ROOT_INO, ListQuotaDirectories(found[-1].ino if found else 0))).quota_dirs:
-            found += page
+        found = await list_directories(metadata)
     return {
         os.fsdecode(quota_dir.name): quota_dir.usage
         for quota_dir in sorted(found, key=lambda quota_dir: quota_dir.name)

@@ -2,8 +2,8 @@
 
 A staged write is acknowledged before the metaserver has seen it, so the mount first reserves quota for it (see
 `fs.metadata.ops.reservations`). Without a reservation the write is synchronous, and the application gets ENOSPC from
-write(2). Writes are also synchronous while a quota directory has MAX_STAGED_BYTES on the node's disk, and for a while
-after the object store was found to be full.
+write(2). Writes are also synchronous while a quota directory has MAX_STAGED_BYTES on the node's disk, or as much as its
+write budget, and for a while after the object store was found to be full.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Final
 
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
+from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests import ReserveQuota
 from curve_storage.units import KiB, MiB
@@ -60,10 +61,15 @@ class StagingAdmission:
     """
 
     def __init__(
-        self, metadata: MetadataClient, files: dict[int, OpenFile], start_flush: Callable[[OpenFile], None]
+        self,
+        metadata: MetadataClient,
+        budgets: WriteBudgets,
+        files: dict[int, OpenFile],
+        start_flush: Callable[[OpenFile], None],
     ) -> None:
         self._metadata = metadata
         self._files = files
+        self._budgets = budgets
         self._start_flush = start_flush
         self._now = metadata.clock.monotonic
         self._accounts: dict[int, _Account] = {}
@@ -110,12 +116,13 @@ class StagingAdmission:
 
     def _take_disk_space(self, account: _Account, quota_dir: int, size: int) -> bool:
         size += _WRITE_OVERHEAD
-        if account.disk_bytes < size:
+        limit = min(MAX_STAGED_BYTES, self._budgets.staging_limit(quota_dir))
+        if not size <= account.disk_bytes <= limit:
             files = self._staged_in(quota_dir)
             used = _FILE_OVERHEAD * len(files) + sum(
                 [staging_file.size for file in files for staging_file in file.staging_files]
             )
-            account.disk_bytes = MAX_STAGED_BYTES - used
+            account.disk_bytes = limit - used
             if account.disk_bytes < size:
                 return False
         account.disk_bytes -= size

@@ -1,4 +1,4 @@
-"""The periodic tasks of a mount: renewing its session and reservations, flushing, and collecting garbage."""
+"""The periodic tasks of a mount: renewing its session and reservations, and flushing."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import Final
 
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.admission import RENEW_INTERVAL
-from curve_storage.fs.client.data.gc import delete_batch
 from curve_storage.fs.client.filesystem import Filesystem
 from curve_storage.fs.protocol.model import INO_BITS
 from curve_storage.fs.protocol.requests import (
     DEFAULT_LATE_WRITE_LIMIT,
     MAX_PAGE_ITEMS,
+    MOUNT_LEVEL,
     SESSION_TTL,
-    GetGcWork,
+    FindUnlinked,
     RenewSession,
 )
 from curve_storage.telemetry import logs
@@ -25,7 +25,6 @@ from curve_storage.telemetry import logs
 FLUSH_DELAY: Final = 5.0
 """Seconds after which staged writes are flushed even without close or fsync."""
 SESSION_RENEW_INTERVAL: Final = SESSION_TTL / 10
-GC_INTERVAL: Final = 2.0
 
 _log = logs.get("files")
 
@@ -49,14 +48,13 @@ class BackgroundTasks:
         Raises CurveError.
         """
         for partition_ino in self._metadata.partition_inos:
-            await self._metadata.execute(partition_ino, RenewSession(limit=self._limit))
+            await self._metadata.execute(partition_ino, RenewSession(limit=self._limit, level=MOUNT_LEVEL))
 
     def start(self, *, read_only: bool) -> None:
         self._filesystem.start(self._run_periodically(SESSION_RENEW_INTERVAL, self._renew))
         if not read_only:
             self._filesystem.start(self._run_periodically(1.0, self._flush_old))
             self._filesystem.start(self._run_periodically(RENEW_INTERVAL, self._filesystem.admission.renew))
-            self._filesystem.start(self._run_periodically(GC_INTERVAL, self._collect_garbage))
 
     async def _run_periodically(self, interval: float, work: Callable[[], Awaitable[None]]) -> None:
         last_error = ""
@@ -87,8 +85,9 @@ class BackgroundTasks:
         inos = sorted(self._filesystem.handles.by_inode)
         for _, group in itertools.groupby(inos, lambda ino: ino >> INO_BITS):
             await self._retain_unlinked(list(group))
+        renewal = RenewSession(limit=self._limit, level=MOUNT_LEVEL, open_files_reported=True)
         for partition_ino in self._metadata.partition_inos:
-            if (await self._metadata.execute(partition_ino, RenewSession(limit=self._limit))).overdue:
+            if (await self._metadata.execute(partition_ino, renewal)).overdue:
                 await self._set_aside(partition_ino >> INO_BITS)
                 await self._metadata.execute(partition_ino, RenewSession(resume=True))
 
@@ -106,18 +105,10 @@ class BackgroundTasks:
     async def _retain_unlinked(self, inos: list[int]) -> None:
         """Find out which of these open files are unlinked, and keep those from being garbage collected."""
         for first in range(0, len(inos), MAX_PAGE_ITEMS):
-            reply = await self._metadata.query(inos[0], GetGcWork(inos[first : first + MAX_PAGE_ITEMS]))
+            reply = await self._metadata.query(inos[0], FindUnlinked(inos[first : first + MAX_PAGE_ITEMS]))
             if reply.unlinked:
                 await self._metadata.execute(inos[0], RenewSession(reply.unlinked))
                 self._filesystem.open_unlinked.update(reply.unlinked)
                 # The file may have been closed while the requests were in flight.
                 for ino in reply.unlinked:
                     await self._filesystem.uncharge_if_closed(ino)
-
-    async def _collect_garbage(self) -> None:
-        for partition_ino in self._metadata.partition_inos:
-            while (due := await self._metadata.query(partition_ino, GetGcWork())).garbage or due.inodes_due:
-                if error := await delete_batch(
-                    self._filesystem.objects.store, self._metadata, partition_ino, due.garbage
-                ):
-                    _log.warning("failed to delete objects; they will be retried later", reason=str(error))

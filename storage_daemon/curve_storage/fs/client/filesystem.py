@@ -34,6 +34,7 @@ from curve_storage.fs.client.data.object_io import SliceStore
 from curve_storage.fs.client.handles import HandleTable
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile, errno_of
+from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_INT64, Inode
 from curve_storage.telemetry import logs
@@ -118,7 +119,8 @@ class Filesystem:
         self.files: dict[int, OpenFile] = {}
         self.open_unlinked: set[int] = set()
         """Unlinked files that count towards a quota until this mount reports that it has closed them."""
-        self.admission = StagingAdmission(metadata, self.files, self.start_flush)
+        self._budgets = WriteBudgets(metadata)
+        self.admission = StagingAdmission(metadata, self._budgets, self.files, self.start_flush)
         self._staged = directory / "staged"
         self._staged.mkdir(mode=0o700, exist_ok=True)
         self._written: OrderedDict[int, Inode] = OrderedDict()
@@ -252,6 +254,7 @@ class Filesystem:
         """
         self.handles.clear_reported(ino, handle)
         with self.using(ino) as file:
+            await self._budgets.take(await file.content.get_inode(), len(data), may_refuse=handle != 0)
             if flags & (os.O_APPEND | _SYNC_FLAGS):
                 await self._flush_quietly(file)
             else:
@@ -602,6 +605,7 @@ class Filesystem:
                 self._staged,
                 self.metadata,
                 self.objects,
+                self._budgets,
                 self._on_inode_changed,
                 self._on_writes_dropped,
                 self.cache,

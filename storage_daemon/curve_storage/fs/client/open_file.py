@@ -32,6 +32,7 @@ from curve_storage.fs.client.data.object_io import SliceStore, gather_or_undo
 from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.client.data.staging import StagingFile, sync_removals
 from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.client.write_budget import WriteBudgets
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, MAX_JOURNALED_DATA, Inode, Slice
 from curve_storage.fs.protocol.requests import (
     MAX_SLICES_PER_COMMAND,
@@ -76,6 +77,7 @@ class OpenFile:
         directory: Path,
         metadata: MetadataClient,
         objects: SliceStore,
+        budgets: WriteBudgets,
         on_changed: Callable[[Inode], None],
         on_dropped: Callable[[OpenFile, Exception], None],
         cache: DiskCache | None = None,
@@ -96,6 +98,7 @@ class OpenFile:
         self._directory = directory
         self._metadata = metadata
         self._objects = objects
+        self._budgets = budgets
         self._on_changed = on_changed
         self._on_dropped = on_dropped
         self._cache = cache
@@ -319,7 +322,8 @@ class OpenFile:
         if (
             staging_file.size > MAX_JOURNALED_DATA
             or staging_file in self._uploads
-            or not self._metadata.can_journal_data(self.ino, ranges[-1][1])
+            or not self._metadata.can_journal_data(self.ino, max([end - start for start, end in ranges]))
+            or not self._budgets.take_inline(self.content.inode, ranges)
         ):
             return False
         slices = [
@@ -343,9 +347,7 @@ class OpenFile:
             if (checked := checked + size) >= MiB:
                 checked = 0
                 await asyncio.sleep(0)
-        return await gather_or_undo(
-            (self._create_slice(low, high - low, staging_file.read) for low, high in ranges), self._undo
-        )
+        return await self._create_slices(ranges, staging_file.read)
 
     async def _wait_for_upload(self, staging_file: StagingFile) -> list[Slice]:
         try:
@@ -357,9 +359,14 @@ class OpenFile:
     async def _undo(self, slices: list[Slice]) -> None:
         await self._objects.delete((self.ino, file_slice) for file_slice in slices)
 
-    async def _create_slice(self, offset: int, length: int, read: ReadRange) -> Slice:
-        """Upload a range of the file and return its slice. Data in the first INLINE_LIMIT bytes stays inline."""
-        if offset + length <= INLINE_LIMIT:
+    async def _create_slices(self, ranges: list[tuple[int, int]], read: ReadRange) -> list[Slice]:
+        """Upload (start, end) ranges of the file and return their slices. Small ones stay inline if that is allowed."""
+        inline = self._budgets.take_inline(self.content.inode, ranges)
+        parts = [self._create_slice(start, end - start, read, inline) for start, end in ranges]
+        return await gather_or_undo(parts, self._undo)
+
+    async def _create_slice(self, offset: int, length: int, read: ReadRange, inline: bool) -> Slice:
+        if offset + length <= INLINE_LIMIT or (inline and length <= INLINE_LIMIT):
             return Slice(offset, length, data=read(offset, length))
         return await self._objects.write(self.ino, offset, length, read)
 
@@ -395,11 +402,9 @@ class OpenFile:
         """
         read = partial(_part, data, offset)
         await self.flush()
-        parts = (
-            self._create_slice(low, high - low, read) for low, high in _split_at_chunks(offset, offset + len(data))
-        )
         try:
-            await self._commit(Write(self.ino, await gather_or_undo(parts, self._undo), time), request_id, read)
+            slices = await self._create_slices(_split_at_chunks(offset, offset + len(data)), read)
+            await self._commit(Write(self.ino, slices, time), request_id, read)
         except OSError as error:
             raise _application_error(error) from None
 
@@ -409,9 +414,7 @@ class OpenFile:
             await self._flush()
             while True:
                 end = (await self.content.get_inode()).size
-                slices = []
-                for start, stop in _split_at_chunks(end, end + len(data)):
-                    slices.append(await self._create_slice(start, stop - start, partial(_part, data, end)))
+                slices = await self._create_slices(_split_at_chunks(end, end + len(data)), partial(_part, data, end))
                 if await self._commit(Append(self.ino, slices, time), request_id):
                     return
 

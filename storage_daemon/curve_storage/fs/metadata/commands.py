@@ -11,7 +11,18 @@ from typing import NamedTuple, assert_never
 from curve_storage.errors import CurveError
 from curve_storage.fs.metadata import dump_import, keys, sessions
 from curve_storage.fs.metadata.keys import KeyRange
-from curve_storage.fs.metadata.ops import directories, gc, journaled, leases, locks, quotas, reservations, slices
+from curve_storage.fs.metadata.ops import (
+    compaction,
+    directories,
+    gc,
+    journaled,
+    leases,
+    locks,
+    quotas,
+    reservations,
+    slices,
+    space,
+)
 from curve_storage.fs.metadata.partition import (
     BYPASS_NO_LEASES,
     KeyReader,
@@ -107,21 +118,47 @@ def _execute_admin_command(partition: Partition, command: r.Command) -> Reply:
             reply = _end_session(partition, session, command.session)
             sessions.store(partition, command.session, session)
             return reply
-        case r.CollectGarbage():
-            return gc.collect(partition, command)
+        case r.HoldGarbage():
+            return space.hold_garbage(partition, command)
     fail(errno.EINVAL)
 
 
 def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:
     session.ended, session.replies = True, {}
+    partition.delete(keys.key(keys.OPEN_SESSION, session_id))
     reservations.release_all(partition, session_id)
     return leases.release_leases(partition, session)
+
+
+def _execute_maintenance_command(
+    partition: Partition, session: sessions.MountSession, session_id: int, command: r.MaintenanceCommand
+) -> Reply:
+    """Execute a command of a maintenance session. Raises OSError or LeaseConflictError."""
+    match command:
+        case r.RenewMaintenance():
+            session.is_maintenance = True
+            sessions.register_maintenance(partition, session_id)
+            return Reply()
+        case r.ReportStore():
+            return space.report_store(partition, command)
+        case r.CollectGarbage():
+            return gc.collect(partition, command)
+        case r.Compact():
+            return compaction.compact(partition, command)
+        case r.ForgetChangedChunks():
+            return compaction.forget_changed(partition, command)
+        case r.RecordOrphanScan():
+            return space.record_orphan_scan(partition)
+        case _:
+            assert_never(command)
 
 
 def _execute_mount_command(
     stored: KeyReader, partition: Partition, session: sessions.MountSession, session_id: int, command: r.Command
 ) -> Reply:
-    """Execute a mount's command. Raises OSError or LeaseConflictError."""
+    """Execute the command of a mount or of a maintenance session. Raises OSError or LeaseConflictError."""
+    if isinstance(command, r.MaintenanceCommand):
+        return _execute_maintenance_command(partition, session, session_id, command)
     # Make the command wait for the mount's own outstanding journals. If it overtook the journal of an expired lease,
     # that journal would be rejected.
     if not isinstance(command, r.InvalidateInodes):
@@ -163,6 +200,9 @@ def _execute_mount_command(
         case r.AcquireLease():
             return leases.acquire_lease(partition, session, session_id, command)
         case r.ReleaseLeases():
+            # Earlier data processes are fenced, and their journals are forgotten here. Nothing else refers to their
+            # uncommitted objects.
+            session.oldest_generation = session.generation
             return leases.release_leases(partition, session)
         case r.InvalidateInodes():
             return leases.invalidate_inodes(partition, command)
@@ -170,9 +210,11 @@ def _execute_mount_command(
             return locks.set_lock(partition, command, session_id)
         case r.CloseLocks():
             return locks.close_locks(partition, command, session_id)
-        case r.CollectGarbage():
-            return gc.collect(partition, command)
+        case r.RequestSpace():
+            return space.request_space(partition)
         case r.RenewSession():
+            if command.limit:
+                sessions.register_mount(partition, session_id, command)
             for ino in command.open_inos:
                 if (inode := partition.peek(ino)) is not None and not inode.links:
                     gc.retain_open(partition, partition.inode(ino))
@@ -195,6 +237,7 @@ def _execute_mount_command(
             | r.DeleteQuotaDirectory()
             | r.ImportPage()
             | r.EvictSession()
+            | r.HoldGarbage()
         ):
             fail(errno.EINVAL)
         case _:

@@ -16,12 +16,13 @@ import msgspec
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import attributes, directories, slices
-from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir
+from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inode, QuotaUsage, Slice
+from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inode, QuotaUsage, Slice, SpaceUsage
 
 _SCAN_BATCH_SIZE: Final = 1000
 _MAX_PATH_DEPTH: Final = 100
+_KEYS_PER_STEP: Final = 200
 
 Problem = tuple[int, str]
 """The number of the affected inode, and a description of the inconsistency."""
@@ -78,6 +79,11 @@ def find_paths(partition: Partition, inos: set[int]) -> dict[int, bytes]:
 
 def find_problems(partition: Partition) -> Iterator[Problem]:
     """Yield every inconsistency in the partition. Errors of the underlying store are propagated."""
+    return filter(None, check_in_steps(partition))
+
+
+def check_in_steps(partition: Partition) -> Iterator[Problem | None]:
+    """Yield what `find_problems` does, and None at short intervals, so that the caller can let other tasks run."""
     return _ConsistencyCheck(partition).run()
 
 
@@ -101,19 +107,23 @@ class _ConsistencyCheck:
         self._rooted = {ROOT_INO}
         self._used: defaultdict[int, QuotaUsage] = defaultdict(QuotaUsage)
         """The recomputed usage of each quota directory."""
+        self._space: defaultdict[int, SpaceUsage] = defaultdict(SpaceUsage)
 
-    def run(self) -> Iterator[Problem]:
+    def run(self) -> Iterator[Problem | None]:
         steps: tuple[tuple[bytes, Callable[[bytes, bytes], Iterator[Problem]]], ...] = (
             (keys.ENTRY, self._check_entry), (keys.POSITION, self._check_position),
             (keys.UNLINKED, self._check_unlinked),
-            (keys.SLICE, self._check_inode_exists), (keys.XATTR, self._check_inode_exists),
+            (keys.SLICE, self._check_slice), (keys.XATTR, self._check_inode_exists),
             (keys.DELETED_DIR, self._check_inode_exists),
             (keys.INODE, self._check_inode), (keys.QUOTA_DIR, self._check_quota_dir),
+            (keys.GARBAGE, self._check_garbage), (keys.SPACE, self._check_space),
         )  # fmt: skip
         if self._index_of(ROOT_INO) is None and not self._partition.number:
             yield ROOT_INO, "the root directory is missing"
         for kind, step in steps:
-            for key, value in iter_pairs(self._partition, kind):
+            for count, (key, value) in enumerate(iter_pairs(self._partition, kind)):
+                if not count % _KEYS_PER_STEP:
+                    yield None
                 try:
                     yield from step(key, value)
                 except (struct.error, msgspec.DecodeError) as error:
@@ -173,12 +183,36 @@ class _ConsistencyCheck:
         if self._index_of(ino := keys.unpack(key, 1)[0]) is None:
             yield ino, f"the inode is missing, but its key {key.hex()} still exists"
 
+    def _check_slice(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        yield from self._check_inode_exists(key, value)
+        file_slice = slices.decode_slice(value)
+        if file_slice.is_temporarily_inline and (inode := _read_inode(self._partition, keys.unpack(key, 1)[0])):
+            self._space[inode.quota_dir].inline += file_slice.length
+
+    def _check_garbage(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        (_, ino, _, _, quota_dir), file_slice = keys.unpack(key, 5), slices.decode_slice(value)
+        self._space[quota_dir].garbage += file_slice.length
+        if file_slice.objects is None:
+            yield ino, "a slice that awaits the deletion of its objects has none"
+
+    def _check_space(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        if key == keys.SPACE:
+            ino, found = ROOT_INO, SpaceUsage()
+            for each in self._space.values():
+                found.add(each)
+        else:
+            (ino,) = keys.unpack(key, 1)
+            found = self._space[ino]
+        if (recorded := decode_space(value)) != found:
+            yield ino or ROOT_INO, f"the space usage is recorded as {recorded}, but is {found}"
+
     def _check_inode(self, key: bytes, value: bytes) -> Iterator[Problem]:
         inode, partition = decode_inode(value), self._partition
         ino, at = inode.ino, self._index_of(inode.ino)
         if at is None or key != keys.key(keys.INODE, ino) or ino % (1 << INO_BITS) > partition.state.ino_counter:
             yield keys.unpack(key, 1)[0], f"the inode number {ino} belongs to another inode or will be assigned again"
             return
+        self._space[inode.quota_dir].add(inode.space)
         if not inode.links and ino not in self._unlinked:
             yield ino, "the inode has no links but is not queued for removal"
         # The counters of an inode are not maintained while its deleted quota directory is being removed.

@@ -10,13 +10,13 @@ import msgspec
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import directories, slices
-from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_state
+from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space, decode_state
 from curve_storage.fs.protocol.requests import ImportPage, encode
 
 IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.STATE: decode_state, keys.INODE: decode_inode, keys.ENTRY: directories.decode_entry, keys.POSITION: bytes,
     keys.SLICE: slices.decode_slice, keys.XATTR: bytes, keys.UNLINKED: bytes, keys.QUOTA_DIR: decode_quota_dir,
-    keys.DELETED_DIR: bytes,
+    keys.DELETED_DIR: bytes, keys.SPACE: decode_space, keys.CHANGED_CHUNK: slices.decode_chunk_change,
 }  # fmt: skip
 """The kinds of keys that are imported, each with a decoder that validates its values.
 
@@ -40,13 +40,17 @@ def import_page(partition: Partition, request: ImportPage) -> int:
     # If the partition is complete, this command is a delayed duplicate and is ignored.
     if not partition.exists:
         for key, value in (*request.pairs, (keys.IMPORT, attempt)):
-            partition.put(key, _without_leases(value) if key == keys.STATE else value)
+            partition.put(key, _imported_value(key, value))
     return 0
 
 
-def _without_leases(state: bytes) -> bytes:
-    """Return an encoded partition state without its leases and quota reservations.
+def _imported_value(key: bytes, value: bytes) -> bytes:
+    """Return a value of the dump without the leases, quota reservations and garbage of the dumped file system.
 
     The lease counter is kept, because the dump's inodes still contain lease IDs.
     """
-    return encode(msgspec.structs.replace(decode_state(state), leases={}, reservations=[]))
+    if key == keys.STATE:
+        return encode(msgspec.structs.replace(decode_state(value), leases={}, reservations=[]))
+    if key.startswith(keys.SPACE):
+        return encode(msgspec.structs.replace(decode_space(value), garbage=0))
+    return value

@@ -13,7 +13,13 @@ its arguments:
     k ino                      the locks of a file
     s session                  a mount's session and its cached replies
     u last_open_time ino       an unlinked inode that awaits removal
-    g time ino seq             a removed slice whose objects await deletion
+    m session                  a session that has not ended: its level and its reports of open files
+    g time ino seq layout dir  a removed slice of the quota directory `dir` whose objects await deletion
+    f dir ino chunk            a chunk that may need compaction: the version and time of its last change
+    y ino chunk                the inode's `layout` after the chunk's last compaction
+    w                          the space usage of the partition
+    w dir                      the space usage of a quota directory, or with 0 of all other files
+    o                          what is known about the object store
     q ino                      a quota directory
     z ino                      a directory below a deleted quota directory: the position up to which it is emptied
     b                          the ID of the import that fills, or has filled, the partition
@@ -31,7 +37,7 @@ APPLIED: Final = bytes(8) + b"applied"
 FORMAT: Final = bytes(8) + b"format"
 
 _PREFIX: Final = Struct(">II")
-_NUMBERS: Final = tuple(Struct(">" + "Q" * count) for count in range(4))
+_NUMBERS: Final = tuple(Struct(">" + "Q" * count) for count in range(6))
 
 STATE: Final = b"p"
 INODE: Final = b"i"
@@ -46,6 +52,11 @@ GARBAGE: Final = b"g"
 QUOTA_DIR: Final = b"q"
 DELETED_DIR: Final = b"z"
 IMPORT: Final = b"b"
+OPEN_SESSION: Final = b"m"
+CHANGED_CHUNK: Final = b"f"
+CHUNK_LAYOUT: Final = b"y"
+SPACE: Final = b"w"
+STORE: Final = b"o"
 
 
 def prefix(filesystem: int, partition: int) -> bytes:

@@ -13,7 +13,7 @@ from curve_storage.errors import InvalidArgument
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.state import InodeLease, PartitionState, Reservation
 from curve_storage.fs.protocol.dump_format import Pair
-from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, QuotaDirectory, QuotaUsage
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, QuotaDirectory, QuotaUsage, SpaceUsage
 from curve_storage.fs.protocol.requests import (
     LEASE_TTL,
     LeaseConflict,
@@ -53,6 +53,8 @@ class LeaseConflictError(Exception):
 decode_state: Final = msgspec.msgpack.Decoder(PartitionState).decode
 decode_inode: Final = msgspec.msgpack.Decoder(Inode).decode
 decode_quota_dir: Final = msgspec.msgpack.Decoder(QuotaDirectory).decode
+decode_space: Final = msgspec.msgpack.Decoder(SpaceUsage).decode
+_NO_SPACE_USED: Final = SpaceUsage()
 
 
 def fail(error_number: int) -> NoReturn:
@@ -115,6 +117,7 @@ class Partition:
         self._stored = stored
         self._bypass_session = bypass_session
         self._inodes: dict[int, Inode] = {}
+        self._space_changes: dict[int, SpaceUsage] = {}
         if state is None and (found := self.get(keys.STATE)) is not None:
             state = decode_state(found)
         self.exists = state is not None
@@ -214,6 +217,7 @@ class Partition:
 
     def delete_inode(self, inode: Inode) -> None:
         self._count_deleted(inode, None)
+        self._count_space(inode, _NO_SPACE_USED)
         self.inodes.pop(inode.ino, None)
         self._inodes.pop(inode.ino, None)
         self.delete(keys.key(keys.INODE, inode.ino))
@@ -319,13 +323,53 @@ class Partition:
         quota_dir = self.get_quota_dir(ino)
         return quota_dir is not None and quota_dir.has_too_much_deleted
 
+    # ---- Space usage
+
+    def space(self, quota_dir: int | None = None) -> SpaceUsage:
+        """Return the stored space usage of a quota directory, or of the whole partition."""
+        found = self.get(_space_key(quota_dir))
+        return SpaceUsage() if found is None else decode_space(found)
+
+    def space_change(self, quota_dir: int) -> SpaceUsage:
+        """Return what this request adds to the space usage of a quota directory, for the caller to modify."""
+        return self._space_changes.setdefault(quota_dir, SpaceUsage())
+
+    def _count_space(self, inode: Inode, space: SpaceUsage) -> None:
+        """Count `space` for an inode in place of what its stored copy contributes."""
+        if inode.last_slice_seq:
+            change = self.space_change(inode.quota_dir)
+            change.add(space)
+            if (stored := self.peek(inode.ino)) is not None:
+                change.add(stored.space, -1)
+
+    def _add_space(self, quota_dir: int | None, change: SpaceUsage) -> None:
+        usage = self.space(quota_dir)
+        usage.add(change)
+        if usage == _NO_SPACE_USED:
+            self.delete(_space_key(quota_dir))
+        else:
+            self.put(_space_key(quota_dir), encode(usage))
+
+    # ---- Completing a request
+
     def store_inodes(self) -> None:
+        """Store the changed inodes, and the usage that follows from them."""
         for ino, inode in self.inodes.items():
             self._count_deleted(inode, None if inode.links or inode.open_unlinked else inode.charged_bytes)
+            self._count_space(inode, inode.space)
             self.put(keys.key(keys.INODE, ino), encode(inode))
+        for quota_dir, change in self._space_changes.items():
+            if change != _NO_SPACE_USED:
+                self._add_space(quota_dir, change)
+                self._add_space(None, change)
+        self._space_changes.clear()
 
     def changes(self) -> dict[bytes, bytes | None]:
         """Return all keys that the request has changed, with their prefix, including the partition's state."""
         self.store_inodes()
         self.put(keys.STATE, encode(self.state))
         return self.keys
+
+
+def _space_key(quota_dir: int | None) -> bytes:
+    return keys.SPACE if quota_dir is None else keys.key(keys.SPACE, quota_dir)

@@ -7,7 +7,7 @@ from typing import assert_never
 
 from curve_storage.errors import Fenced
 from curve_storage.fs.metadata import keys, sessions
-from curve_storage.fs.metadata.ops import attributes, directories, gc, locks, quotas, slices
+from curve_storage.fs.metadata.ops import attributes, compaction, directories, gc, locks, quotas, slices, space
 from curve_storage.fs.metadata.partition import (
     KeyReader,
     LeaseConflictError,
@@ -88,17 +88,32 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
             return r.ListLocksReply(locks=locks.list_locks(partition, query.ino))
         case r.GetUsage():
             return r.UsageReply(
-                usage=quotas.effective_usage(partition, query.ino) if query.ino else partition.state.usage
+                usage=quotas.effective_usage(partition, query.ino) if query.ino else partition.state.usage,
+                store_free=space.free_bytes(partition),
             )
         case r.GetQuotaDirectory():
             return r.QuotaDirectoryReply(quota_dir=quotas.get_by_name(partition, query.name))
         case r.ListQuotaDirectories():
             return r.ListQuotaDirectoriesReply(quota_dirs=quotas.list_page(partition, query.after))
-        case r.GetGcWork():
-            unlinked = [ino for ino in query.open_inos if (inode := partition.peek(ino)) and not inode.links]
-            return r.GcWorkReply(
-                unlinked=unlinked, garbage=gc.due_garbage(partition), inodes_due=gc.has_work(partition)
+        case r.FindUnlinked():
+            return r.UnlinkReply(
+                unlinked=[ino for ino in query.inos if (inode := partition.peek(ino)) and not inode.links]
             )
+        case r.GetGcWork():
+            return r.GcWorkReply(
+                garbage=gc.due_garbage(partition, early=query.early),
+                inodes_due=gc.has_work(partition, early=query.early),
+            )
+        case r.GetWriteBudget():
+            return space.write_budget(partition, query.quota_dir)
+        case r.GetSpace():
+            return space.describe(partition, query)
+        case r.ListChangedChunks():
+            return compaction.list_changed(partition, query)
+        case r.PeekInode():
+            return _peek_inode(partition, query.ino)
+        case r.ListSessions():
+            return _list_sessions(partition)
         case r.GetDeletionBacklog():
             return r.DeletionBacklogReply(backlog=gc.backlog(partition))
         case r.ExportPage():
@@ -106,6 +121,22 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
             fail(errno.EINVAL)
         case _:
             assert_never(query)
+
+
+def _peek_inode(partition: Partition, ino: int) -> r.InodeReply:
+    inode = partition.peek(ino)
+    if inode is not None and inode.lease not in partition.state.leases:
+        inode.lease = 0
+    return r.InodeReply(inode=inode)
+
+
+def _list_sessions(partition: Partition) -> r.SessionsReply:
+    return r.SessionsReply(
+        sessions=[
+            r.SessionInfo(session, sessions.is_alive(partition, session), entry.level)
+            for session, entry in sessions.list_open(partition).items()
+        ]
+    )
 
 
 def _get_xattr(partition: Partition, query: r.GetXattr) -> r.XattrReply:
@@ -128,7 +159,8 @@ def _list_directory(partition: Partition, query: r.ListDirectory) -> r.ListReply
 
 
 def _get_slices(partition: Partition, query: r.GetSlices) -> r.SlicesReply:
-    reply, size = r.SlicesReply(inode=partition.inode(query.ino)), 0
+    inode = partition.inode(query.ino)
+    reply, size = r.SlicesReply(inode=inode, layout=compaction.chunk_layout(partition, inode, query.chunk)), 0
     start = keys.key(keys.SLICE, query.ino, query.chunk, query.after + 1)
     for key, value in partition.scan(start, keys.key(keys.SLICE, query.ino, query.chunk + 1), MAX_PAGE_ITEMS):
         reply.slices.append((keys.unpack(key, 3)[2], slices.decode_slice(value)))

@@ -19,7 +19,8 @@ from curve_storage.errors import Aborted, CurveError, Fenced
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metadata.state import PartitionState
-from curve_storage.fs.protocol.requests import SESSION_TTL, Command, RenewSession, RequestHeader, encode
+from curve_storage.fs.protocol.model import MAX_INT64, OBJECT_COUNTER_BITS
+from curve_storage.fs.protocol.requests import MOUNT_LEVEL, SESSION_TTL, Command, RenewSession, RequestHeader, encode
 
 
 class CachedReply(msgspec.Struct, array_like=True):
@@ -56,6 +57,14 @@ class MountSession(msgspec.Struct, array_like=True):
     """
     last_late_lease: int = 0
     """The journals of leases with IDs up to this one are too old, and are always rejected."""
+    oldest_generation: int = 0
+    """The oldest data process whose objects may still be committed. The journals of earlier ones are finished."""
+    is_maintenance: bool = False
+    """Whether the session belongs to a maintenance worker or command, instead of to a mount."""
+
+    def may_commit(self, object_number: int) -> bool:
+        """Return whether an object that this session has uploaded can still become part of a file."""
+        return not self.ended and object_number >> OBJECT_COUNTER_BITS >= self.oldest_generation
 
     def check_silence(self, state: PartitionState, command: Command) -> bool:
         """Mark the mount as overdue if it has been out of contact for too long, and return whether it has.
@@ -111,6 +120,21 @@ class MountSession(msgspec.Struct, array_like=True):
         self.cache_reply(header._replace(request_id=0), reply)
 
 
+class OpenSession(msgspec.Struct, array_like=True):
+    """An entry in the list of sessions that have not ended. Times are on the partition's clock.
+
+    Attributes:
+        level: The session's MOUNT_LEVEL.
+        last_report: When the mount last finished reporting its open, unlinked files.
+        reported_until: The time of the report before that. The last report has covered all files unlinked earlier.
+    """
+
+    level: int
+    last_report: int
+    reported_until: int
+
+
+_decode_open: Final = msgspec.msgpack.Decoder(OpenSession).decode
 _decode: Final = msgspec.msgpack.Decoder(MountSession).decode
 
 
@@ -132,3 +156,24 @@ def is_alive(partition: Partition, session_id: int) -> bool:
     """Return whether a session has not ended and has sent a command within SESSION_TTL."""
     session = load(partition, session_id)
     return not session.ended and partition.state.clock - session.last_seen <= SESSION_TTL * 1000
+
+
+def register_mount(partition: Partition, session_id: int, renewal: RenewSession) -> None:
+    """Add a mount to the list of open sessions, or update its entry."""
+    key, now = keys.key(keys.OPEN_SESSION, session_id), partition.state.clock
+    found = partition.get(key)
+    entry = OpenSession(renewal.level, now, now) if found is None else _decode_open(found)
+    entry.level = renewal.level
+    if renewal.open_files_reported:
+        entry.reported_until, entry.last_report = entry.last_report, now
+    partition.put(key, encode(entry))
+
+
+def register_maintenance(partition: Partition, session_id: int) -> None:
+    """Add a maintenance session, which never has open files, to the list of open sessions."""
+    partition.put(keys.key(keys.OPEN_SESSION, session_id), encode(OpenSession(MOUNT_LEVEL, MAX_INT64, MAX_INT64)))
+
+
+def list_open(partition: Partition) -> dict[int, OpenSession]:
+    """Return the sessions that have not ended, by their IDs."""
+    return {keys.unpack(key, 1)[0]: _decode_open(value) for key, value in partition.scan_prefix(keys.OPEN_SESSION)}

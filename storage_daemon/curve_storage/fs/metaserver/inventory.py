@@ -27,6 +27,7 @@ def list_partitions(stored: KeyReader) -> list[PartitionInventory]:
     found = []
     for partition in iter_partitions(stored):
         every = [keys.unpack(key, 1)[0] for key, _ in partition.scan_prefix(keys.SESSION)]
+        every = [number for number in every if not sessions.load(partition, number).is_maintenance]
         mounts = [number for number in every if sessions.is_alive(partition, number)]
         ended = [number for number in every if sessions.load(partition, number).ended]
         found.append(PartitionInventory(partition.filesystem, partition.number, partition.state.dropped, mounts, ended))

@@ -54,6 +54,11 @@ class _Group(msgspec.Struct):
     group: int
 
 
+def _mount_of(request: Request) -> int:
+    """Return the mount that a request's token was issued for, or 0 for an administrator or a cluster without tokens."""
+    return 0 if request.identity is None or request.identity.cluster else request.identity.epoch
+
+
 class MetaService:
     """Authorizes and dispatches metadata requests.
 
@@ -79,11 +84,13 @@ class MetaService:
         payload = bytes(request.payload)
         command = r.decode_command(payload)
         header = self._authorize(request, write=not isinstance(command, _READ_ONLY_MOUNT_COMMANDS))
-        if isinstance(command, r.AdminCommand) == bool(header.session) and not isinstance(command, r.CollectGarbage):
+        if isinstance(command, r.AdminCommand) == bool(header.session):
             raise InvalidArgument(
                 "a mount sent an administrator's command, or an administrator sent a mount's command",
                 todo="Upgrade the client",
             )
+        if isinstance(command, r.MaintenanceCommand) and _mount_of(request):
+            raise PermissionDenied("a mount's token does not allow maintenance commands", todo="Use `curve fs`")
         if self._store.full and isinstance(command, _GROWING_COMMANDS) and self._host.lease_valid(header.group):
             raise StoreReadOnly(
                 "the metaserver's disk is full", todo="Free space on the disk; deleting files still works"
@@ -104,7 +111,7 @@ class MetaService:
 
     def _handle_query(self, request: Request) -> None:
         header, query = self._authorize(request, write=False), r.decode_query(request.payload)
-        if header.session and isinstance(query, r.ExportPage):
+        if isinstance(query, r.ExportPage) and _mount_of(request):
             raise PermissionDenied("a mount's token does not allow an export", todo="Use `curve fs dump`")
         if self._host.lease_valid(header.group):
             self._reply_to_query(request, header, query)
@@ -159,7 +166,8 @@ class MetaService:
             raise InvalidArgument("a number in the request is out of range", todo="Upgrade the client")
         if request.identity is not None:
             request.identity.check(SCOPE, header.filesystem, write=write)
-            if not request.identity.cluster and request.identity.epoch != header.session:
+            # An administrator chooses the ID of a maintenance session.
+            if _mount_of(request) not in (0, header.session):
                 raise PermissionDenied(
                     "the token belongs to another mount", todo="Use the token that the MDS issued for this mount"
                 )

@@ -349,9 +349,9 @@ class FilesystemOperations(Operations):
         return b""
 
     async def _statfs(self, request: Request, ino: int, body: memoryview) -> bytes:
-        usage = (await self._metadata.query(ino, r.GetUsage(ino))).usage
-        assert usage is not None
-        return replies.statfs(usage)
+        reply = await self._metadata.query(ino, r.GetUsage(ino))
+        assert reply.usage is not None
+        return replies.statfs(reply.usage, reply.store_free)
 
     # ---- File content
 

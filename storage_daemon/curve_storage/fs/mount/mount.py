@@ -29,7 +29,7 @@ from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager, PassthroughPolicy
-from curve_storage.fs.protocol.requests import DEFAULT_LATE_WRITE_LIMIT, EndSession, RenewSession
+from curve_storage.fs.protocol.requests import DEFAULT_LATE_WRITE_LIMIT, MOUNT_LEVEL, EndSession, RenewSession
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Operations
 from curve_storage.fuse.session import FuseSession
@@ -169,7 +169,9 @@ class FilesystemMount:
             overdue = False
             for partition_ino in metadata.partition_inos:
                 overdue |= (
-                    await metadata.execute(partition_ino, RenewSession(limit=int(self._late_limit * 1000)))
+                    await metadata.execute(
+                        partition_ino, RenewSession(limit=int(self._late_limit * 1000), level=MOUNT_LEVEL)
+                    )
                 ).overdue
             if overdue:
                 _log.error(

@@ -64,11 +64,16 @@ def listing(
     return bytes(out)
 
 
-def statfs(usage: QuotaUsage) -> bytes:
-    """Encode a STATFS reply. Without a quota it shows ample free space, as the object store's is unknown."""
-    blocks = (usage.max_bytes or usage.bytes + _UNLIMITED_BYTES) // BLOCK_SIZE
+def statfs(usage: QuotaUsage, store_free: int | None) -> bytes:
+    """Encode a STATFS reply. The available space is what both the quota and the object store have left.
+
+    `store_free` is None for a store of unknown size, which counts as having ample space.
+    """
+    room = _UNLIMITED_BYTES if store_free is None else store_free
+    blocks = (usage.max_bytes or usage.bytes + room) // BLOCK_SIZE
     free = max(0, blocks - -(-usage.bytes // BLOCK_SIZE))
+    available = free if store_free is None else min(free, store_free // BLOCK_SIZE)
     files = usage.max_files or usage.files + _UNLIMITED_FILES
     return abi.STATFS_OUT.pack(
-        blocks, free, free, files, max(0, files - usage.files), BLOCK_SIZE, MAX_NAME_LENGTH, BLOCK_SIZE, 0
+        blocks, free, available, files, max(0, files - usage.files), BLOCK_SIZE, MAX_NAME_LENGTH, BLOCK_SIZE, 0
     )

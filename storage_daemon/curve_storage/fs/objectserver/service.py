@@ -111,7 +111,9 @@ class ObjectService:
         object_request = protocol.decode_request(request.meta)
         if request.identity is not None:
             request.identity.check(
-                SCOPE, object_request.filesystem, write=request.type not in (protocol.GET, protocol.LIST, protocol.SPACE)
+                SCOPE,
+                object_request.filesystem,
+                write=request.type not in (protocol.GET, protocol.LIST, protocol.SPACE),
             )
         self._start(request, self._run_in_store(work, request, object_request))
 

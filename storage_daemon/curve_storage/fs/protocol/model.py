@@ -26,9 +26,16 @@ OBJECT_SIZE: Final = 4 * MiB
 PIECE_SIZE: Final = 64 * KiB
 """The number of bytes that one checksum covers."""
 INLINE_LIMIT: Final = 16 * KiB
-"""Data that ends at or before this file offset is stored in the metadata instead of in the object store."""
+"""The largest write, in bytes, that is stored inline: in the metadata instead of in the object store.
+
+Data that ends at or before this file offset stays inline. Compaction moves other inline data to the object store.
+"""
+OBJECT_COUNTER_BITS: Final = 36
+"""The low bits of `SliceObjects.number` are a counter. The bits above them are the generation of the writer."""
 MAX_JOURNALED_DATA: Final = 256 * KiB
 """The most bytes of object data that one command may contain. See `fs.client.write_behind.small_files`."""
+TOLERATED_HIDDEN_PERCENT: Final = 4
+"""Hidden data up to this percentage of the visible data is not worth rewriting a chunk."""
 MAX_NAME_LENGTH: Final = 255
 MAX_SYMLINK_LENGTH: Final = 4095
 """The longest target of a symbolic link, in bytes."""
@@ -53,6 +60,44 @@ DELETED_BYTES_ALLOWANCE: Final = 16 << 30
 """Bytes of deleted files, in addition to its quota, that a quota directory may have waiting for garbage collection."""
 DELETED_FILES_ALLOWANCE: Final = 4_000_000
 """The number of deleted inodes, beyond its quota, that a quota directory may have awaiting garbage collection."""
+
+
+class SpaceUsage(msgspec.Struct, array_like=True):
+    """The bytes of file data that a file system or a quota directory stores, by the reason for which they are kept.
+
+    Attributes:
+        live: Data that applications can read. In a sparse file, overwritten data counts here until it is compacted.
+        hidden: Overwritten or truncated parts of slices, which compaction frees.
+        unlinked: Data of deleted files that no mount is known to have open.
+        trash: Data that can be restored from the trash.
+        garbage: Objects of removed slices that await deletion.
+        inline: The part of all the above that is in the metadata until compaction moves it to the object store.
+    """
+
+    live: int = 0
+    hidden: int = 0
+    unlinked: int = 0
+    trash: int = 0
+    garbage: int = 0
+    inline: int = 0
+
+    @property
+    def pending(self) -> int:
+        """The bytes that garbage collection will free."""
+        return self.unlinked + self.garbage
+
+    @property
+    def total(self) -> int:
+        return self.live + self.hidden + self.trash + self.pending
+
+    def add(self, other: SpaceUsage, sign: int = 1) -> None:
+        """Add another usage to this one, or subtract it if `sign` is -1."""
+        self.live += sign * other.live
+        self.hidden += sign * other.hidden
+        self.unlinked += sign * other.unlinked
+        self.trash += sign * other.trash
+        self.garbage += sign * other.garbage
+        self.inline += sign * other.inline
 
 
 class Inode(msgspec.Struct, array_like=True):
@@ -114,6 +159,8 @@ class Inode(msgspec.Struct, array_like=True):
 
     None if the inode is not counted there.
     """
+    layout: int = 0
+    """Incremented by each compaction, which replaces slices without changing the content or `version`."""
 
     @property
     def is_directory(self) -> bool:
@@ -134,6 +181,13 @@ class Inode(msgspec.Struct, array_like=True):
     def used_bytes(self) -> int:
         """The bytes of data that count for `du` and for quotas. Holes do not count."""
         return min(self.stored_bytes, self.size)
+
+    @property
+    def space(self) -> SpaceUsage:
+        """What the file's slices contribute to the space usage, apart from `SpaceUsage.inline`."""
+        if self.links or self.open_unlinked:
+            return SpaceUsage(live=self.used_bytes, hidden=self.stored_bytes - self.used_bytes)
+        return SpaceUsage(unlinked=self.stored_bytes)
 
     @property
     def charged_bytes(self) -> int:
@@ -157,9 +211,10 @@ class SliceObjects(msgspec.Struct, array_like=True, frozen=True):
     """Identifies the objects that store the data of one slice. No other slice shares them.
 
     Attributes:
-        session: The ID of the mount that wrote the objects.
-        number: A counter that is unique within that mount.
+        session: The ID of the mount or maintenance session that wrote the objects.
+        number: A counter that is unique within that session.
         checksums: The CRC32C of each PIECE_SIZE bytes of the slice, as little-endian u32.
+        compaction: 0 if a mount wrote the objects, and otherwise one more than the highest value that they replace.
     """
 
     session: Number
@@ -194,6 +249,11 @@ class Slice(msgspec.Struct, array_like=True, frozen=True):
     @property
     def is_hole(self) -> bool:
         return self.objects is None and not self.data
+
+    @property
+    def is_temporarily_inline(self) -> bool:
+        """Whether the data is in the metadata only until compaction moves it to the object store."""
+        return bool(self.data) and self.end > INLINE_LIMIT
 
 
 class FileLock(msgspec.Struct, array_like=True, frozen=True):

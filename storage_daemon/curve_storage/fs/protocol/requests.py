@@ -24,6 +24,7 @@ from curve_storage.fs.protocol.model import (
     QuotaDirectory,
     QuotaUsage,
     Slice,
+    SpaceUsage,
     Time,
     Uint32,
 )
@@ -51,6 +52,10 @@ The metaserver applies them in one command, which blocks all others.
 """
 INO_RANGE_SIZE: Final = 4096
 """How many inode numbers are granted to a mount at a time."""
+MAX_COMPACTED_SLICES: Final = 16384
+"""The maximum number of slices that one `Compact` command removes."""
+MOUNT_LEVEL: Final = 1
+"""The level of the formats that this version's mounts understand. Mounts of level 0 cannot read compacted files."""
 
 frame.declare(META_OP, payload=MiB)
 frame.declare(META_READ, payload=4 * MiB)
@@ -146,6 +151,43 @@ class DeletionBacklog(msgspec.Struct, frozen=True):
     age_seconds: int = 0
 
 
+class ChangedChunk(msgspec.Struct, array_like=True, frozen=True):
+    """A chunk that has changed since the maintenance worker last found nothing to compact in it.
+
+    Attributes:
+        version: The file's content version at the chunk's last change.
+        idle_ms: The milliseconds since that change, on the partition's clock.
+    """
+
+    quota_dir: Number
+    ino: Number
+    chunk: Number
+    version: Number
+    idle_ms: int = 0
+
+
+class DirectorySpace(msgspec.Struct, array_like=True):
+    """The space usage of one quota directory or, if `quota_dir` is 0, of the files outside all of them.
+
+    Attributes:
+        urgent: Whether its hidden and pending bytes must be freed now, before its writes have to wait.
+        throttled: Whether its writes wait until those bytes have been freed.
+    """
+
+    quota_dir: int
+    usage: SpaceUsage
+    urgent: bool
+    throttled: bool
+
+
+class SessionInfo(msgspec.Struct, array_like=True):
+    """A session that has not ended. It is `alive` if it has sent a command within SESSION_TTL."""
+
+    session: int
+    alive: bool
+    level: int
+
+
 class Reply(msgspec.Struct, omit_defaults=True):
     """The base class of all replies, and the reply to a command that has no result.
 
@@ -174,9 +216,10 @@ class UnlinkReply(Reply):
 
 
 class UsageReply(Reply):
-    """The usage and limits of a file system or a quota directory."""
+    """The usage and limits of a file system or a quota directory, and the object store's free bytes if known."""
 
     usage: QuotaUsage | None = None
+    store_free: int | None = None
 
 
 class RenewReply(Reply):
@@ -232,10 +275,14 @@ class XattrReply(Reply):
 
 
 class SlicesReply(InodeReply):
-    """A file's inode and one page of a chunk's slices, each with its sequence number."""
+    """A file's inode and one page of a chunk's slices, each with its sequence number.
+
+    `layout` changes when this chunk is compacted. Pages with different values must not be combined.
+    """
 
     slices: list[tuple[int, Slice]] = []
     has_more: bool = False
+    layout: int = 0
 
 
 class NextChunkReply(Reply):
@@ -260,14 +307,67 @@ class GcWorkReply(Reply):
     """The pending garbage collection work of a partition.
 
     Attributes:
-        unlinked: Those of the queried open files that have no links.
         garbage: A batch of slices whose objects may be deleted now.
         inodes_due: Whether a `CollectGarbage` command would find inodes to remove.
     """
 
-    unlinked: list[int] = []
     garbage: list[GarbageSlice] = []
     inodes_due: bool = False
+
+
+class WriteBudgetReply(Reply):
+    """How much a mount may write to a quota directory before it asks again.
+
+    Attributes:
+        bytes: The bytes of writes. If it is 0, writes must wait for the maintenance worker.
+        inline_bytes: How many of them may be stored inline.
+        reclaimable: The bytes that the worker has yet to free in the directory.
+    """
+
+    bytes: int = 0
+    inline_bytes: int = 0
+    reclaimable: int = 0
+
+
+class RequestSpaceReply(Reply):
+    """Whether a full object store is expected to get free space without an administrator's help."""
+
+    expected: bool = False
+
+
+class SpaceReply(Reply):
+    """The space usage of a partition, the state of its object store, and one page of its quota directories.
+
+    Attributes:
+        capacity, limit: The store's size and the size to which it can grow, in bytes. Both are 0 if they are unknown.
+        free: The store's free bytes, or None if they are unknown.
+        nearly_full: Whether the store is so full that everything reclaimable is freed early.
+        reported_wall: The leader's wall-clock time at a worker's last `ReportStore`, in milliseconds.
+        orphan_scan_age_ms: The time since orphaned objects were last collected.
+    """
+
+    usage: SpaceUsage = msgspec.field(default_factory=SpaceUsage)
+    capacity: int = 0
+    limit: int = 0
+    free: int | None = None
+    nearly_full: bool = False
+    reported_wall: int = 0
+    orphan_scan_age_ms: int = 0
+    directories: list[DirectorySpace] = []
+    has_more: bool = False
+
+
+class ChangedChunksReply(Reply):
+    """One page of changed chunks, and the key after which the next page starts, which is empty at the end."""
+
+    chunks: list[ChangedChunk] = []
+    next_after: bytes = b""
+
+
+class SessionsReply(Reply):
+    """The sessions that have not ended."""
+
+    sessions: list[SessionInfo] = []
 
 
 class DeletionBacklogReply(Reply):
@@ -420,6 +520,71 @@ class ImportPage(BaseCommand[Reply], tag=20):
     pairs: list[tuple[bytes, bytes]]
 
 
+class HoldGarbage(BaseCommand[Reply], tag=37):
+    """Keep all objects that files refer to now for `seconds`, unless space runs short, so that a dump stays usable."""
+
+    seconds: Uint32
+
+
+# ---- Maintenance commands. They need a session, like a mount's commands, and an administrator's token.
+
+
+class RenewMaintenance(BaseCommand[Reply], tag=48):
+    """Start a maintenance session or keep it alive."""
+
+
+class ReportStore(BaseCommand[Reply], tag=49):
+    """Record that a worker can reach the object store, and the store's `StoreSpace`. All sizes are 0 if unknown."""
+
+    capacity: Number = 0
+    free: Number = 0
+    limit: Number = 0
+
+
+class CollectGarbage(BaseCommand[Reply], tag=17):
+    """Run one step of garbage collection.
+
+    Attributes:
+        deleted: The keys of garbage slices whose objects have been deleted.
+        postponed: The keys of garbage slices whose objects the object store refused to delete.
+        early: Do not wait for the end of the retention period. See `fs.metadata.ops.gc`.
+    """
+
+    deleted: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
+    postponed: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
+    early: bool = False
+
+
+class Compact(BaseCommand[Reply], tag=50):
+    """Replace slices of one chunk with others that yield the same content. See `fs.metadata.ops.compaction`.
+
+    Fails with ESTALE if the file was truncated or deleted or the chunk was compacted in the meantime, with EBUSY if the
+    file is leased, and with EPROTO if a mount is too old.
+
+    Attributes:
+        truncations, layout: `Inode.truncations` and `SlicesReply.layout` at the time when the slices were read.
+        removed: The sequence numbers of the replaced slices, in ascending order.
+        added: The new slices, which take the highest of those numbers in the same order.
+    """
+
+    ino: Number
+    chunk: Number
+    truncations: Number
+    layout: Number
+    removed: Annotated[list[Number], Meta(min_length=1, max_length=MAX_COMPACTED_SLICES)]
+    added: list[Slice]
+
+
+class ForgetChangedChunks(BaseCommand[Reply], tag=51):
+    """Remove chunks that need no compaction from the list of changed chunks, unless they have changed again."""
+
+    chunks: Annotated[list[ChangedChunk], Meta(max_length=MAX_PAGE_ITEMS)]
+
+
+class RecordOrphanScan(BaseCommand[Reply], tag=52):
+    """Record that orphaned objects have just been collected, so that the schedule survives a restart of the worker."""
+
+
 # ---- Mount commands
 
 
@@ -430,11 +595,15 @@ class RenewSession(BaseCommand[RenewReply], tag=4):
         open_inos: The unlinked files that the mount still has open.
         limit: Milliseconds without contact after which the mount is overdue. 0 leaves the limit unchanged.
         resume: Declares that an overdue mount has given up its staged writes and may write again.
+        level: The mount's MOUNT_LEVEL. It is ignored unless `limit` is set.
+        open_files_reported: Declares that the mount has reported all its open, unlinked files since it last set this.
     """
 
     open_inos: InoList = []
     limit: Number = 0
     resume: bool = False
+    level: Uint32 = 0
+    open_files_reported: bool = False
 
 
 class EndSession(BaseCommand[Reply], tag=5):
@@ -556,8 +725,8 @@ class LateWrite(BaseCommand[InodeReply], tag=25):
 class Append(BaseCommand[InodeReply], tag=13):
     """Add slices consecutively at the end of the file, ignoring their offsets.
 
-    Fails with ERANGE if a slice would cross a chunk boundary there, or is inline and would end beyond INLINE_LIMIT. The
-    reply then contains the inode with the current size.
+    Fails with ERANGE if a slice would cross a chunk boundary there. The reply then contains the inode with the current
+    size.
     """
 
     ino: Number
@@ -592,16 +761,8 @@ class CloseLocks(BaseCommand[Reply], tag=16):
     last: bool
 
 
-class CollectGarbage(BaseCommand[Reply], tag=17):
-    """Run one step of garbage collection. Administrators may send this command too.
-
-    Attributes:
-        deleted: The keys of garbage slices whose objects have been deleted.
-        postponed: The keys of garbage slices whose objects the object store refused to delete.
-    """
-
-    deleted: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
-    postponed: Annotated[list[bytes], Meta(max_length=MAX_PAGE_ITEMS)] = []
+class RequestSpace(BaseCommand[RequestSpaceReply], tag=29):
+    """Report that the object store is full, so that the maintenance worker frees what it can without delay."""
 
 
 class ReserveQuota(BaseCommand[ReserveReply], tag=26):
@@ -744,9 +905,44 @@ class GetUsage(BaseQuery[UsageReply], tag=71):
 
 
 class GetGcWork(BaseQuery[GcWorkReply], tag=72):
-    """Return the pending garbage collection work, and which of the files in `open_inos` are unlinked."""
+    """Return the garbage collection work that is due. `early` is as in `CollectGarbage`."""
 
-    open_inos: InoList = []
+    early: bool = False
+
+
+class FindUnlinked(BaseQuery[UnlinkReply], tag=77):
+    """Return those of the given inodes that have no links."""
+
+    inos: InoList
+
+
+class GetWriteBudget(BaseQuery[WriteBudgetReply], tag=78):
+    """Return how much a mount may write to a quota directory, or outside all of them if `quota_dir` is 0."""
+
+    quota_dir: Number
+
+
+class GetSpace(BaseQuery[SpaceReply], tag=79):
+    """Return the space usage, with one page of the quota directories whose inode number is at least `first`."""
+
+    first: Number = 0
+
+
+class ListChangedChunks(BaseQuery[ChangedChunksReply], tag=81):
+    """Return one page of the chunks that may need compaction, in one quota directory or, with None, in all files."""
+
+    quota_dir: Number | None = None
+    after: bytes = b""
+
+
+class PeekInode(BaseQuery[InodeReply], tag=82):
+    """Return an inode as it is stored, without recalling its lease. The reply has no inode if it does not exist."""
+
+    ino: Number
+
+
+class ListSessions(BaseQuery[SessionsReply], tag=83):
+    """Return the mounts and maintenance sessions that have not ended."""
 
 
 class GetDeletionBacklog(BaseQuery[DeletionBacklogReply], tag=76):
@@ -806,16 +1002,20 @@ class WatchLease(BaseQuery[WatchReply], tag=92):
 
 AdminCommand = (
     FormatPartition | DropPartition | SetQuota | CreateQuotaDirectory | DeleteQuotaDirectory | ImportPage | EvictSession
-)
+    | HoldGarbage
+)  # fmt: skip
+MaintenanceCommand = RenewMaintenance | ReportStore | CollectGarbage | Compact | ForgetChangedChunks | RecordOrphanScan
 Command = (
     AdminCommand | RenewSession | EndSession | CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write
-    | Append | Allocate | SetLock | CloseLocks | CollectGarbage | AcquireLease | ReplayJournal | InvalidateInodes
+    | Append | Allocate | SetLock | CloseLocks | RequestSpace | AcquireLease | ReplayJournal | InvalidateInodes
     | ReleaseLeases | LateWrite | ReserveQuota | RecallReservations | SetWriteError | OpenUnlinked | CloseUnlinked
+    | MaintenanceCommand
 )  # fmt: skip
 Query = (
     Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork
     | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
-    | ListLocks | GetDeletionBacklog
+    | ListLocks | GetDeletionBacklog | FindUnlinked | GetWriteBudget | GetSpace | ListChangedChunks | PeekInode
+    | ListSessions
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

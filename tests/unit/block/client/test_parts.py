@@ -14,12 +14,13 @@ from curve_storage import errors
 from curve_storage.block.client.range_lock import RangeLock
 from curve_storage.block.client.session import VolumeSession, open_with_retries
 from curve_storage.block.client.split import split_range
-from curve_storage.block.client.throttle import TokenBucket, VolumeThrottle
+from curve_storage.block.client.throttle import VolumeThrottle
 from curve_storage.client.config import find_config_file, load_client_config
 from curve_storage.client.peer_health import AVOID_AFTER_TIMEOUT_SECONDS, TIMEOUTS_BEFORE_AVOIDING, PeerHealth
 from curve_storage.client.retry import Backoff, RetryDecision, classify_error
 from curve_storage.client.sequence import SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.clock import ManualClock, SystemClock
 from curve_storage.proto import mds_pb2
 from curve_storage.units import CHUNK_SIZE, MiB

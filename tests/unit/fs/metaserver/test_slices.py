@@ -148,7 +148,7 @@ def test_unlinked_file_is_kept_while_reported_open(replica: Any) -> None:
     for name in (b"held", b"forgotten"):
         replica.do(r.Remove(ROOT_INO, name, False, 1))
     replica.wait(50)
-    replica.do(r.RenewSession(replica.ask(r.GetGcWork([ROOT_INO, held])).unlinked))
+    replica.do(r.RenewSession(replica.ask(r.FindUnlinked([ROOT_INO, held])).unlinked))
     replica.wait(50)
     replica.do(r.CollectGarbage())
     assert [replica.ask(r.GetInode(node)).errno for node in (held, forgotten)] == [0, errno.ESTALE]

@@ -3,5 +3,4 @@
 - `staging`, `base_version`: uncommitted writes on the node's disk, and the file version that they are based on.
 - `object_io`: uploads and downloads the objects of slices, with checksums.
 - `reader`, `extents`: resolve a file's overlapping slices into bytes.
-- `gc`: deletes the objects that no file refers to.
 """

@@ -17,9 +17,10 @@ from crc32c import crc32c
 from curve_storage.aio import eager
 from curve_storage.client.retry import Backoff
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import Corruption, CurveError, InvalidArgument, Unavailable
+from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpace, Unavailable
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE, Slice, SliceObjects
+from curve_storage.fs.protocol.model import OBJECT_COUNTER_BITS, OBJECT_SIZE, PIECE_SIZE, Slice, SliceObjects
+from curve_storage.fs.protocol.requests import RequestSpace
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.units import MiB
 
@@ -27,8 +28,8 @@ T = TypeVar("T")
 _MAX_CONCURRENT_UPLOADS: Final = 6
 _MAX_READ_AHEAD_BLOCKS: Final = 8
 """The maximum number of blocks that are kept in memory for sequential readers."""
-_COUNT_BITS: Final = 36
-"""The low bits of an object number are a counter; the bits above them are the process generation."""
+SPACE_WAIT_SECONDS: Final = 30.0
+"""Seconds for which an upload to a full store is retried while the store grows or the worker frees space."""
 _THREAD_STEP_BYTES: Final = MiB
 """Objects larger than this are read and checksummed in a thread, this many bytes at a time."""
 _BUFFER_IDLE_SECONDS: Final = 1.0
@@ -68,8 +69,9 @@ class SliceStore:
         self.healthy = False
         self._session = metadata.session
         self._calls = metadata.calls
+        self._metadata = metadata
         self._stall = stall
-        self._count = generation << _COUNT_BITS
+        self._count = generation << OBJECT_COUNTER_BITS
         self._uploads = asyncio.Semaphore(_MAX_CONCURRENT_UPLOADS)
         self._buffers: list[memoryview] = []
         self._idle: asyncio.TimerHandle | None = None
@@ -83,8 +85,20 @@ class SliceStore:
         """Upload a range of a file and return the slice that refers to it.
 
         `read` returns the file's bytes at an offset and may be called from any thread. Its errors are propagated, as is
-        NoSpace.
+        NoSpace. If the store is full but is expected to get free space, the upload waits for up to SPACE_WAIT_SECONDS.
         """
+        deadline, backoff, retry = None, Backoff(0.1, 1.0), True
+        while retry:
+            with suppress(NoSpace):
+                return await self._write(ino, offset, length, read)
+            now = self._metadata.clock.monotonic()
+            deadline = deadline or now + SPACE_WAIT_SECONDS
+            if retry := now < deadline and (await self._metadata.execute(ino, RequestSpace())).expected:
+                await asyncio.sleep(backoff.next())
+        # The worker may have freed the last garbage since the previous attempt.
+        return await self._write(ino, offset, length, read)
+
+    async def _write(self, ino: int, offset: int, length: int, read: Callable[[int, int], bytes]) -> Slice:
         self._count += 1
         objects = SliceObjects(self._session, self._count)
 

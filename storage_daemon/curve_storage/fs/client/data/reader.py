@@ -26,13 +26,15 @@ _MAX_READ_AHEAD_BYTES: Final = 4 * OBJECT_SIZE
 class _ChunkSlices:
     """The cached slices of one chunk, up to the sequence number `after`.
 
-    They are complete as of `version`, and become invalid when the inode's `truncations` counter changes.
+    They are complete as of the inode's `version` and `layout`. They become invalid when `removals` changes, which
+    consists of the inode's `truncations` counter and the chunk's own layout.
     """
 
     def __init__(self) -> None:
         self.extents: ExtentMap[Slice] = ExtentMap()
         self.after = 0
-        self.truncations = self.version = -1
+        self.version = self.layout = -1
+        self.removals = (-1, -1)
         self.loading = asyncio.Lock()
 
 
@@ -76,10 +78,11 @@ class ContentReader:
             before = await self.get_inode()
             try:
                 return await self._read(offset, min(offset + size, before.size), ahead)
-            # The cached slice may have been overwritten and its object garbage collected since.
+            # The cached slice may have been overwritten or compacted, and its object garbage collected since.
             except NotFound as error:
                 missing = error
-            if (await self.refresh()).version == before.version:
+            after = await self.refresh()
+            if (after.version, after.layout) == (before.version, before.layout):
                 raise Corruption(
                     "cannot read a file because one of its objects is missing from the object store",
                     where=missing.where,
@@ -115,21 +118,19 @@ class ContentReader:
 
     async def _load_chunk(self, chunk_index: int) -> ExtentMap[Slice]:
         """Return the visible slices of a chunk, loading those that were added since the last call."""
-        min_version = self.update_inode(None).version
+        known = self.update_inode(None)
         chunk = self._chunks[chunk_index] = self._chunks.get(chunk_index) or _ChunkSlices()
         self._chunks.move_to_end(chunk_index)
         if len(self._chunks) > _MAX_CACHED_CHUNKS:
             self._chunks.popitem(last=False)
         async with chunk.loading:
-            while chunk.version < min_version:
+            while chunk.version < known.version or chunk.layout < known.layout:
                 reply = await self._metadata.query(self.ino, GetSlices(self.ino, chunk_index, chunk.after))
                 assert reply.inode is not None
                 self.update_inode(reply.inode)
-                stale, chunk.truncations = (
-                    chunk.after and chunk.truncations != reply.inode.truncations,
-                    reply.inode.truncations,
-                )
-                chunk.version = -1
+                removals = (reply.inode.truncations, reply.layout)
+                stale = chunk.after > 0 and chunk.removals != removals
+                chunk.removals, chunk.version = removals, -1
                 if stale:
                     chunk.extents, chunk.after = ExtentMap(), 0
                     continue
@@ -137,7 +138,7 @@ class ContentReader:
                     chunk.extents.cover(file_slice.offset, file_slice.end, file_slice)
                     chunk.after = seq
                 if not reply.has_more:
-                    chunk.version = reply.inode.version
+                    chunk.version, chunk.layout = reply.inode.version, reply.inode.layout
             return chunk.extents
 
     async def written_after(self, seq: int) -> list[tuple[int, int]]:

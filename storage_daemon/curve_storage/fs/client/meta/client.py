@@ -93,8 +93,8 @@ class MetadataClient(ABC):
         They keep the replies that the kernel has not received yet, for the mount's next data process.
         """
 
-    def can_journal_data(self, ino: int, end: int) -> bool:
-        """Return whether a write to this file, ending at offset `end`, can go into the local journal with its data.
+    def can_journal_data(self, ino: int, length: int) -> bool:
+        """Return whether a write with slices of up to `length` bytes can go into the local journal with its data.
 
         If so, the caller may use `journal_with_data` instead of uploading the data first.
         """

@@ -43,7 +43,7 @@ _MAX_PREFETCHED_NAMES: Final = 40_000
 """Directories with more entries than this are never fetched completely."""
 _JOURNALED: Final = frozenset(get_args(r.JournaledCommand))
 _NAMESPACE_COMMANDS: Final = frozenset({r.CreateInode, r.Remove, r.Rename, r.Link})
-_LEASE_INDEPENDENT_COMMANDS: Final = frozenset({r.RenewSession, r.CollectGarbage, r.CloseLocks, r.ReserveQuota})
+_LEASE_INDEPENDENT_COMMANDS: Final = frozenset({r.RenewSession, r.RequestSpace, r.CloseLocks, r.ReserveQuota})
 _LOCAL_QUERIES: Final = frozenset({r.Lookup, r.GetInode, r.GetXattr, r.GetSlices, r.NextChunk})
 _QUERIES_AFTER_FLUSH: Final = frozenset({r.ListDirectory, r.GetUsage})
 
@@ -241,11 +241,11 @@ class WriteBehindClient(MetadataClient):
             self._remove_inherited_journals()
         return await self.remote.execute(ino, command, request_id, expected=expected)
 
-    def can_journal_data(self, ino: int, end: int) -> bool:
+    def can_journal_data(self, ino: int, length: int) -> bool:
         lease = self._lease_of(ino)
         if lease is None or not (lease.is_valid and lease.has_capacity) or self.calls.fatal_error is not None:
             return False
-        return end <= INLINE_LIMIT or (self._uploader is not None and self._uploader.has_capacity)
+        return length <= INLINE_LIMIT or (self._uploader is not None and self._uploader.has_capacity)
 
     def journal_with_data(self, command: r.Write, request_id: int) -> r.InodeReply | None:
         lease = self._lease_of(command.ino)

@@ -39,11 +39,7 @@ _log = logs.get("files")
 
 
 def _slices_to_upload(command: Write) -> list[Slice]:
-    return [
-        file_slice
-        for file_slice in command.slices
-        if file_slice.data and file_slice.offset + file_slice.length > INLINE_LIMIT
-    ]
+    return [file_slice for file_slice in command.slices if file_slice.data and file_slice.length > INLINE_LIMIT]
 
 
 def upload_size(command: Write) -> int:

@@ -2,8 +2,11 @@
 
 An inode without links is kept for the partition's retention period, which restarts whenever a mount reports that it
 still has the file open. That is why opening a file needs no command. Then the inode's slices become garbage, which is
-kept for another retention period for readers that have cached them. Mounts delete the objects and then remove the
-garbage records.
+kept for another retention period for readers that have cached them. The maintenance worker deletes the objects and then
+removes the garbage records.
+
+When space is short, the worker collects early. All garbage is then due, because a reader that misses an object reloads
+the slices. An unlinked inode is due as soon as every mount has reported its open files without it.
 
 A deleted quota directory has no retention period. It is removed directory by directory, and its garbage is due
 immediately.
@@ -14,22 +17,26 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import locks, slices
+from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata.ops import locks, slices, space
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import OBJECT_SIZE, Inode
 from curve_storage.fs.protocol.requests import CollectGarbage, DeletionBacklog, GarbageSlice, Reply
 
 _MAX_INODES_PER_STEP: Final = 128
 """The maximum number of inodes that one step removes."""
-_MAX_GARBAGE_PER_REPLY: Final = 128
+_MAX_GARBAGE_PER_REPLY: Final = 512
 """The maximum number of garbage slices in one reply."""
 _XATTR_BYTES_PER_SLICE: Final = 256
 _POSTPONED: Final = 1 << 62
 """Added to the time in the key of garbage that could not be deleted, so that it sorts after all other garbage. Such
 a key ends with the time of the first failure."""
-_KEY_SIZE: Final = len(keys.key(keys.GARBAGE, 0, 0, 0))
+_KEY_SIZE: Final = len(keys.key(keys.GARBAGE, 0, 0, 0, 0, 0))
 MAX_BACKLOG_SLICES: Final = 10_000
+_OPEN_MARGIN_MS: Final = 2000
+"""Early collection waits this much longer, for an open(2) that was in progress when its file was unlinked."""
+_EARLY_RETRY_MS: Final = 10_000
+"""Early collection retries a failed deletion after this time, instead of after a retention period."""
 _REMOVING: Final = -1
 """The value of `Inode.last_open_time` for an inode whose removal has begun."""
 
@@ -64,27 +71,31 @@ def cancel_removal(partition: Partition, inode: Inode) -> None:
     partition.delete(keys.key(keys.UNLINKED, inode.last_open_time, inode.ino))
 
 
-def _find_due(partition: Partition, kind: bytes, limit: int) -> list[tuple[bytes, bytes]]:
-    """Return up to `limit` unlinked inodes or garbage slices whose retention period has ended."""
-    minimum = slices.DUE_IMMEDIATELY + 1 if kind == keys.GARBAGE else 0
-    return partition.scan(
-        kind, keys.key(kind, max(minimum, partition.state.clock - partition.state.retention_ms)), limit
-    )
+def _due_inodes(partition: Partition, limit: int, early: bool) -> list[tuple[bytes, bytes]]:
+    """Return the keys of up to `limit` unlinked inodes that may be removed."""
+    now = partition.state.clock
+    before = now - partition.state.retention_ms
+    if early:
+        reported = min([now, *(each.reported_until for each in sessions.list_open(partition).values())])
+        before = max(before, reported - _OPEN_MARGIN_MS)
+    return partition.scan(keys.UNLINKED, keys.key(keys.UNLINKED, max(0, before)), limit)
 
 
-def has_work(partition: Partition) -> bool:
+def has_work(partition: Partition, *, early: bool = False) -> bool:
     """Return whether a `CollectGarbage` command would find inodes to remove."""
-    return bool(_find_due(partition, keys.UNLINKED, 1) or partition.scan_prefix(keys.DELETED_DIR, 1))
+    return bool(_due_inodes(partition, 1, early) or partition.scan_prefix(keys.DELETED_DIR, 1))
 
 
-def due_garbage(partition: Partition) -> list[GarbageSlice]:
+def due_garbage(partition: Partition, *, early: bool = False) -> list[GarbageSlice]:
     """Return a batch of removed slices whose objects may now be deleted from the object store.
 
     Slices whose deletion has failed before are returned only when no others are due.
     """
-    retry_before = _POSTPONED + max(0, partition.state.clock - partition.state.retention_ms)
-    due = _find_due(partition, keys.GARBAGE, _MAX_GARBAGE_PER_REPLY) or partition.scan(
-        keys.key(keys.GARBAGE, _POSTPONED), keys.key(keys.GARBAGE, retry_before), _MAX_GARBAGE_PER_REPLY
+    expired = max(0, partition.state.clock - partition.state.retention_ms)
+    before = _POSTPONED if early else max(slices.DUE_IMMEDIATELY + 1, min(expired, space.held_since(partition)))
+    retry_before = max(expired, partition.state.clock - _EARLY_RETRY_MS) if early else expired
+    due = partition.scan(keys.GARBAGE, keys.key(keys.GARBAGE, before), _MAX_GARBAGE_PER_REPLY) or partition.scan(
+        keys.key(keys.GARBAGE, _POSTPONED), keys.key(keys.GARBAGE, _POSTPONED + retry_before), _MAX_GARBAGE_PER_REPLY
     )
     return [GarbageSlice(key, keys.unpack(key, 2)[1], slices.decode_slice(value)) for key, value in due]
 
@@ -108,13 +119,13 @@ def backlog(partition: Partition) -> DeletionBacklog:
 def _postpone(partition: Partition, key: bytes) -> None:
     """Reschedule a removed slice whose objects could not be deleted, for one retention period from now.
 
-    Another mount may have deleted or rescheduled it already.
+    Another worker may have deleted or rescheduled it already.
     """
     for found, value in partition.scan(key, key + b"\0", 1):
-        _, ino, seq = keys.unpack(found, 3)
+        identity = keys.unpack(found, 5)[1:]
         first_failure = found[_KEY_SIZE:] or partition.state.clock.to_bytes(8, "big")
         partition.delete(found)
-        partition.put(keys.key(keys.GARBAGE, _POSTPONED + partition.state.clock, ino, seq) + first_failure, value)
+        partition.put(keys.key(keys.GARBAGE, _POSTPONED + partition.state.clock, *identity) + first_failure, value)
 
 
 def collect(partition: Partition, request: CollectGarbage) -> Reply:
@@ -130,12 +141,14 @@ def collect(partition: Partition, request: CollectGarbage) -> Reply:
     for key in request.deleted:
         if not key.startswith(keys.GARBAGE):
             fail(errno.EINVAL)
-        partition.delete(key)
+        if (found := partition.get(key)) is not None:
+            partition.delete(key)
+            partition.space_change(keys.unpack(key, 5)[4]).garbage -= slices.decode_slice(found).length
     if deleted_dirs := partition.scan_prefix(keys.DELETED_DIR, _MAX_INODES_PER_STEP):
         _remove_deleted_dirs(partition, deleted_dirs)
         return Reply()
     work = 0
-    for key, _ in _find_due(partition, keys.UNLINKED, _MAX_INODES_PER_STEP):
+    for key, _ in _due_inodes(partition, _MAX_INODES_PER_STEP, request.early):
         inode = partition.inode(keys.unpack(key, 2)[1])
         if work >= slices.MAX_SLICES_PER_STEP:
             break
@@ -163,6 +176,9 @@ def _destroy(partition: Partition, inode: Inode) -> bool:
     if inode.xattr_list_size:
         for name, _ in partition.scan_prefix(keys.key(keys.XATTR, inode.ino)):
             partition.delete(name)
+    if inode.layout:
+        for key, _ in partition.scan_prefix(keys.key(keys.CHUNK_LAYOUT, inode.ino)):
+            partition.delete(key)
     locks.remove_all(partition, inode.ino)
     partition.delete_inode(inode)
     return True

@@ -18,7 +18,6 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import (
     CHUNK_SIZE,
-    INLINE_LIMIT,
     MAX_INT64,
     MAX_JOURNALED_DATA,
     PIECE_SIZE,
@@ -48,6 +47,8 @@ Older slices are left for compaction.
 """
 
 decode_slice: Final = msgspec.msgpack.Decoder(Slice).decode
+decode_chunk_change: Final = msgspec.msgpack.Decoder(tuple[int, int]).decode
+"""Decodes the value of a CHANGED_CHUNK key: the file's version and the partition's clock."""
 
 
 def write(partition: Partition, request: Write) -> InodeReply:
@@ -56,7 +57,14 @@ def write(partition: Partition, request: Write) -> InodeReply:
     if not all(map(is_valid_slice, request.slices)):
         fail(errno.EINVAL)
     before = _new_version(partition, inode)
+    size = inode.size
     _add_slices(partition, inode, request.slices)
+    if inode.layout and inode.links and (partition.reserving_session or partition.is_late_write):
+        # Compacting a sparse file lowers its usage. A mount that had not seen that yet has acknowledged writes within
+        # the file's size without reserving quota, so they must not be refused.
+        within_size = min(inode.stored_bytes, size) + inode.xattr_bytes - before
+        partition.charge_quota(inode, within_size, checked=False)
+        before += within_size
     charge(partition, inode, before)
     inode.mtime, inode.ctime = request.time, max(inode.ctime, request.time)
     return InodeReply(inode=inode)
@@ -78,8 +86,8 @@ def late_write(partition: Partition, request: LateWrite) -> InodeReply:
 def append(partition: Partition, request: Append) -> InodeReply:
     """Add slices at the current end of a file.
 
-    If a slice would cross a chunk boundary there, or is inline data beyond INLINE_LIMIT, the reply has ERANGE and the
-    current inode, so that the client can split its data again.
+    If a slice would cross a chunk boundary there, the reply has ERANGE and the current inode, so that the client can
+    split its data again.
     """
     inode = partition.inode(request.ino)
     if inode.size + sum(file_slice.length for file_slice in request.slices) > MAX_INT64:
@@ -88,9 +96,7 @@ def append(partition: Partition, request: Append) -> InodeReply:
     for file_slice in request.slices:
         placed.append(msgspec.structs.replace(file_slice, offset=end))
         end += file_slice.length
-    if not all(
-        is_valid_slice(file_slice) and (file_slice.objects or file_slice.end <= INLINE_LIMIT) for file_slice in placed
-    ):
+    if not all(map(is_valid_slice, placed)):
         return InodeReply(errno.ERANGE, inode=inode)
     return write(partition, Write(request.ino, placed, request.time))
 
@@ -192,25 +198,41 @@ def _add_slices(partition: Partition, inode: Inode, slices: list[Slice]) -> None
         ):
             old = decode_slice(value)
             if any(new.offset <= old.offset and old.end <= new.end for new in slices):
-                _remove_slice(partition, inode, key, old)
+                remove_slice(partition, inode, key, old)
     for file_slice in slices:
         _put_slice(partition, inode, file_slice)
-        inode.stored_bytes += file_slice.length
         inode.size = max(inode.size, file_slice.end)
 
 
 def _put_slice(partition: Partition, inode: Inode, file_slice: Slice) -> None:
+    """Add a file's newest slice, and list its chunk for the maintenance worker if it could need compaction."""
     inode.last_slice_seq += 1
-    partition.put(
-        keys.key(keys.SLICE, inode.ino, file_slice.offset // CHUNK_SIZE, inode.last_slice_seq), encode(file_slice)
-    )
+    store_slice(partition, inode, inode.last_slice_seq, file_slice)
+    if inode.last_slice_seq > 1 or file_slice.is_temporarily_inline:
+        _mark_chunk_changed(partition, inode, file_slice.offset // CHUNK_SIZE)
 
 
-def _remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Slice) -> None:
+def _mark_chunk_changed(partition: Partition, inode: Inode, chunk: int) -> None:
+    key = keys.key(keys.CHANGED_CHUNK, inode.quota_dir, inode.ino, chunk)
+    partition.put(key, encode([inode.version, partition.state.clock]))
+
+
+def store_slice(partition: Partition, inode: Inode, seq: int, file_slice: Slice) -> None:
+    """Store a slice under a sequence number that is not in use, and count its bytes."""
+    partition.put(keys.key(keys.SLICE, inode.ino, file_slice.offset // CHUNK_SIZE, seq), encode(file_slice))
+    if not file_slice.is_hole:
+        inode.stored_bytes += file_slice.length
+    if file_slice.is_temporarily_inline:
+        partition.space_change(inode.quota_dir).inline += file_slice.length
+
+
+def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Slice) -> None:
     """Remove a slice and queue its objects for deletion."""
     partition.delete(key)
     if not file_slice.is_hole:
         inode.stored_bytes -= file_slice.length
+    if file_slice.is_temporarily_inline:
+        partition.space_change(inode.quota_dir).inline -= file_slice.length
     if file_slice.objects is not None:
         seq = keys.unpack(key, 3)[2]
         time = (
@@ -218,7 +240,9 @@ def _remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sl
             if partition.is_in_deleted_quota_dir(inode)
             else max(partition.state.clock, DUE_IMMEDIATELY + 1)
         )
-        partition.put(keys.key(keys.GARBAGE, time, inode.ino, seq), encode(file_slice))
+        # Compaction reuses sequence numbers, so the key is unique only together with the layout.
+        partition.put(keys.key(keys.GARBAGE, time, inode.ino, seq, inode.layout, inode.quota_dir), encode(file_slice))
+        partition.space_change(inode.quota_dir).garbage += file_slice.length
 
 
 def _zero_range(partition: Partition, inode: Inode, start: int, end: int, size: int = MAX_INT64) -> int:
@@ -258,7 +282,7 @@ def _thin_out_chunk(partition: Partition, inode: Inode, chunk: int) -> bool:
     if len(found) < MAX_SLICES_PER_CHUNK_STEP:
         return False
     for key, value in found:
-        _remove_slice(partition, inode, key, decode_slice(value))
+        remove_slice(partition, inode, key, decode_slice(value))
     _put_slice(partition, inode, Slice(chunk * CHUNK_SIZE, _chunk_end(chunk) - chunk * CHUNK_SIZE))
     return True
 
@@ -273,10 +297,12 @@ def _zero_in_chunk(partition: Partition, inode: Inode, chunk: int, start: int, e
     for key, value in found:
         file_slice = decode_slice(value)
         if start <= file_slice.offset and file_slice.end <= end:
-            _remove_slice(partition, inode, key, file_slice)
+            remove_slice(partition, inode, key, file_slice)
             dropped += 1
         elif file_slice.offset < end and start < file_slice.end and not file_slice.is_hole:
             needs_hole = True
     if needs_hole:
         _put_slice(partition, inode, Slice(start, end - start))
+    elif 0 < dropped < len(found):
+        _mark_chunk_changed(partition, inode, chunk)
     return dropped

@@ -1,0 +1,63 @@
+"""Report what occupies a file system's object store."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from typing import Final
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.fs.admin import quotas
+from curve_storage.fs.admin.lifecycle import admin_access
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.protocol.model import ROOT_INO, SpaceUsage
+from curve_storage.fs.protocol.requests import DirectorySpace, GetSpace, SpaceReply
+
+_WORKER_TIMEOUT: Final = 60.0
+"""Seconds after a worker's last report at which the file system counts as having none."""
+
+
+@dataclass(frozen=True)
+class SpaceReport:
+    """The space usage of a file system, in bytes.
+
+    Attributes:
+        capacity, free, limit: The store's size, its free space, and the size to which it can grow. They are None for
+            S3, and until a worker has reported them.
+        nearly_full: Whether the store has just refused an object, or is nearly full even if it grows to its limit.
+        worker_active: Whether a maintenance worker has recently reached both the metaservers and the store.
+        directories: The usage of the quota directories that have data, by name.
+    """
+
+    usage: SpaceUsage
+    capacity: int | None
+    free: int | None
+    limit: int | None
+    nearly_full: bool
+    worker_active: bool
+    directories: dict[str, DirectorySpace]
+
+
+async def read_partition(metadata: MetadataClient, partition_ino: int) -> SpaceReply:
+    """Return a partition's space usage with all of its quota directories. Raises CurveError."""
+    space = page = await metadata.query(partition_ino, GetSpace())
+    while page.has_more:
+        page = await metadata.query(partition_ino, GetSpace(page.directories[-1].quota_dir + 1))
+        space.directories += page.directories
+    return space
+
+
+async def report(cluster: Cluster, name: str) -> SpaceReport:
+    """Return the space usage of a file system, without contacting its store. Raises NotFound or another CurveError."""
+    async with admin_access(cluster, name) as (_, metadata):
+        space = await read_partition(metadata, ROOT_INO)
+        names = {each.ino: os.fsdecode(each.name) for each in await quotas.list_directories(metadata)}
+    return SpaceReport(
+        usage=space.usage,
+        capacity=space.capacity or None,
+        free=space.free,
+        limit=space.limit or None,
+        nearly_full=space.nearly_full,
+        worker_active=cluster.clock.wall() - space.reported_wall / 1000 < _WORKER_TIMEOUT,
+        directories={names[each.quota_dir]: each for each in space.directories if each.quota_dir in names},
+    )

@@ -1,0 +1,96 @@
+"""Slow down the writers of a quota directory that produces garbage faster than the maintenance worker frees it.
+
+A mount asks the metaserver how many bytes it may write, and asks again when it has used them. Writes wait here before
+they are acknowledged, so refusing one loses no data. `fs.metadata.ops.space` calculates the budget.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections import defaultdict
+from typing import Final
+
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode
+from curve_storage.fs.protocol.requests import GetWriteBudget
+from curve_storage.telemetry import logs
+from curve_storage.units import KiB, MiB
+
+MAX_WAIT_SECONDS: Final = 120.0
+"""A write fails with ENOSPC if nothing is freed in its quota directory for this many seconds."""
+_POLL_SECONDS: Final = 0.1
+_MAX_BYTES_PER_QUERY: Final = 16 * MiB
+_MAX_INLINE_BYTES_PER_COMMAND: Final = 64 * KiB
+
+_log = logs.get("files")
+
+
+class _Budget:
+    """What a mount may still write to one quota directory.
+
+    Attributes:
+        granted: The `WriteBudgetReply.bytes` of the last query.
+        bytes, inline_bytes: What may be written before the next query.
+    """
+
+    def __init__(self) -> None:
+        self.granted = self.bytes = self.inline_bytes = 0
+
+
+class WriteBudgets:
+    """The write budgets of one mount, for all quota directories."""
+
+    def __init__(self, metadata: MetadataClient) -> None:
+        self._metadata = metadata
+        self._budgets: defaultdict[int, _Budget] = defaultdict(_Budget)
+
+    def staging_limit(self, quota_dir: int) -> int:
+        """Return how many uncommitted bytes the object store has room for in a quota directory."""
+        return self._budgets[quota_dir].granted
+
+    async def take(self, inode: Inode, length: int, *, may_refuse: bool) -> None:
+        """Wait until `length` bytes may be written to a file.
+
+        After MAX_WAIT_SECONDS without progress, this raises ENOSPC if `may_refuse` is set, and otherwise returns.
+        """
+        budget, now = self._budgets[inode.quota_dir], self._metadata.clock.monotonic
+        reclaimable, deadline = -1, 0.0
+        while budget.bytes <= 0:
+            reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir))
+            budget.granted, budget.inline_bytes = reply.bytes, reply.inline_bytes
+            budget.bytes = min(reply.bytes, _MAX_BYTES_PER_QUERY)
+            if reply.bytes:
+                break
+            if reply.reclaimable != reclaimable:
+                reclaimable, deadline = reply.reclaimable, now() + MAX_WAIT_SECONDS
+            if now() >= deadline:
+                _log.error(
+                    "a write timed out waiting for overwritten and deleted data to be freed; see `curve fs usage`",
+                    quota_dir=inode.quota_dir,
+                    reclaimable_bytes=reclaimable,
+                )
+                if may_refuse:
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                break
+            await asyncio.sleep(_POLL_SECONDS)
+        budget.bytes -= length
+
+    def take_inline(self, inode: Inode | None, ranges: list[tuple[int, int]]) -> bool:
+        """Return whether the small ones among the (start, end) ranges of one command may be stored inline."""
+        size = sum([end - start for start, end in ranges if end - start <= INLINE_LIMIT < end])
+        if not size:
+            return True
+        if inode is None:
+            return False
+        budget = self._budgets[inode.quota_dir]
+        if size > _MAX_INLINE_BYTES_PER_COMMAND:
+            return False
+        allowed = size <= budget.inline_bytes
+        if allowed:
+            budget.inline_bytes -= size
+        if budget.inline_bytes < _MAX_INLINE_BYTES_PER_COMMAND:
+            # Make the next write ask for a new budget.
+            budget.bytes = 0
+        return allowed

@@ -1,0 +1,9 @@
+"""The work that gives a file system's space back. The maintenance worker and the `curve fs` commands both run it.
+
+Every step is a conditional metadata command, so several callers at once, or a crash at any point, do no harm.
+
+- `session`: the connection to a file system that all of this work uses.
+- `policy`: decides which slices of a chunk to rewrite, without I/O. `compactor` rewrites them.
+- `garbage`: deletes unlinked files and the objects of removed slices.
+- `orphans`: deletes objects that were uploaded but never committed.
+"""

@@ -1,0 +1,244 @@
+"""Compact chunks: read their visible data, upload it as new objects, and commit the replacement.
+
+The new objects are deleted again only if they are certainly not in use: before the commit is sent, or after the
+metaserver has refused it. If its outcome is unknown, they are left for the collection of orphaned objects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.client.token_bucket import TokenBucket
+from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NoSpace, NotFound, Unavailable
+from curve_storage.fs.admin import paths
+from curve_storage.fs.client.data.object_io import SliceStore, checksums_of
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.maintenance import policy
+from curve_storage.fs.maintenance.policy import Conditions, NumberedSlice, Plan
+from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, OBJECT_SIZE, Inode, Slice, SliceObjects
+
+_MAX_LOADED_SLICES: Final = 4 * r.MAX_COMPACTED_SLICES
+"""If a chunk has more slices than this, its oldest ones are compacted first."""
+_MAX_CONCURRENT_BLOCKS: Final = 3
+_MAX_CONCURRENT_READS: Final = 4
+_READ_TIMEOUT: Final = 120.0
+_CLEANUP_TIMEOUT: Final = 5.0
+_MAX_CONFLICTS: Final = 5
+"""`compact_tree` skips a chunk after this many of its compactions have conflicted with other changes."""
+
+
+@dataclass(frozen=True)
+class Chunk:
+    """The slices of one chunk, with the inode and the `SlicesReply.layout` that were current when they were read."""
+
+    inode: Inode
+    index: int
+    layout: int
+    slices: list[NumberedSlice]
+
+
+@dataclass
+class CompactionTotals:
+    """What `compact_tree` has done. `skipped_chunks` kept changing while they were being compacted."""
+
+    files: int = 0
+    removed_slices: int = 0
+    added_slices: int = 0
+    rewritten_bytes: int = 0
+    skipped_chunks: int = 0
+
+
+async def load_chunk(metadata: MetadataClient, ino: int, index: int, limit: int = _MAX_LOADED_SLICES) -> Chunk | None:
+    """Return about `limit` of a chunk's oldest slices, or None if the file does not exist. This recalls its lease."""
+    chunk = None
+    while True:
+        after = chunk.slices[-1][0] if chunk else 0
+        page = await metadata.query(ino, r.GetSlices(ino, index, after), expected=(errno.ESTALE,))
+        if page.inode is None:
+            return None
+        chunk = chunk or Chunk(page.inode, index, page.layout, [])
+        chunk.slices.extend(page.slices)
+        if (page.inode.truncations, page.layout) != (chunk.inode.truncations, chunk.layout):
+            chunk = None
+        elif not page.has_more or len(chunk.slices) >= limit:
+            return chunk
+
+
+async def chunk_indexes(metadata: MetadataClient, ino: int) -> AsyncIterator[int]:
+    """Yield the index of each chunk of a file that has slices."""
+    index = 0
+    while not (reply := await metadata.query(ino, r.NextChunk(ino, index), expected=(errno.ENXIO,))).errno:
+        yield reply.chunk
+        index = reply.chunk + 1
+
+
+class Compactor:
+    """Carries out compactions in one session. `bandwidth` limits the bytes that it rewrites per second.
+
+    It numbers the session's objects, so a session must have only one.
+    """
+
+    def __init__(self, session: MaintenanceSession, bandwidth: TokenBucket) -> None:
+        self._session = session
+        self._metadata = metadata = session.metadata
+        self._objects = SliceStore(session.store, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)
+        self._bandwidth = bandwidth
+        self._numbers = itertools.count(1)
+        self._blocks = asyncio.Semaphore(_MAX_CONCURRENT_BLOCKS)
+        self._reads = asyncio.Semaphore(_MAX_CONCURRENT_READS)
+
+    async def compact_tree(
+        self, root: Inode, threshold: int, on_progress: Callable[[CompactionTotals], None] = lambda _: None
+    ) -> CompactionTotals:
+        """Compact a file, or all files below a directory, as if they were idle. Raises CurveError."""
+        totals = CompactionTotals()
+        async for inode in paths.walk_files(self._metadata, root):
+            totals.files += 1
+            if inode.last_slice_seq > 1 or inode.size > INLINE_LIMIT >= inode.stored_bytes:
+                async for index in chunk_indexes(self._metadata, inode.ino):
+                    await self._compact_completely(inode, index, Conditions(threshold, idle=True), totals)
+                    on_progress(totals)
+        return totals
+
+    async def _compact_completely(
+        self, inode: Inode, index: int, conditions: Conditions, totals: CompactionTotals
+    ) -> None:
+        conflicts = 0
+        while conflicts < _MAX_CONFLICTS:
+            if (chunk := await load_chunk(self._metadata, inode.ino, index)) is None:
+                return
+            # Later writes are left out, because this would otherwise never end for a file that is being written.
+            slices = [numbered for numbered in chunk.slices if numbered[0] <= inode.last_slice_seq]
+            if (wanted := policy.choose(slices, conditions)) is None:
+                return
+            if (plan := policy.choose(slices, conditions, await self.free_bytes(inode.ino))) is None:
+                raise NoSpace(
+                    f"cannot compact inode {inode.ino}: the store has no room for {wanted.rewritten_bytes} bytes",
+                    where=self._session.filesystem.name,
+                    todo="Run `curve fs gc --now`, delete files or enlarge the store, then retry",
+                )
+            if await self.execute(chunk, plan):
+                totals.removed_slices += len(plan.removed)
+                totals.added_slices += len(plan.ranges)
+                totals.rewritten_bytes += plan.rewritten_bytes
+            else:
+                conflicts += 1
+        totals.skipped_chunks += 1
+
+    async def free_bytes(self, ino: int) -> int:
+        """Return the bytes that the object store has room for, or MAX_INT64 if its size is unknown."""
+        free = (await self._metadata.query(ino, r.GetUsage())).store_free
+        return MAX_INT64 if free is None else free
+
+    async def execute(self, chunk: Chunk, plan: Plan) -> bool:
+        """Carry out a plan. Return False, and change nothing, if it conflicts with another change of the file.
+
+        Raises:
+            Corruption: One of the chunk's objects is corrupt or missing.
+            FailedPrecondition: A mount is too old, or this process sees the wrong object store.
+            CurveError: The object store is full or unavailable, or the metaservers are unavailable.
+        """
+        ino = chunk.inode.ino
+        await self._check_mount_levels(ino)
+        await self._session.check_store()
+        version = 1 + max(each.objects.compaction if each.objects else 0 for _, each in plan.removed)
+        targets = [
+            Slice(start, end - start, SliceObjects(self._metadata.session, next(self._numbers), compaction=version))
+            for start, end in plan.ranges
+        ]
+        may_be_committed = False
+        try:
+            added = await self._copy_all(chunk, plan, targets)
+            if added is not None:
+                removed = [seq for seq, _ in plan.removed]
+                command = r.Compact(ino, chunk.index, chunk.inode.truncations, chunk.layout, removed, added)
+                may_be_committed = True
+                reply = await self._metadata.execute(ino, command, expected=(errno.ESTALE, errno.EBUSY, errno.EPROTO))
+                may_be_committed = not reply.errno
+            return may_be_committed
+        finally:
+            if not may_be_committed:
+                with suppress(CurveError, TimeoutError):
+                    async with asyncio.timeout(_CLEANUP_TIMEOUT):
+                        await self._objects.delete((ino, each) for each in targets)
+
+    async def _check_mount_levels(self, ino: int) -> None:
+        sessions = (await self._metadata.query(ino, r.ListSessions())).sessions
+        if old := [f"{each.session:016x}" for each in sessions if each.level < r.MOUNT_LEVEL]:
+            name = self._session.filesystem.name
+            raise FailedPrecondition(
+                f"cannot compact files, because these mounts are too old to read the result: {', '.join(old)}",
+                where=name,
+                todo=f"Find their nodes with `curve fs mounts {name}`, and run `curve fs upgrade` there",
+            )
+
+    async def _copy_all(self, chunk: Chunk, plan: Plan, targets: list[Slice]) -> list[Slice] | None:
+        """Fill the new slices with data. Return None if some of it has been overwritten and deleted meanwhile."""
+        ino = chunk.inode.ino
+        try:
+            return await gather_or_cancel(self._copy_slice(ino, plan, target) for target in targets)
+        except NotFound as error:
+            current = await load_chunk(self._metadata, ino, chunk.index)
+            if current is None or not set(plan.removed) <= set(current.slices):
+                return None
+            raise Corruption(
+                f"cannot compact inode {ino}: one of its objects is missing from the object store",
+                where=error.where,
+                todo="Restore the object from a backup; `curve fs fsck` lists the affected files",
+            ) from error
+
+    async def _copy_slice(self, ino: int, plan: Plan, target: Slice) -> Slice:
+        """Upload the objects of a new slice and return it with their checksums, or return it with inline data."""
+        if target.end <= INLINE_LIMIT:
+            return Slice(target.offset, target.length, data=await self._read(ino, plan, target.offset, target.end))
+        assert target.objects is not None
+        blocks = zip(target.objects.names(ino, target.length), itertools.count(target.offset, OBJECT_SIZE))
+        checksums = await gather_or_cancel(
+            self._copy_block(ino, plan, name, start, min(start + OBJECT_SIZE, target.end)) for name, start in blocks
+        )
+        return replace(target, objects=replace(target.objects, checksums=b"".join(checksums)))
+
+    async def _copy_block(self, ino: int, plan: Plan, name: str, start: int, end: int) -> bytes:
+        """Upload a range of the file as one object, and return its checksums."""
+        async with self._blocks:
+            await asyncio.sleep(self._bandwidth.take(end - start, self._metadata.clock.monotonic()))
+            data = await self._read(ino, plan, start, end)
+            await self._session.store.put(name, data)
+            return checksums_of(data)
+
+    async def _read(self, ino: int, plan: Plan, start: int, end: int) -> bytes:
+        """Read and verify a range of the removed slices, fetching each slice once even if others interrupt it."""
+        data = bytearray(end - start)
+        parts: defaultdict[Slice, list[tuple[int, int]]] = defaultdict(list)
+        for low, high, (_, source) in plan.sources.within(start, end):
+            parts[source].append((low, high))
+
+        async def fetch(source: Slice, ranges: list[tuple[int, int]]) -> None:
+            first = ranges[0][0]
+            async with self._reads, asyncio.timeout(_READ_TIMEOUT):
+                span = memoryview(await self._objects.read(ino, source, first, ranges[-1][1]))
+            for low, high in ranges:
+                data[low - start : high - start] = span[low - first : high - first]
+
+        try:
+            await gather_or_cancel(itertools.starmap(fetch, parts.items()))
+        except TimeoutError:
+            raise Unavailable(
+                f"cannot compact inode {ino}: the object store did not answer within {_READ_TIMEOUT:g} s",
+                where=self._session.store.where,
+                todo="Retry when the store is available",
+            ) from None
+        return bytes(data)

@@ -1,0 +1,193 @@
+"""Decide which slices of a chunk to compact. This module performs no I/O.
+
+A compaction rewrites a window, which is a sequence of slices with consecutive positions in the chunk's history. It
+produces one slice for each contiguous range of data, and never fills a gap with zeros. A window that contains a hole
+must start at the chunk's oldest slice, because removing the hole would otherwise expose older data.
+
+Rewriting a whole chunk at every 21st write would copy hundreds of times the bytes that were written. While a chunk is
+being written, a window is therefore rewritten only if the slices and hidden bytes that this removes are worth the cost.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from curve_storage.fs.client.data.extents import ExtentMap
+from curve_storage.fs.protocol.model import MAX_INT64, TOLERATED_HIDDEN_PERCENT, Slice
+from curve_storage.fs.protocol.requests import MAX_COMPACTED_SLICES
+from curve_storage.units import KiB, MiB
+
+DEFAULT_THRESHOLD: Final = 20
+"""A chunk with more slices than this is fragmented. The value is that of the upstream CurveFS design."""
+_BYTES_PER_REMOVED_SLICE: Final = 48 * KiB
+"""The bytes that may be rewritten to remove one slice from a chunk that is being written."""
+_MIN_HIDDEN_BYTES: Final = 4 * MiB
+"""Fewer hidden bytes than this are left in a chunk that is being written, unless it was truncated."""
+_USUAL_WINDOW: Final = 2048
+"""The usual limit on the slices of one compaction, because its command blocks all others on the metaserver."""
+
+NumberedSlice = tuple[int, Slice]
+"""A slice with its sequence number. Lists of them are sorted from the oldest to the newest."""
+
+
+class Conditions(NamedTuple):
+    """The circumstances that determine how thoroughly a chunk is compacted.
+
+    Attributes:
+        threshold: The most slices that a chunk may have without being fragmented.
+        idle: The chunk is not being written, so it is compacted completely.
+        short_of_space: Hidden bytes must be freed even if the chunk is being written.
+        too_much_inline: Inline data must be moved to the object store even if the chunk is being written.
+    """
+
+    threshold: int = DEFAULT_THRESHOLD
+    idle: bool = False
+    short_of_space: bool = False
+    too_much_inline: bool = False
+
+
+@dataclass(frozen=True)
+class Plan:
+    """One compaction.
+
+    Attributes:
+        removed: The slices that it removes.
+        ranges: The (start, end) file offsets of the slices that replace them, in the order of `Compact.added`.
+        sources: The removed slice that provides each part of those ranges.
+    """
+
+    removed: list[NumberedSlice]
+    ranges: list[tuple[int, int]]
+    sources: ExtentMap[NumberedSlice]
+
+    @property
+    def rewritten_bytes(self) -> int:
+        return sum(end - start for start, end in self.ranges)
+
+
+def choose(slices: Sequence[NumberedSlice], conditions: Conditions, max_bytes: int = MAX_INT64) -> Plan | None:
+    """Return the next compaction of a chunk, or None if it needs none.
+
+    `slices` are all slices of the chunk or its oldest ones. The plan rewrites at most `max_bytes`.
+    """
+    extents = _overlay(slices).within(0, MAX_INT64)
+    visible = sum(end - start for start, end, (_, each) in extents if not each.is_hole)
+    hidden = _data_bytes(slices) - visible
+    in_use = {seq for _, _, (seq, _) in extents}
+    unused = [numbered for numbered in slices if numbered[0] not in in_use]
+    drop_unused = Plan(unused[:_USUAL_WINDOW], [], ExtentMap()) if unused else None
+    fragmented = len(slices) > conditions.threshold
+    if conditions.idle or conditions.short_of_space:
+        wasteful = 100 * hidden > TOLERATED_HIDDEN_PERCENT * visible
+    else:
+        wasteful = hidden > visible and (hidden > _MIN_HIDDEN_BYTES or any(each.is_hole for _, each in slices))
+
+    plan = None
+    if fragmented and conditions.idle:
+        plan = _rewrite(slices, move_inline=True)
+    elif (wasteful or fragmented) and 2 * _data_bytes(unused) > hidden:
+        plan = drop_unused
+    elif wasteful:
+        plan = _rewrite(slices)
+    elif fragmented:
+        plan = _rewrite(_worthwhile_window(slices, visible, hidden))
+    if plan is None and (conditions.idle or conditions.too_much_inline):
+        plan = _rewrite(_inline_window(slices), move_inline=True)
+    return drop_unused if plan is not None and plan.rewritten_bytes > max_bytes else plan
+
+
+def _data_bytes(slices: Sequence[NumberedSlice]) -> int:
+    return sum(each.length for _, each in slices if not each.is_hole)
+
+
+def _overlay(slices: Sequence[NumberedSlice]) -> ExtentMap[NumberedSlice]:
+    extents: ExtentMap[NumberedSlice] = ExtentMap()
+    for seq, each in slices:
+        extents.cover(each.offset, each.end, (seq, each))
+    return extents
+
+
+def _worthwhile_window(slices: Sequence[NumberedSlice], visible: int, hidden: int) -> Sequence[NumberedSlice]:
+    """Return the longest window that ends at the newest slice and removes enough to justify rewriting it."""
+    if _is_worthwhile(len(slices) - len(_data_ranges(_overlay(slices))), hidden, visible):
+        return slices
+    starts: list[int] = []
+    ends: list[int] = []
+    total = covered = best = 0
+    for count, (_, each) in enumerate(reversed(slices), 1):
+        if each.is_hole:
+            break
+        # Merge the slice into the sorted, disjoint ranges that the newer slices cover.
+        first, last = bisect_left(ends, each.offset), bisect_right(starts, each.end)
+        start, end = min([each.offset, *starts[first:last]]), max([each.end, *ends[first:last]])
+        covered += end - start - (sum(ends[first:last]) - sum(starts[first:last]))
+        starts[first:last], ends[first:last] = [start], [end]
+        total += each.length
+        if _is_worthwhile(count - len(starts), total - covered, covered):
+            best = count
+    return slices[len(slices) - best :]
+
+
+def _is_worthwhile(removed_slices: int, freed_bytes: int, rewritten_bytes: int) -> bool:
+    return removed_slices * _BYTES_PER_REMOVED_SLICE + freed_bytes >= rewritten_bytes
+
+
+def _inline_window(slices: Sequence[NumberedSlice]) -> Sequence[NumberedSlice]:
+    """Return a window without holes that starts at the oldest temporarily inline slice and ends at another one."""
+    positions: list[int] = []
+    for position, (_, each) in enumerate(slices):
+        if each.is_temporarily_inline:
+            positions.append(position)
+        elif each.is_hole and positions:
+            break
+    return slices[positions[0] : positions[-1] + 1] if positions else []
+
+
+def _rewrite(window: Sequence[NumberedSlice], *, move_inline: bool = False) -> Plan | None:
+    """Plan to rewrite a window, or its oldest part if it is large. Return None if that would improve nothing."""
+    for limit in (_USUAL_WINDOW, MAX_COMPACTED_SLICES):
+        removed: list[NumberedSlice] = []
+        # Groups do not overlap each other, so each can be rewritten or left alone by itself.
+        for group in _adjoining_groups(window):
+            if len(removed) >= _USUAL_WINDOW:
+                break
+            for part in _adjoining_groups(group[: limit - len(removed)]):
+                first = part[0][1]
+                if len(part) > 1 or first.is_hole or (move_inline and first.is_temporarily_inline):
+                    removed += part
+        if removed:
+            removed.sort()
+            sources = _overlay(removed)
+            return Plan(removed, _data_ranges(sources), sources)
+    return None
+
+
+def _adjoining_groups(slices: Sequence[NumberedSlice]) -> list[list[NumberedSlice]]:
+    """Divide slices into groups, such that slices that overlap or touch each other are in the same group."""
+    groups: list[list[NumberedSlice]] = []
+    end = -1
+    for seq, each in sorted(slices, key=lambda numbered: numbered[1].offset):
+        if each.offset > end:
+            groups.append([])
+        groups[-1].append((seq, each))
+        end = max(end, each.end)
+    return [sorted(group) for group in groups]
+
+
+def _data_ranges(extents: ExtentMap[NumberedSlice]) -> list[tuple[int, int]]:
+    """Return the contiguous ranges of data, sorted by the newest slice in each.
+
+    In this order, no data gets a lower sequence number than it had, which `ContentReader.written_after` relies on.
+    """
+    ranges: list[tuple[int, int, int]] = []
+    for start, end, (seq, each) in extents.within(0, MAX_INT64):
+        if each.is_hole:
+            continue
+        if ranges and ranges[-1][2] == start:
+            ranges[-1] = (max(ranges[-1][0], seq), ranges[-1][1], end)
+        else:
+            ranges.append((seq, start, end))
+    return [(start, end) for _, start, end in sorted(ranges)]

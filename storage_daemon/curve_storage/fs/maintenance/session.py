@@ -1,0 +1,73 @@
+"""An administrator's connection to a file system that has its own session on the metaservers.
+
+The session makes each command run exactly once, and its ID makes the names of new objects unique. It is not registered
+with the MDS, so it is not listed as a mount and does not prevent the deletion of the file system.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from curve_storage.aio.tasks import TaskSet
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError
+from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.client.meta.client import RemoteMetadataClient
+from curve_storage.fs.protocol.model import MAX_INT64
+from curve_storage.fs.protocol.requests import SESSION_TTL, EndSession, RenewMaintenance
+from curve_storage.objectstore.api import ObjectStore
+from curve_storage.proto import filesystems_pb2 as pb
+
+RENEW_INTERVAL: Final = SESSION_TTL / 10
+"""Seconds between renewals. They also keep the partitions' clocks running while the file system is not mounted."""
+_END_TIMEOUT: Final = 2.0
+
+
+@dataclass(frozen=True)
+class MaintenanceSession:
+    """The clients for one file system's metadata and objects."""
+
+    filesystem: pb.Filesystem
+    metadata: RemoteMetadataClient
+    store: ObjectStore
+
+    async def check_store(self) -> None:
+        """Verify that this process sees the file system's object store. Raises CurveError.
+
+        In another store, uploads and deletions would appear to succeed.
+        """
+        await lifecycle.check_store(self.store, self.filesystem)
+
+
+@asynccontextmanager
+async def open_session(cluster: Cluster, name: str) -> AsyncIterator[MaintenanceSession]:
+    """Start a maintenance session, keep it alive and end it on exit. Raises NotFound or another CurveError."""
+    session_id = secrets.randbits(MAX_INT64.bit_length()) or 1
+    async with lifecycle.admin_access(cluster, name, session=session_id) as (grant, metadata):
+        tasks = TaskSet()
+        try:
+            tasks.spawn(grant.run_renewals())
+            for partition_ino in metadata.partition_inos:
+                await metadata.execute(partition_ino, RenewMaintenance())
+                tasks.spawn(_keep_alive(metadata, partition_ino))
+            yield MaintenanceSession(grant.filesystem, metadata, grant.store(cluster))
+        finally:
+            await tasks.cancel_and_wait()
+            # If this fails, `orphans.end_abandoned_sessions` ends the session later.
+            with suppress(CurveError, TimeoutError):
+                async with asyncio.timeout(_END_TIMEOUT):
+                    for partition_ino in metadata.partition_inos:
+                        await metadata.execute(partition_ino, EndSession())
+
+
+async def _keep_alive(metadata: RemoteMetadataClient, partition_ino: int) -> None:
+    while True:
+        await asyncio.sleep(RENEW_INTERVAL)
+        # The session's other requests fail in the same way, and their callers report it.
+        with suppress(CurveError):
+            await metadata.execute(partition_ino, RenewMaintenance())

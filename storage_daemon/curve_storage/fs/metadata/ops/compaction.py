@@ -1,0 +1,82 @@
+"""Commit compactions, and keep the list of chunks that may need one.
+
+A compaction replaces slices of one chunk without changing the file's content, version or times, so caches, locks and
+crash recovery are not affected. The new slices reuse sequence numbers of the replaced ones. Writes that were committed
+in the meantime have higher numbers, and therefore stay on top. `fs.maintenance.policy` chooses the slices.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata.ops import slices
+from curve_storage.fs.metadata.partition import Partition, fail
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import CHUNK_SIZE, Inode
+
+_CHUNKS_PER_PAGE: Final = 256
+
+
+def compact(partition: Partition, request: r.Compact) -> r.Reply:
+    """Replace slices of a chunk, and queue the objects of the old ones for deletion. Fails as `Compact` describes."""
+    # `Partition.inode` would clear an expired lease, and the whole journal of its holder would then be rejected.
+    inode = partition.peek(request.ino) or fail(errno.ESTALE)
+    if inode.lease in partition.state.leases:
+        fail(errno.EBUSY)
+    if inode.truncations != request.truncations or chunk_layout(partition, inode, request.chunk) != request.layout:
+        fail(errno.ESTALE)
+    if any(each.level < r.MOUNT_LEVEL for each in sessions.list_open(partition).values()):
+        fail(errno.EPROTO)
+    if not _is_valid(request, inode):
+        fail(errno.EINVAL)
+    before = inode.charged_bytes
+    for seq in request.removed:
+        key = keys.key(keys.SLICE, inode.ino, request.chunk, seq)
+        # A newer write may have removed the slice already, because it covers it completely.
+        if (found := partition.get(key)) is not None:
+            slices.remove_slice(partition, inode, key, slices.decode_slice(found))
+    for seq, file_slice in zip(reversed(request.removed), reversed(request.added), strict=False):
+        slices.store_slice(partition, inode, seq, file_slice)
+    inode.layout += 1
+    partition.put(keys.key(keys.CHUNK_LAYOUT, inode.ino, request.chunk), inode.layout.to_bytes(8))
+    partition.mark_changed(inode)
+    if inode.links or inode.open_unlinked:
+        partition.charge_quota(inode, inode.charged_bytes - before, checked=False)
+    return r.Reply()
+
+
+def _is_valid(request: r.Compact, inode: Inode) -> bool:
+    return (
+        request.removed == sorted(set(request.removed))
+        and request.removed[-1] <= inode.last_slice_seq
+        and len(request.added) <= len(request.removed)
+        and all(slices.is_valid_slice(each) and each.offset // CHUNK_SIZE == request.chunk for each in request.added)
+    )
+
+
+def chunk_layout(partition: Partition, inode: Inode, chunk: int) -> int:
+    """Return a number that changes whenever this chunk is compacted."""
+    found = partition.get(keys.key(keys.CHUNK_LAYOUT, inode.ino, chunk)) if inode.layout else None
+    return int.from_bytes(found or b"")
+
+
+def list_changed(partition: Partition, query: r.ListChangedChunks) -> r.ChangedChunksReply:
+    """Return one page of the chunks that may need compaction. Their files may have been deleted since."""
+    prefix = keys.CHANGED_CHUNK if query.quota_dir is None else keys.key(keys.CHANGED_CHUNK, query.quota_dir)
+    found = partition.scan(max(prefix, query.after + b"\0"), keys.prefix_end(prefix), _CHUNKS_PER_PAGE)
+    reply = r.ChangedChunksReply(next_after=found[-1][0] if len(found) == _CHUNKS_PER_PAGE else b"")
+    for key, value in found:
+        (quota_dir, ino, chunk), (version, changed_at) = keys.unpack(key, 3), slices.decode_chunk_change(value)
+        reply.chunks.append(r.ChangedChunk(quota_dir, ino, chunk, version, partition.state.clock - changed_at))
+    return reply
+
+
+def forget_changed(partition: Partition, request: r.ForgetChangedChunks) -> r.Reply:
+    """Remove chunks from the list of changed chunks, except those that have changed again."""
+    for each in request.chunks:
+        key = keys.key(keys.CHANGED_CHUNK, each.quota_dir, each.ino, each.chunk)
+        if (found := partition.get(key)) is not None and slices.decode_chunk_change(found)[0] == each.version:
+            partition.delete(key)
+    return r.Reply()

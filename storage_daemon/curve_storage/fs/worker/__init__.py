@@ -1,0 +1,10 @@
+"""The maintenance worker, `curve-fs-worker`, which frees space in all file systems of a cluster.
+
+The worker keeps no state, because the metaservers record all pending work. It needs no leader election either: a second
+worker only duplicates some of the work.
+
+- `main`, `config`, `daemon`: the process, which runs one maintainer for each file system.
+- `maintainer`: the periodic tasks for one file system.
+- `chunk_scanner`: finds the chunks that need compaction.
+- `metrics`: the Prometheus metrics.
+"""

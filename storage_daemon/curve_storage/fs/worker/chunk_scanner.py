@@ -1,0 +1,150 @@
+"""Go through a file system's list of changed chunks, and compact those that need it.
+
+A chunk stays in the list until it would need no compaction even if it were idle. Loading its slices is expensive, so it
+is examined again only after it or its conditions have changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from typing import Final, NamedTuple
+
+from curve_storage.errors import Corruption
+from curve_storage.fs.maintenance import policy
+from curve_storage.fs.maintenance.compactor import Compactor, load_chunk
+from curve_storage.fs.maintenance.policy import Conditions
+from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.metadata.ops.space import MAX_DIRECTORY_INLINE_BYTES, MAX_INLINE_BYTES
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO, Inode
+from curve_storage.fs.worker import metrics
+from curve_storage.fs.worker.config import WorkerConfig
+from curve_storage.telemetry import logs
+
+_PAGE_PAUSE: Final = 0.05
+"""Seconds between two pages of a routine scan."""
+_PAUSE_PER_EXAMINATION: Final = 4
+"""A routine scan pauses for this many times as long as a fruitless examination took, to spare the metaserver."""
+_MAX_PAUSE: Final = 2.0
+_RECHECK_SECONDS: Final = 600.0
+"""Seconds after which a chunk is examined again even if nothing has changed."""
+_NEAR_QUOTA_PERCENT: Final = 75
+
+_log = logs.get("fs-worker")
+
+
+class _Examination(NamedTuple):
+    """The state in which a chunk was last left alone, and the monotonic time until which that result is used."""
+
+    version: int
+    conditions: Conditions
+    valid_until: float
+
+
+class ChunkScanner:
+    """Finds and compacts the chunks of one file system.
+
+    Attributes:
+        urgent: The quota directories whose hidden bytes must be freed now. See `DirectorySpace`.
+    """
+
+    def __init__(self, session: MaintenanceSession, compactor: Compactor, config: WorkerConfig) -> None:
+        self.urgent: set[int] = set()
+        self._too_much_inline: set[int] = set()
+        self._metadata = session.metadata
+        self._name = session.filesystem.name
+        self._now = session.metadata.clock.monotonic
+        self._compactor = compactor
+        self._config = config
+        self._examined: dict[tuple[int, int], _Examination] = {}
+
+    def update_space(self, space: r.SpaceReply) -> None:
+        """Use this space usage for the following decisions."""
+        self.urgent = {each.quota_dir for each in space.directories if each.urgent}
+        inline_limit = 0 if space.usage.inline > MAX_INLINE_BYTES // 2 else MAX_DIRECTORY_INLINE_BYTES // 2
+        self._too_much_inline = {each.quota_dir for each in space.directories if each.usage.inline > inline_limit}
+
+    async def scan(self, urgent_dir: int | None = None) -> None:
+        """Visit each changed chunk once. Raises CurveError.
+
+        A routine scan skips the urgent quota directories. With `urgent_dir`, only that one is scanned, and only for as
+        long as it is urgent.
+        """
+        is_routine, after, now = urgent_dir is None, b"", self._now()
+        self._examined = {key: each for key, each in self._examined.items() if each.valid_until > now}
+        while True:
+            page = await self._metadata.query(ROOT_INO, r.ListChangedChunks(urgent_dir, after))
+            finished = []
+            for changed in page.chunks:
+                if (changed.quota_dir not in self.urgent) == is_routine and await self._visit(changed):
+                    finished.append(changed)
+            if finished:
+                await self._metadata.execute(ROOT_INO, r.ForgetChangedChunks(finished))
+            if not (after := page.next_after):
+                return
+            if is_routine:
+                await asyncio.sleep(_PAGE_PAUSE)
+
+    async def _visit(self, changed: r.ChangedChunk) -> bool:
+        """Examine a chunk unless the result is known, and return whether it can leave the list."""
+        conditions = Conditions(
+            self._config.compaction_threshold,
+            idle=changed.idle_ms >= self._config.idle_seconds * 1000,
+            short_of_space=changed.quota_dir in self.urgent,
+            too_much_inline=changed.quota_dir in self._too_much_inline,
+        )
+        last = self._examined.get((changed.ino, changed.chunk))
+        if last is not None and (last.version, last.conditions) == (changed.version, conditions):
+            return False
+        inode = (await self._metadata.query(changed.ino, r.PeekInode(changed.ino))).inode
+        if inode is None:
+            return True
+        if not (inode.links or inode.open_unlinked):
+            self._leave_alone(changed, conditions)
+        # Loading the slices would recall a lease, which slows its holder down.
+        elif not inode.lease or conditions.short_of_space:
+            try:
+                return await self._examine(changed, inode, conditions)
+            except Corruption as error:
+                self._leave_alone(changed, conditions)
+                metrics.COMPACTIONS.labels(self._name, "corrupt").inc()
+                _log.error("a chunk has unreadable data and is not compacted", filesystem=self._name, reason=str(error))
+        return False
+
+    async def _examine(self, changed: r.ChangedChunk, inode: Inode, conditions: Conditions) -> bool:
+        """Compact a chunk once if it needs that now, and return whether it can leave the list."""
+        started = self._now()
+        if (chunk := await load_chunk(self._metadata, changed.ino, changed.chunk)) is None:
+            return True
+        effective = conditions._replace(short_of_space=conditions.short_of_space or await self._wastes_quota(inode))
+        if (plan := policy.choose(chunk.slices, effective)) is None:
+            finished = policy.choose(chunk.slices, conditions._replace(idle=True)) is None
+            if not finished:
+                self._leave_alone(changed, conditions)
+            if not conditions.short_of_space:
+                await asyncio.sleep(min(_MAX_PAUSE, _PAUSE_PER_EXAMINATION * (self._now() - started)))
+            return finished
+        # The old and the new objects exist together for a while. Only an urgent compaction may use all free space.
+        room = await self._compactor.free_bytes(inode.ino) // (1 if conditions.short_of_space else 2)
+        if plan.rewritten_bytes > room:
+            plan = policy.choose(chunk.slices, effective, room)
+        if plan is None:
+            metrics.COMPACTIONS.labels(self._name, "no_space").inc()
+        elif await self._compactor.execute(chunk, plan):
+            metrics.COMPACTIONS.labels(self._name, "done").inc()
+            metrics.REWRITTEN.labels(self._name).inc(plan.rewritten_bytes)
+        else:
+            metrics.COMPACTIONS.labels(self._name, "conflict").inc()
+        return False
+
+    async def _wastes_quota(self, inode: Inode) -> bool:
+        """Return whether a file is sparse, so that its hidden bytes count towards a quota, which is nearly used up."""
+        if inode.stored_bytes >= inode.size:
+            return False
+        usage = (await self._metadata.query(inode.ino, r.GetUsage(inode.ino), expected=(errno.ESTALE,))).usage
+        return usage is not None and 0 < usage.max_bytes * _NEAR_QUOTA_PERCENT <= usage.bytes * 100
+
+    def _leave_alone(self, changed: r.ChangedChunk, conditions: Conditions) -> None:
+        examination = _Examination(changed.version, conditions, self._now() + _RECHECK_SECONDS)
+        self._examined[changed.ino, changed.chunk] = examination

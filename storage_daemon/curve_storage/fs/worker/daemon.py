@@ -1,0 +1,73 @@
+"""Run a maintainer for each file system of the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from curve_storage.aio.tasks import TaskSet
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.token_bucket import TokenBucket
+from curve_storage.errors import CurveError
+from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.worker import metrics
+from curve_storage.fs.worker.config import WorkerConfig
+from curve_storage.fs.worker.maintainer import Maintainer
+from curve_storage.proto import filesystems_pb2 as pb
+from curve_storage.telemetry import logs
+
+_LIST_INTERVAL: Final = 2.0
+"""Seconds between requests for the list of file systems. A maintainer that has failed is restarted then."""
+
+_log = logs.get("fs-worker")
+
+
+class Worker:
+    """Maintains all file systems of one cluster. A file system that is unavailable does not delay the others."""
+
+    def __init__(self, cluster: Cluster, config: WorkerConfig) -> None:
+        self._cluster = cluster
+        self._config = config
+        self._bandwidth = TokenBucket(config.bandwidth, cluster.clock.monotonic())
+        self._tasks = TaskSet()
+        self._maintainers: dict[int, asyncio.Task[None]] = {}
+        self._problem: str | None = "the worker has not reached the MDS yet"
+
+    def readiness_problem(self) -> str | None:
+        """Return why the worker cannot list the file systems, or None if it can."""
+        return self._problem
+
+    async def run(self) -> None:
+        """Start and stop maintainers as file systems come and go, until cancelled."""
+        try:
+            while True:
+                try:
+                    await self._reconcile()
+                    self._problem = None
+                except CurveError as error:
+                    self._problem = f"cannot list the file systems: {error}"
+                    _log.warning("failed to list the file systems; it will be retried", reason=str(error))
+                await asyncio.sleep(_LIST_INTERVAL)
+        finally:
+            await self._tasks.cancel_and_wait()
+
+    async def _reconcile(self) -> None:
+        listed = (await self._cluster.mds.filesystems.List(pb.ListRequest())).filesystems
+        ready = {each.id: each.name for each in listed if each.status == pb.FILESYSTEM_STATUS_READY}
+        for filesystem_id, task in list(self._maintainers.items()):
+            if filesystem_id not in ready or task.done():
+                self._maintainers.pop(filesystem_id).cancel()
+        for filesystem_id, name in ready.items():
+            if filesystem_id not in self._maintainers:
+                self._maintainers[filesystem_id] = self._tasks.spawn(self._maintain(name))
+
+    async def _maintain(self, name: str) -> None:
+        try:
+            async with open_session(self._cluster, name) as session:
+                await Maintainer(self._cluster, session, self._config, self._bandwidth).run()
+        except CurveError as error:
+            _log.warning("a maintenance session failed; it will be restarted", filesystem=name, reason=str(error))
+        except Exception:
+            _log.exception("maintenance failed with an unexpected error; it will be restarted", filesystem=name)
+        finally:
+            metrics.forget(name)

@@ -1,0 +1,37 @@
+"""The Prometheus metrics of the maintenance worker. Each has the label `filesystem`."""
+
+from __future__ import annotations
+
+from curve_storage.fs.protocol.requests import SpaceReply
+from curve_storage.telemetry import metrics
+
+_LABEL = "filesystem"
+
+COMPACTIONS = metrics.counter("curve_fs_compactions_total", "Compactions, by result", (_LABEL, "result"))
+REWRITTEN = metrics.counter("curve_fs_rewritten_bytes_total", "Bytes that compaction has rewritten", (_LABEL,))
+DELETED = metrics.counter("curve_fs_deleted_bytes_total", "Bytes deleted from the object store", (_LABEL, "kind"))
+FAILURES = metrics.counter("curve_fs_maintenance_failures_total", "Failed maintenance steps", (_LABEL, "task"))
+_DATA = metrics.gauge("curve_fs_data_bytes", "Stored file data, by the reason it is kept", (_LABEL, "state"))
+_INLINE = metrics.gauge("curve_fs_inline_bytes", "Small writes that are held on the metaservers", (_LABEL,))
+_CAPACITY = metrics.gauge("curve_fs_store_capacity_bytes", "Size of the object store, if it is known", (_LABEL,))
+_FREE = metrics.gauge("curve_fs_store_free_bytes", "Free space in the object store, if it is known", (_LABEL,))
+_THROTTLED = metrics.gauge("curve_fs_throttled_directories", "Quota directories whose writes have to wait", (_LABEL,))
+
+
+def record_space(filesystem: str, space: SpaceReply) -> None:
+    """Update the gauges of a file system."""
+    usage = space.usage
+    states = {"live": usage.live, "hidden": usage.hidden, "pending": usage.pending, "trash": usage.trash}
+    for state, size in states.items():
+        _DATA.labels(filesystem, state).set(size)
+    _INLINE.labels(filesystem).set(usage.inline)
+    _THROTTLED.labels(filesystem).set(sum(each.throttled for each in space.directories))
+    if space.free is not None:
+        _CAPACITY.labels(filesystem).set(space.capacity)
+        _FREE.labels(filesystem).set(space.free)
+
+
+def forget(filesystem: str) -> None:
+    """Remove the series of a file system that this worker no longer maintains."""
+    for metric in (COMPACTIONS, REWRITTEN, DELETED, FAILURES, _DATA, _INLINE, _CAPACITY, _FREE, _THROTTLED):
+        metric.remove_by_labels({_LABEL: filesystem})
