@@ -51,7 +51,12 @@ FOR_TESTS = {
     "strace": "looks into a stuck process",
     "jq": "reads JSON in scripts of the documentation",
 }
-PACKAGES = {**FOR_CLUSTER, **FOR_TESTS}
+FOR_LONG_TESTS = {
+    # Unlike mariadb-server, the core packages contain no service and create no database.
+    "mariadb-server-core": "a database that loses its node while its files are being compacted",
+    "mariadb-client-core": "the client of that database",
+}
+PACKAGES = {**FOR_CLUSTER, **FOR_TESTS, **FOR_LONG_TESTS}
 CONTAINERD_PROGRAMS = ("containerd", "containerd-shim-runc-v2", "ctr")
 ATTEMPTS = 5
 LOCK_WAIT = "120"

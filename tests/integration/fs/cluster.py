@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from bench.harness.fs_cluster import on_cluster
 from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.config import load_client_config
 from curve_storage.fs.admin import lifecycle
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import identity, kill
@@ -85,14 +85,7 @@ class FsPlayground:
         return asyncio.run(call())
 
     def on_cluster(self, work: Callable[[Cluster], Any]) -> Any:
-        async def connected() -> Any:
-            cluster = Cluster(load_client_config(self.playground.layout().client_file))
-            try:
-                return await work(cluster)
-            finally:
-                await cluster.close()
-
-        return asyncio.run(connected())
+        return on_cluster(self.playground.layout(), work)
 
     def mount_at(self, path: Path) -> pb.Mount | None:
         return next((one for one in self.host("ListMounts", pb.ListRequest()).mounts if one.path == str(path)), None)

@@ -15,6 +15,8 @@ import pytest
 import yaml
 
 from bench.harness.fs_cluster import read_metric
+from curve_storage.errors import CurveError, InvalidArgument, NotFound
+from curve_storage.fs.admin import warmup
 from curve_storage.fs.protocol.warmup import encode_request
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.units import KiB, MiB
@@ -43,8 +45,8 @@ def curve(*arguments: object, status: int = 0) -> subprocess.CompletedProcess[st
     return done
 
 
-def cached_bytes(path: Path, status: int = 5) -> int:
-    return int(json.loads(curve("fs", "warmup", path, "--check", "-o", "json", status=status).stdout)["cached_bytes"])
+def cached_bytes(path: Path) -> int:
+    return sum(file.cached for file in warmup.check(str(path)))
 
 
 def create(path: Path, size: int) -> bytes:
@@ -67,7 +69,7 @@ def test_reading_after_the_documented_warmup_needs_no_object(files: FsPlayground
     create(mounted.one / "cold", MiB)
     files.host("UnmountFilesystem", pb.UnmountRequest(path=str(mounted.other)))
     files.host("MountFilesystem", pb.MountRequest(filesystem=mounted.name, path=str(mounted.other), read_only=True))
-    assert cached_bytes(models) == 0
+    assert json.loads(curve("fs", "warmup", models, "--check", "-o", "json", status=5).stdout)["cached_bytes"] == 0
 
     warm, check = (commands(block)[0].words for block in blocks(ROOT / "docs/how-to/warm-up-the-cache.md")[:2])
     _, pod = yaml.safe_load_all((ROOT / "examples/cache-warmup.yaml").read_text())
@@ -77,25 +79,28 @@ def test_reading_after_the_documented_warmup_needs_no_object(files: FsPlayground
         assert "21 of 21 files" in done.stdout and "(100 %)" in done.stdout
         assert ("warming up: " in done.stderr) == (words == warm)
     total, layout = sum(sizes.values()) - sizes["tiny"], files.playground.layout()
-    until(lambda: read_metric(layout, "volumehost", "curve_fs_store_read_bytes_total", filesystem=mounted.name) == total)
+    until(
+        lambda: read_metric(layout, "volumehost", "curve_fs_store_read_bytes_total", filesystem=mounted.name) == total
+    )
 
     # The next data process has nothing in memory, and any request that it makes to the store fails.
     files.kill(files.data_process(mounted.other))
     for each in mounted.objects.glob("*/*"):
         each.unlink()
     assert all((models / name).read_bytes() == data for name, data in contents.items())
-    curve("fs", "warmup", models)
+    warmup.warm_up(str(models), print)
     with pytest.raises(OSError, match="Input/output"):
         (mounted.other / "cold").read_bytes()
-    assert "Input/output" in curve("fs", "warmup", mounted.other / "cold", status=1).stderr
+    with pytest.raises(CurveError, match="Input/output"):
+        warmup.warm_up(str(mounted.other / "cold"), print)
 
 
 def test_files_that_do_not_fit_are_refused_before_anything_is_evicted(here: Path, there: Path) -> None:
     for name in ("first", "second"):
         create(here / name, 33 * MiB)
-    curve("fs", "warmup", there / "first")
+    warmup.warm_up(str(there / "first"), print)
     assert "can hold only 64 MiB" in curve("fs", "warmup", there, status=7).stderr
-    assert cached_bytes(there) == cached_bytes(there / "first", status=0) == 33 * MiB
+    assert cached_bytes(there) == cached_bytes(there / "first") == 33 * MiB
 
 
 def test_warmup_reaches_only_files_that_the_caller_can_read(here: Path, there: Path, tmp_path: Path) -> None:
@@ -105,19 +110,24 @@ def test_warmup_reaches_only_files_that_the_caller_can_read(here: Path, there: P
         closed.chmod(0o722)
         assert f"{closed}: cannot warm up the cache: Permission denied" in curve("fs", "warmup", there, status=6).stderr
         script = f"import os; os.getxattr('{there}/private/secret', {encode_request('fetch', 0)!r})"
-        assert b"PermissionError" in subprocess.run([*UNPRIVILEGED, sys.executable, "-c", script], capture_output=True).stderr
+        assert (
+            b"PermissionError"
+            in subprocess.run([*UNPRIVILEGED, sys.executable, "-c", script], capture_output=True).stderr
+        )
         closed.chmod(0o755)
     assert cached_bytes(there) == 0
     with pytest.raises(PermissionError):
         os.setxattr(there, encode_request("fetch", 0), b"")
-    assert "on a Curve file system" in curve("fs", "warmup", tmp_path, status=2).stderr
-    curve("fs", "warmup", there / "missing", status=3)
+    with pytest.raises(InvalidArgument, match="on a Curve file system"):
+        cached_bytes(tmp_path)
+    with pytest.raises(NotFound):
+        cached_bytes(there / "missing")
 
 
 def test_stalled_warmups_block_nobody_and_survive_a_crash(files: FsPlayground, mounted: MountedFilesystem) -> None:
     data, path = create(mounted.one / "warm", MiB), mounted.other / "cold"
     create(mounted.one / "cold", MiB)
-    curve("fs", "warmup", mounted.other / "warm")
+    warmup.warm_up(str(mounted.other / "warm"), print)
     process = files.data_process(mounted.other)
     with ThreadPoolExecutor(200) as pool, without_its_store(mounted):
         requests = [pool.submit(os.getxattr, path, encode_request("fetch", 0)) for _ in range(200)]
@@ -128,4 +138,4 @@ def test_stalled_warmups_block_nobody_and_survive_a_crash(files: FsPlayground, m
         assert not any(request.done() for request in requests)
         files.kill(process)
     assert all(request.result() for request in requests)
-    assert cached_bytes(path, status=0) == MiB
+    assert cached_bytes(path) == MiB
