@@ -120,7 +120,7 @@ async def calls_by_role(trio: Any, clients: dict[str, MdsClient]) -> None:
     open_to = {
         "a": "GetVolume OpenVolume RefreshSession CloseVolume GetSegment DeallocateSegment GetCopysets Admin/GetLeader "
         "ClaimVolume Filesystems/Get OpenMount ReleaseMount",
-        "chunkserver": "RegisterChunkServer Report Admin/GetStatus Admin/GetLeader GetCopysets "
+        "chunkserver": "RegisterChunkServer Report Admin/GetStatus Admin/GetLeader GetCopysets ListPools ExtendVolume "
         "GetVolume AttachVolume ReleaseVolume OpenVolume RefreshSession CloseVolume GetSegment ClaimVolume",
     }
     for method in RULES.keys() - {RELAY}:
@@ -214,6 +214,7 @@ async def volumes_of_object_servers(clients: dict[str, MdsClient]) -> None:
             "GetSegment": pb.GetSegmentRequest(volume_id=number),
             "CloseVolume": pb.CloseVolumeRequest(volume_id=number, session=opened.session),
             "OpenVolume": pb.OpenVolumeRequest(volume=ref),
+            "ExtendVolume": pb.ExtendVolumeRequest(volume=ref, size=GiB),
             "ReleaseVolume": pb.ReleaseVolumeRequest(volume=ref),
             "AttachVolume": pb.AttachVolumeRequest(volume=ref, node="t"),
         }

@@ -20,7 +20,7 @@ from curve_storage.objectstore.objectserver_client import ObjectServerClient
 from curve_storage.objectstore.protocol import address_of
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.telemetry import metrics
-from curve_storage.units import GiB
+from curve_storage.units import CHUNK_SIZE, GiB
 from curve_storage.wire.token import Keyring
 from tests.simulation.cluster.steady_load import retry_until_ready
 from tests.simulation.cluster.world import KEYRING, MDS, ClientMachine, StorageMachine, World
@@ -48,7 +48,8 @@ class ObjectServers:
         world.network.connect = balance  # type: ignore[method-assign]
 
     def _boot_server(self, process: Process) -> Coroutine[Any, Any, None]:
-        address, volume = f"{process.name}:6900", VolumeConfig(path="/store", mds=list(MDS), service=SERVICE)
+        address = f"{process.name}:6900"
+        volume = VolumeConfig(path="/store", mds=list(MDS), service=SERVICE, max_size=3 * GiB)
         config = ObjectServerConfig(
             volume=volume, listen=address, advertise=address, http=f"{process.name}:6901", keyring=KEYRING
         )
@@ -132,9 +133,13 @@ async def retry(call: Callable[..., Awaitable[Any]]) -> Any:
             await asyncio.sleep(0.5)
 
 
-def run(script: Callable[[Scenario], Awaitable[None]], seed: int = 5, limit: float = 500.0) -> None:
-    """Run the script, and fail if it has not finished after `limit` simulated seconds."""
+def run(script: Callable[[Scenario], Awaitable[None]], seed: int = 5, limit: float = 500.0, disk_size: int = 0) -> None:
+    """Run the script, and fail if it has not finished after `limit` simulated seconds.
+
+    `disk_size` enlarges the chunkservers' disks to that many bytes.
+    """
     world = World(seed)
+    world.pool_files = max(world.pool_files, disk_size // CHUNK_SIZE)
     world.chunkservers += [StorageMachine(world, number + 1) for number in range(3)]
     scenario = Scenario(world, script)
     with simulated(world), pytest.MonkeyPatch.context() as patch:

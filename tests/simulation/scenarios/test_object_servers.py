@@ -9,11 +9,12 @@ from functools import partial
 import pytest
 
 from curve_storage.errors import NotFound
-from curve_storage.fs.objectserver import maintenance
+from curve_storage.fs.objectserver import growth, maintenance
 from curve_storage.fs.objectserver.volume_backend import repair
 from curve_storage.fs.objectserver.volume_backend.layout import Layout
 from curve_storage.objectstore.objectserver_client import ObjectServerClient
-from curve_storage.units import BLOCK_SIZE
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.units import BLOCK_SIZE, GiB
 from tests.simulation.fs import simulation
 from tests.simulation.fs.object_servers import CHUNKSERVERS, MDS_MEMBERS, SERVERS, Scenario, retry, run
 
@@ -77,6 +78,36 @@ async def both_cut_off(scenario: Scenario) -> None:
 
 def test_the_volume_stays_when_both_servers_are_cut_off() -> None:
     run(both_cut_off)
+
+
+async def grows_while_the_pool_has_space(scenario: Scenario) -> None:
+    mds, attachment = scenario.cluster.mds, scenario.attachment()
+
+    async def sizes() -> tuple[int, int]:
+        """Continue to write for a while, and return the store's capacity and limit in GiB."""
+        await scenario.longest_wait(3)
+        space = await retry(scenario.store.space)
+        return round(space.total / GiB), round(space.limit / GiB)
+
+    assert await sizes() == (1, 3)
+    (poolset,) = (await mds.topology.ListPools(pb.Empty())).poolsets
+    await mds.namespace.CreateVolume(pb.CreateVolumeRequest(path="/other", size=poolset.largest_volume - GiB))
+    assert await sizes() == (1, 2)
+    with pytest.MonkeyPatch.context() as patch:
+        # Filling the volume would take too long, so any use counts as a shortage.
+        patch.setattr(growth, "GROW_BELOW_FREE", 1.0)
+        assert await sizes() == (2, 2)
+        await mds.namespace.DeleteVolume(pb.DeleteVolumeRequest(volume=pb.VolumeRef(path="/other")))
+        await mds.namespace.PurgeRecycleBin(pb.PurgeRecycleBinRequest())
+        # From now on, the standby relays the requests.
+        scenario.cut([attachment[0]], ["program"])
+        assert await sizes() == (3, 3)
+    assert scenario.attachment() == attachment, "the volume has moved"
+
+
+@pytest.mark.shard(2, *SOURCES)
+def test_volume_grows_online_up_to_its_limit_while_the_pool_has_space() -> None:
+    run(grows_while_the_pool_has_space, disk_size=3 * GiB)
 
 
 async def mds_outage(scenario: Scenario) -> None:

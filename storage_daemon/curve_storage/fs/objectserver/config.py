@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pydantic import Field, model_validator
 
-from curve_storage.config import Address, ConfigModel, TlsFiles
+from curve_storage.config import Address, ConfigModel, Size, TlsFiles
 
 
 class VolumeConfig(ConfigModel):
@@ -23,6 +23,9 @@ class VolumeConfig(ConfigModel):
     service: str = Field(
         pattern=r".:\d+$",
         description="host:port of a service that routes each new connection to one of this volume's servers",
+    )
+    max_size: Size = Field(
+        default=0, ge=0, description="Size up to which the volume is extended before it fills up; 0 disables this"
     )
 
 

@@ -81,7 +81,11 @@ class ObjectServer:
         self.port = await server.start(*split_address(config.listen))
         self._closing.push_async_callback(server.stop)
         for index, (name, text) in enumerate(
-            (("total", "Total space for objects"), ("free", "Free space for objects"))
+            (
+                ("total", "Total space for objects"),
+                ("free", "Free space for objects"),
+                ("limit", "Total space for objects up to which the store can grow"),
+            )
         ):
             metrics.gauge(f"curve_objectserver_disk_{name}_bytes", text).set_function(partial(_space, backend, index))
         host, port = split_address(config.http)
@@ -100,7 +104,15 @@ class ObjectServer:
         channels = partial(cluster.channels, bytes if keyring is None else ClusterToken(keyring, clock))
         reference = pb.VolumeRef(path=volume.path, id=volume.id)
         address = self._config.advertise
-        return FailoverBackend(cluster, channels, clock, volume=reference, address=address, service=volume.service)
+        return FailoverBackend(
+            cluster,
+            channels,
+            clock,
+            volume=reference,
+            address=address,
+            service=volume.service,
+            max_size=volume.max_size,
+        )
 
     async def hand_over(self) -> None:
         """Hand the volume over to a standby. Call this before `stop`, so that clients see no outage."""

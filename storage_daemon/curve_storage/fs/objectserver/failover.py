@@ -26,6 +26,7 @@ from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
 from curve_storage.clock import ClusterClock
 from curve_storage.errors import Corruption, CurveError, InUse, NotFound, NotLeader, Overloaded, Unavailable
+from curve_storage.fs.objectserver.growth import VolumeGrowth
 from curve_storage.fs.objectserver.reachability import WatchedVolume, can_reach
 from curve_storage.fs.objectserver.relay import RelayStore
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
@@ -84,6 +85,7 @@ class FailoverBackend:
         clock: Follows the time of the MDS after `start`.
         address: The address of this server.
         service: The address that leads to any server of the volume.
+        max_size: The size in bytes up to which the volume is extended automatically.
     """
 
     def __init__(
@@ -95,6 +97,7 @@ class FailoverBackend:
         volume: pb.VolumeRef,
         address: str,
         service: str,
+        max_size: int = 0,
     ) -> None:
         self.name = protocol.holder_name(address, secrets.token_hex(4))
         self._cluster = cluster
@@ -104,6 +107,7 @@ class FailoverBackend:
         self._clock = clock
         self._volume = volume
         self._service = service
+        self._growth = VolumeGrowth(cluster, max_size)
         self._term: _ActiveTerm | None = None
         self._takeover_task: asyncio.Task[_ActiveTerm] | None = None
         self._taking = False
@@ -131,9 +135,9 @@ class FailoverBackend:
         self._relayed = metrics.counter("curve_objectserver_relayed_total", "Requests forwarded to the holder")
 
     def start(self) -> None:
-        """Start the background tasks that poll the MDS for its time and check the health of the active server."""
+        """Start the background tasks that poll the MDS for its time, check the active server and extend the volume."""
         loop = asyncio.get_running_loop()
-        self._monitors = [loop.create_task(_repeat(step)) for step in (self._poll_mds, self._check_holder)]
+        self._monitors = [loop.create_task(_repeat(step)) for step in (self._poll_mds, self._check_holder, self._grow)]
 
     def liveness_problem(self) -> str | None:
         """Return a problem that a restart would solve, or None. An outage of the cluster is not such a problem."""
@@ -234,6 +238,10 @@ class FailoverBackend:
         except CurveError:
             if self._mds_failing_since is None:
                 self._mds_failing_since = self._cluster.clock.monotonic()
+
+    async def _grow(self) -> None:
+        if (term := self._current_term()) is not None and self._attachment.id:
+            await self._growth.check(term.volume, self._attachment.poolset, term.objects)
 
     async def _get_volume(self, timeout: float) -> pb.Volume:
         reply = await self._cluster.mds.namespace.GetVolume(pb.GetVolumeRequest(volume=self._volume), timeout=timeout)

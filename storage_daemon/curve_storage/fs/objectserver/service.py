@@ -1,7 +1,7 @@
 """The request handlers of the object server, with access control and admission limits.
 
-A token grants access only to the objects of its own file system. A mount may create objects only under its own session
-ID. It may not list, prepare or clear the store, or write marker objects.
+A token grants access only to the objects of its own file system. A mount may create and delete objects only under its
+own session ID. It may not list, prepare or clear the store, or write marker objects.
 
 Each file system has a marker object (`MARKER_NAME`). If it is missing, requests fail with Unavailable rather than
 NotFound, because the server may have been started on the wrong disk.
@@ -111,7 +111,9 @@ class ObjectService:
         object_request = protocol.decode_request(request.meta)
         if request.identity is not None:
             request.identity.check(
-                SCOPE, object_request.filesystem, write=request.type not in (protocol.GET, protocol.LIST, protocol.SPACE)
+                SCOPE,
+                object_request.filesystem,
+                write=request.type not in (protocol.GET, protocol.LIST, protocol.SPACE),
             )
         self._start(request, self._run_in_store(work, request, object_request))
 
@@ -131,8 +133,7 @@ class ObjectService:
             _require_administrator(request)
         else:
             _check_name(object_request.name)
-            if (session := _session(request)) and not object_request.name.startswith(f"{session:016x}/"):
-                raise PermissionDenied("the object name belongs to another mount's session", where=object_request.name)
+            _require_owner(request, object_request.name)
             await _check_marker(store)
         if crc32c(request.payload) != object_request.checksum:
             raise Unavailable(
@@ -204,6 +205,7 @@ async def _delete(request: Request, object_request: ObjectRequest, store: Object
     names = protocol.decode_names(request.payload)
     for name in names:
         _check_name(name)
+        _require_owner(request, name)
         if name.endswith(RELEASED_SUFFIX):
             _require_administrator(request)
     await _check_marker(store)
@@ -239,6 +241,11 @@ def _session(request: Request) -> int:
 def _require_administrator(request: Request) -> None:
     if _session(request):
         raise PermissionDenied("this operation needs an administrator's token, not a mount's", todo="Use `curve fs`")
+
+
+def _require_owner(request: Request, name: str) -> None:
+    if (session := _session(request)) and not name.startswith(f"{session:016x}/"):
+        raise PermissionDenied("the object name belongs to another mount's session", where=name)
 
 
 async def _refuse_released(store: ObjectStore, session: int) -> None:

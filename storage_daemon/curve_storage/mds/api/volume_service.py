@@ -100,6 +100,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         )
 
     async def ExtendVolume(self, request: pb.ExtendVolumeRequest, context: Context[Any, Any]) -> pb.VolumeReply:
+        _restrict_server(await self._confirmed_term(context), request.volume.path, request.volume.id)
         return await self._entry(
             context, lambda term: term.namespace.extend(request.volume.path, request.volume.id, request.size)
         )

@@ -87,11 +87,18 @@ async def test_objects_are_put_read_listed_and_deleted(rig: Rig, monkeypatch: py
     assert await administrator.listing("") == [(NAME, 10), (names[0], 4 * MiB)]
     assert await administrator.listing(names[1]) == [(names[2], 4 * MiB), (MARKER_NAME, 4)]
     assert await administrator.listing(MARKER_NAME) == []
-    await store.delete([names[0]] * protocol.MAX_DELETE_NAMES + [NAME])
-    with pytest.raises(NotFound):
-        await store.get(NAME, 0, 1)
+    await store.delete([names[0]] * protocol.MAX_DELETE_NAMES + [names[1]])
+    await administrator.delete([NAME])
+    for deleted in (NAME, names[1]):
+        with pytest.raises(NotFound):
+            await store.get(deleted, 0, 1)
     await administrator.clear()
     assert not list(rig.data.iterdir())
+
+
+async def test_read_only_mount_learns_the_space_of_the_disk(rig: Rig) -> None:
+    space = await rig.store(5, rights="r").space()
+    assert 0 < space.free < space.total == space.limit == shutil.disk_usage(rig.data).total
 
 
 async def test_a_released_mount_is_refused_also_after_a_restart(rig: Rig) -> None:
@@ -125,7 +132,7 @@ async def test_token_is_limited_to_its_file_system_session_and_rights(rig: Rig) 
     for refused in (
         stranger.get(NAME, 0, 1), stranger.put(NAME, b"x"), stranger.delete([NAME]),
         rig.store(0, scope="filesystem:2").clear(), rig.store(5, scope="volume:1").get(NAME, 0, 1),
-        reader.put(NAME, b"x"), reader.delete([NAME]),
+        reader.put(NAME, b"x"), reader.delete([NAME]), other.delete([NAME]), stranger.space(),
         other.put(NAME, b"x"), other.put(MARKER_NAME, b"x"), other.clear(), other.prepare(), other.listing(""),
     ):  # fmt: skip
         with pytest.raises(PermissionDenied):

@@ -181,10 +181,53 @@ async def test_full_store_accepts_deletes_and_repeated_puts_and_reuses_every_gap
     await audit(store)
 
 
+def data_writes(blocks: MemoryBlocks) -> list[int]:
+    """Return the length in blocks of each logged write to a data region."""
+    return [n // B for kind, at, n in blocks.log if kind == "write" and at // B >= SMALL.data(at // STRIPE)]
+
+
+async def test_large_objects_stay_contiguous_and_small_ones_fill_the_gaps() -> None:
+    blocks, store, directory = await made()
+    deleted = (await fill(directory, data=bytes(2 * B)))[::2]
+    await directory.delete(deleted)
+    blocks.size += STRIPE
+    blocks.log.clear()
+    await asyncio.gather(*(directory.put(f"large{n}", bytes(40 * B)) for n in range(3)))
+    assert data_writes(blocks) == [41] * 3
+    highest = max(blocks.content)
+    await asyncio.gather(*(directory.put(name, bytes(2 * B)) for name in deleted))
+    assert data_writes(blocks)[3:] == [3] * len(deleted) and max(blocks.content) == highest
+    await audit(store)
+
+
+async def test_object_that_fits_no_gap_is_split_over_the_longest_gaps() -> None:
+    blocks, _, directory = await made()
+    names = await fill(directory)
+    await directory.delete(names[:80:2] + names[90:110] + names[120:140])
+    blocks.log.clear()
+    await directory.put("large", bytes(39 * B))
+    assert data_writes(blocks) == [20, 20]
+
+
+async def test_batch_of_deletes_shares_journal_writes_and_frees_space_on_return() -> None:
+    blocks, store, directory = await made()
+    names = (await fill(directory))[:100]
+    blocks.log.clear()
+    gate = Gate(blocks, "write", data=True)
+    deleting = asyncio.create_task(directory.delete(names))
+    await gate.reached.wait()
+    assert store.space().free == 0
+    gate.open.set()
+    await deleting
+    assert sum(kind == "write" and 0 < at // B <= SMALL.journal for kind, at, _ in blocks.log) < 5
+    assert store.space().free == 100 * B and len(await fill(directory, "new")) == 100
+
+
 async def test_a_full_index_refuses_puts_and_still_deletes() -> None:
     _, store, directory = await made(2 * STRIPE)
     names = await fill(directory, "n" * 800)
     assert store.space()[1] > 0 and store._pages.count > SMALL.index
+    assert (await store.usable_space()).free == 0
     await directory.delete(names[::2])
     await directory.delete(names[1::2])
     assert len(await fill(directory, "n" * 800)) >= len(names) - 4
@@ -345,6 +388,7 @@ CALLS: dict[str, Callable[[ObjectStore], Awaitable[object]]] = {
     "put too much": lambda directory: directory.put("a", bytes(MiB)),
     "delete what is not there": lambda directory: directory.delete(["b"]),
     "listing": lambda directory: directory.listing(""),
+    "space": lambda directory: directory.space(),
     "prepare": lambda directory: directory.prepare(),
     "clear": lambda directory: directory.clear(),
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -21,20 +22,26 @@ def decode(data: bytes) -> list[Extent]:
     return list(_EXTENT.iter_unpack(data))
 
 
+def merge(extents: Iterable[Extent]) -> list[Extent]:
+    """Return the sorted, disjoint extents that cover the same blocks as `extents`, which may overlap."""
+    merged: list[Extent] = []
+    for start, count in sorted(extents):
+        if merged and start <= sum(merged[-1]):
+            first, length = merged[-1]
+            merged[-1] = first, max(length, start + count - first)
+        else:
+            merged.append((start, count))
+    return merged
+
+
 def subtract(free: Iterable[Extent], held: list[Extent]) -> Iterator[Extent]:
-    """Yield the parts of `free` that are not in `held`. Both must be sorted; extents in `held` may overlap."""
-    at = 0
+    """Yield the parts of `free`, in its order, that are not in `held`, which must be a result of `merge`."""
     for start, count in free:
-        end = start + count
+        end, at = start + count, bisect_right(held, start, key=sum)
         while at < len(held) and held[at][0] < end:
-            first, last = held[at][0], held[at][0] + held[at][1]
-            if first > start:
-                yield start, first - start
-            start = max(start, last)
-            if last >= end:
-                # This held extent may also overlap the next free extent, so keep it.
-                break
-            at += 1
+            if held[at][0] > start:
+                yield start, held[at][0] - start
+            start, at = sum(held[at]), at + 1
         if start < end:
             yield start, end - start
 

@@ -19,11 +19,13 @@ _SCHEMA: Final = """
     CREATE TABLE totals (used_up_to INTEGER, free INTEGER);
     CREATE TABLE folders (id INTEGER PRIMARY KEY);
     CREATE TABLE free (start INTEGER PRIMARY KEY, count INTEGER);
+    CREATE INDEX free_by_length ON free (count) WHERE count > 1;
     CREATE TABLE objects (
         folder INTEGER, name TEXT, size INTEGER, checksum INTEGER, extents BLOB, PRIMARY KEY (folder, name)
     ) WITHOUT ROWID;
     INSERT INTO totals VALUES (0, 0);
 """
+"""Gaps of one block are left out of `free_by_length`, so that deleting many tiny objects cannot overflow the index."""
 
 
 class IndexEntry(NamedTuple):
@@ -107,11 +109,23 @@ class Index:
     def all_free(self) -> list[Extent]:
         return self._rows("SELECT start, count FROM free")
 
-    def lowest_free(self, count: int, held: list[Extent]) -> list[Extent]:
-        """Return the lowest `count` free blocks that are not in the sorted list `held`, or fewer if space runs out."""
+    def best_fit(self, count: int, held: list[Extent]) -> list[Extent]:
+        """Return one extent of `count` free blocks outside `held`, or an empty list if there is none.
+
+        It is taken from the shortest gap that fits, which preserves long gaps for large objects. A single block is
+        taken from the lowest gap.
+        """
+        order = "ORDER BY start" if count == 1 else "AND count > 1 ORDER BY count, start"
         with closing(self._sql.cursor()) as cursor:
-            free: Any = cursor.execute("SELECT start, count FROM free ORDER BY start")
-            return extents.slice_extents(extents.subtract(free, held), 0, count)
+            free: Any = cursor.execute(f"SELECT start, count FROM free WHERE count >= ? {order}", (count,))
+            return next(([(start, count)] for start, length in extents.subtract(free, held) if length >= count), [])
+
+    def longest_free(self, count: int, held: list[Extent]) -> list[Extent]:
+        """Return `count` free blocks outside `held` from the longest gaps, or fewer if space runs out."""
+        with closing(self._sql.cursor()) as cursor:
+            conditions = ("count > 1 ORDER BY count DESC", "count = 1")
+            free: Any = (row for each in conditions for row in cursor.execute(f"SELECT * FROM free WHERE {each}"))
+            return sorted(extents.slice_extents(extents.subtract(free, held), 0, count))
 
     def free_run(self, block: int) -> Extent:
         """Return the last free extent that starts at or before `block`, or (0, 0) if there is none."""

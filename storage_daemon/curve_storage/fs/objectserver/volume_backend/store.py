@@ -27,7 +27,7 @@ from curve_storage.errors import Corruption, CurveError, InvalidArgument, NoSpac
 from curve_storage.fs.objectserver.volume_backend import footer
 from curve_storage.fs.objectserver.volume_backend.database import Database
 from curve_storage.fs.objectserver.volume_backend.device import BlockIO, Device
-from curve_storage.fs.objectserver.volume_backend.extents import Extent, slice_extents, subtract, whole_chunks
+from curve_storage.fs.objectserver.volume_backend.extents import Extent, merge, slice_extents, subtract, whole_chunks
 from curve_storage.fs.objectserver.volume_backend.index import Index, IndexEntry
 from curve_storage.fs.objectserver.volume_backend.layout import Layout, Superblock
 from curve_storage.fs.objectserver.volume_backend.page_journal import PageJournal
@@ -51,6 +51,9 @@ class VolumeObjectStore:
     """The object store on a volume. Create it with `open`.
 
     An operation runs to completion even if its caller is cancelled.
+
+    Attributes:
+        growth_limit: The size in bytes up to which the volume is expected to grow. It only affects `space`.
     """
 
     def __init__(self, device: Device, pages: PageJournal, epoch: int) -> None:
@@ -63,6 +66,9 @@ class VolumeObjectStore:
         self._index = Index(self._database.sql)
         self._end = self._free = 0
         self._held: dict[object, list[Extent]] = {}
+        self._reading: dict[object, list[Extent]] = {}
+        """Extents that are held for reads. They normally belong to an object, so they do not reduce the free space."""
+        self.growth_limit = 0
         self._extending = asyncio.Lock()
 
     @classmethod
@@ -164,9 +170,18 @@ class VolumeObjectStore:
 
     def space(self) -> StoreSpace:
         """Return the space for objects. Each object and its footer occupy whole blocks of 4 KiB."""
-        total = self._layout.capacity(self._device.size)
-        free = total - self._layout.capacity(self._end) + self._free
-        return StoreSpace(total * BLOCK_SIZE, free * BLOCK_SIZE, total * BLOCK_SIZE)
+        size, capacity = self._device.size, self._layout.capacity
+        held = sum(count for _, count in merge(chain.from_iterable(self._held.values())))
+        free = max(0, capacity(size) - capacity(self._end) + self._free - held)
+        limit = capacity(max(size, self.growth_limit // BLOCK_SIZE))
+        return StoreSpace(capacity(size) * BLOCK_SIZE, free * BLOCK_SIZE, limit * BLOCK_SIZE)
+
+    async def usable_space(self) -> StoreSpace:
+        """Return `space`, but with no free bytes if the index cannot take another object."""
+        index_full = await self._database.run(self._is_index_full)
+        if index_full and self._layout.next_data(self._end, self._device.size) is None:
+            return self.space()._replace(free=0)
+        return self.space()
 
     async def close(self) -> None:
         """Close the store without writing or waiting. Calls in progress raise Unavailable. This is idempotent."""
@@ -181,9 +196,7 @@ class VolumeObjectStore:
 
     async def _put(self, namespace: int, name: str, data: bytes) -> None:
         try:
-            extents = await self._retry_with_more_space(
-                partial(self._database.run, partial(self._choose_extents, name, len(data)))
-            )
+            extents = await self._allocate(name, len(data))
             with self._holding(extents):
                 entry, order = IndexEntry(len(data), crc32c(data), extents), (self._epoch, next(self._serials))
                 content = footer.append(self._pages.key, data, footer.Footer(namespace, name, order, entry))
@@ -229,7 +242,7 @@ class VolumeObjectStore:
         first, within = divmod(offset, BLOCK_SIZE)
         extents = slice_extents(entry.extents, first, -(-end // BLOCK_SIZE) - first)
         try:
-            with self._holding(extents):
+            with self._holding(extents, reading=True):
                 parts: list[memoryview] = []
                 for at in range(0, len(extents), _MAX_CONCURRENT_EXTENTS):
                     parts += await gather_all(
@@ -299,20 +312,25 @@ class VolumeObjectStore:
         result, (self._end, self._free) = await self._database.change(lambda: (work(), self._index.totals()))
         return result
 
+    def _is_index_full(self) -> bool:
+        # Reserve the last quarter of the index for deletes, each of which may add rows of free space.
+        allowed = self._layout.pages(self._end) * 3 // 4
+        return self._pages.count >= allowed and self._pages.count - self._index.spare_pages() >= allowed
+
     def _find(self, namespace: int, name: str) -> tuple[IndexEntry | None, bool]:
         """Return the object's entry or None, and whether its namespace exists."""
         entry = self._index.find(namespace, name)
         return entry, entry is not None or self._index.has_namespace(namespace)
 
-    def _choose_extents(self, name: str, size: int) -> list[Extent]:
+    def _choose_extents(self, name: str, size: int, *, contiguous: bool) -> list[Extent]:
         """Choose free extents for an object.
 
         This iterates, because more extents can make the footer need another block.
         """
         extents: list[Extent] = []
-        count = 0
+        count, find = 0, self._index.best_fit if contiguous else self._index.longest_free
         while (needed := footer.blocks_needed(size, name, len(extents) or 1)) > count:
-            count, extents = needed, self._index.lowest_free(needed, self._all_held())
+            count, extents = needed, find(needed, self._all_held())
             if sum(length for _, length in extents) < count:
                 raise self._no_space_error("the store is full")
         return extents
@@ -321,15 +339,24 @@ class VolumeObjectStore:
         """Insert an object and return the extents of the one that it replaced, or None if the namespace is missing."""
         if not self._index.has_namespace(namespace):
             return None
-        # Reserve the last quarter of the index for deletes, each of which may add rows of free space.
-        allowed = self._layout.pages(self._end) * 3 // 4
-        if self._pages.count >= allowed and self._pages.count - self._index.spare_pages() >= allowed:
+        if self._is_index_full():
             raise self._no_space_error("the store's index is full because it holds too many small objects")
         replaced = self._index.remove(namespace, name)
         self._index.add(namespace, name, entry)
         return replaced
 
     # ---- Space management
+
+    async def _allocate(self, name: str, size: int) -> list[Extent]:
+        """Choose the blocks of an object, which the caller must hold at once.
+
+        Each extent costs a request to a chunkserver, so an object is split only if the whole volume has no gap for it.
+        """
+        choose = partial(self._choose_extents, name, size)
+        try:
+            return await self._retry_with_more_space(partial(self._database.run, partial(choose, contiguous=True)))
+        except NoSpace:
+            return await self._database.run(partial(choose, contiguous=False))
 
     async def _retry_with_more_space(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Run `attempt`, putting more of the volume into use for as long as it raises NoSpace."""
@@ -354,16 +381,17 @@ class VolumeObjectStore:
         return True
 
     @contextmanager
-    def _holding(self, extents: list[Extent]) -> Iterator[None]:
+    def _holding(self, extents: list[Extent], *, reading: bool = False) -> Iterator[None]:
         """Keep these extents from being allocated for the duration of the context."""
-        self._held[key := object()] = extents
+        held = self._reading if reading else self._held
+        held[key := object()] = extents
         try:
             yield
         finally:
-            del self._held[key]
+            del held[key]
 
     def _all_held(self) -> list[Extent]:
-        return sorted(chain.from_iterable(self._held.values()))
+        return merge(chain(*self._held.values(), *self._reading.values()))
 
     async def _overwrite(self, extents: list[Extent], operations: list[Awaitable[None]]) -> None:
         try:
@@ -416,7 +444,7 @@ class VolumeObjectStore:
         return f"{self._device.where}/{namespace}/{name}".rstrip("/")
 
     def _no_space_error(self, what: str) -> NoSpace:
-        todo = "Extend its volume (on Kubernetes: raise objectServer.size), or delete files"
+        todo = "Extend its volume (on Kubernetes: raise objectServer.maxSize), or delete files"
         return NoSpace(what, where=self._device.where, todo=todo)
 
     def _missing_namespace_error(self, namespace: int) -> Unavailable:
@@ -459,7 +487,7 @@ class _Namespace:
 
     async def space(self) -> StoreSpace:
         await self._start(self._store._pages.sync())
-        return self._store.space()
+        return await self._store.usable_space()
 
     async def clear(self) -> None:
         await self._start(self._store._clear(self._namespace))

@@ -1,0 +1,76 @@
+"""Extend the volume of an object store before it is full, as far as its size limit and its poolset allow."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError
+from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
+from curve_storage.objectstore.api import StoreSpace
+from curve_storage.proto import mds_pb2 as pb
+from curve_storage.telemetry import logs, metrics
+from curve_storage.units import GiB
+
+GROW_BELOW_FREE: Final = 0.3
+"""The share of free space below which the volume is extended."""
+_REFRESH_SECONDS: Final = 10.0
+"""Seconds between queries for the poolset's free space, and between attempts after a failure."""
+_MDS_TIMEOUT: Final = 10.0
+
+log = logs.get("objectserver")
+
+
+def reachable_size(size: int, max_size: int, poolset: str, pools: pb.ListPoolsReply) -> int:
+    """Return the size in bytes to which a volume of `size` bytes can be extended now."""
+    unprovisioned = sum(each.left for each in pools.poolsets if each.name == poolset)
+    # An over-provisioned poolset promises more than its disks hold, and writes to full disks block instead of failing.
+    unused = sum(
+        each.capacity - each.used for each in pools.pools if each.poolset == poolset and each.kind != pb.POOL_KIND_META
+    )
+    return size + max(0, min(max_size - size, unprovisioned, unused)) // GiB * GiB
+
+
+def next_size(size: int, limit: int, space: StoreSpace) -> int:
+    """Return the size in bytes that the volume should have: a quarter more, in whole GiB, if space is short."""
+    if space.free >= space.total * GROW_BELOW_FREE:
+        return size
+    return max(size, min(limit, size + -(-size // (4 * GiB)) * GiB))
+
+
+class VolumeGrowth:
+    """Extends the volume of the active object server up to `max_size` bytes."""
+
+    def __init__(self, cluster: Cluster, max_size: int) -> None:
+        self._cluster = cluster
+        self._max_size = max_size // GiB * GiB
+        self._refresh_at = 0.0
+        self._extensions = metrics.counter(
+            "curve_objectserver_extensions_total", "Times this server extended the volume"
+        )
+
+    async def check(self, volume: BlockVolume, poolset: str, objects: VolumeObjectStore) -> None:
+        """Extend the volume if it is short of space, and update the store's `growth_limit`. Failures are logged."""
+        if volume.size >= self._max_size:
+            return
+        mds, now = self._cluster.mds, self._cluster.clock.monotonic()
+        try:
+            size, space = volume.size, await objects.usable_space()
+            if now < self._refresh_at and next_size(size, objects.growth_limit, space) == size:
+                return
+            self._refresh_at = now + _REFRESH_SECONDS
+            pools = await mds.topology.ListPools(pb.Empty(), timeout=_MDS_TIMEOUT)
+            limit = reachable_size(size, self._max_size, poolset, pools)
+            if (target := next_size(size, limit, space)) > size:
+                request = pb.ExtendVolumeRequest(volume=pb.VolumeRef(id=volume.volume_id), size=target)
+                await mds.namespace.ExtendVolume(request, timeout=_MDS_TIMEOUT)
+                await volume.refresh()
+                self._extensions.inc()
+                log.info("extended the object store volume", volume=volume.path, size=target)
+            elif limit == size != objects.growth_limit:
+                log.warning("the object store volume cannot grow because its poolset is full", volume=volume.path)
+            objects.growth_limit = limit
+        except CurveError as error:
+            objects.growth_limit = 0
+            log.warning("the object store volume cannot grow; retrying later", volume=volume.path, error=str(error))
