@@ -8,6 +8,8 @@ spec:
   clusterName: curve
   objectServer:
     size: 10Gi
+    # The volume grows automatically up to this size.
+    maxSize: 100Gi
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass

@@ -36,7 +36,8 @@ filesystem:
   enabled: true
   name: shared
   # The spec of the CurveFilesystem (see `kubectl explain curvefilesystem.spec`). Without s3, two object servers store
-  # its data on a volume of this cluster, whose size is objectServer.size (10Gi).
+  # its data on a volume of this cluster, which starts at objectServer.size (10Gi) and grows automatically up to
+  # objectServer.maxSize (100Gi). The worker that frees its space is configured in the cluster's spec.metaserver.worker.
   spec: {}
   storageClass:
     enabled: true

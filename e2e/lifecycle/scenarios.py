@@ -123,7 +123,7 @@ def upgrade_driver(site: LifecycleInstallation) -> None:
 def upgrade(site: LifecycleInstallation) -> None:
     reference = _next_release(site)
     site.change("curve-operator", {"image": split_image_reference(reference)})
-    _await_image(site, reference, "mds", "chunkserver", "metaserver", "objectserver")
+    _await_image(site, reference, "mds", "chunkserver", "metaserver", "objectserver", "fs-worker")
     site.await_healthy()
     upgrade_driver(site)
 

@@ -123,6 +123,26 @@ def test_shared_pvc_enforces_quota_expands_and_supports_subpath_mounts(box: Kube
     work.delete("pod/small", "pvc/small")
 
 
+def test_space_of_overwritten_data_comes_back(box: KubeCluster, work: Workload) -> None:
+    def space() -> Any:
+        return box.get("curvefilesystem", FILESYSTEM, "-n", NAMESPACE)["status"]["space"]
+
+    box.wait("the worker has reported the store's capacity", lambda: space()["capacityBytes"], 120, every=2)
+    box.apply(shared_claim("rewritten", "16Mi"), pod("rewritten", "rewritten", "sleep 600"))
+    box.wait("pod ready", lambda: work.ready("rewritten"), 180)
+    before = curve(box, "fs", "usage", FILESYSTEM)["store"]["free"]
+    # Each pass starts one block later, so that it does not cover the previous one and only compaction can free that.
+    write = "dd if=/dev/urandom of=/data/file bs=4k count=512 seek=$n conv=notrunc,fsync"
+    work.run("rewritten", "sh", "-ec", f"for n in $(seq 40); do {write}; done; sha256sum /data/file > /data/sum")
+
+    def is_freed() -> bool:
+        return bool(before - curve(box, "fs", "usage", FILESYSTEM)["store"]["free"] < 40 << 20)
+
+    box.wait("most of the 80 MiB written is free again", is_freed, 240, every=5)
+    work.run("rewritten", "sha256sum", "--check", "/data/sum")
+    work.delete("pod/rewritten", "pvc/rewritten")
+
+
 def test_deleting_shared_pvcs_frees_file_systems_mounts_and_space(box: KubeCluster, work: Workload) -> None:
     own = {
         "apiVersion": "storage.k8s.io/v1",

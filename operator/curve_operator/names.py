@@ -27,6 +27,7 @@ STORE_APPLICATION = "curve-objectserver"
 It differs from that of the cluster's daemons, so that deleting a cluster's objects does not select them.
 """
 OBJECT_SERVER = "objectserver"
+FS_WORKER = "fs-worker"
 ETCD_CLIENT = "etcd-client"
 """The component name of the certificate with which the MDS and the operator connect to etcd."""
 META_POOL = "fs_meta"
@@ -109,6 +110,11 @@ def data_claim(workload: str) -> str:
 
 def metaserver_name(cluster: str, node: str, path: str) -> str:
     return _disk_name(cluster, "ms", node, path)
+
+
+def worker_name(cluster: str) -> str:
+    """Return the name of the file system worker's Deployment and ConfigMap."""
+    return f"{cluster}-{FS_WORKER}"
 
 
 def store_name(filesystem: str) -> str:

@@ -222,7 +222,9 @@ class FakeCluster:
             "status": {"phase": "Running", "podIP": address, "conditions": ready},
         }
         await self.kube.patch("v1", "Pod", metadata["name"], self.namespace, body, subresource="status")
-        self._ran[_identity(pod)] = _domain(pod)
+        # The worker serves no I/O, so its restarts are not recorded.
+        if role != names.FS_WORKER:
+            self._ran[_identity(pod)] = _domain(pod)
 
     async def serve(self) -> None:
         """Serve the fake MDS with the certificate that the operator issues, until cancelled."""

@@ -38,7 +38,7 @@ spec:
     - podSelector:
         matchLabels: {{ toJson $own }}
         matchExpressions:
-        - {key: app.kubernetes.io/component, operator: NotIn, values: [backup, chunkserver, metaserver, wipe]}
+        - {key: app.kubernetes.io/component, operator: NotIn, values: [backup, chunkserver, fs-worker, metaserver, wipe]}
     - {{ toJson $operator }}
   - ports: [{port: peer}]
     from:
@@ -64,6 +64,8 @@ spec:
   ingress:
   - ports: [{port: data}]
     from: {{- toYaml $clients | nindent 4 }}
+    - podSelector:
+        matchLabels: {{ merge (dict "app.kubernetes.io/component" "fs-worker") $own | toJson }}
   {{- include "curve-cluster.scrapers" . | trim | nindent 2 }}
 {{- end }}
 {{- $monitor := include "curve-cluster.podMonitor" . | fromYaml }}

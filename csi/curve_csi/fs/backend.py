@@ -12,13 +12,12 @@ from curve_csi.fs import volume_id
 from curve_csi.fs.parameters import Parameters, default_max_files
 from curve_csi.fs.volume_id import VolumeId
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse, InvalidArgument, NotFound
+from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
 from curve_storage.fs.admin import lifecycle, quotas
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests import Lookup
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
-from curve_storage.telemetry import logs
 from curve_storage.units import format_size
 
 MDS_TIMEOUT = 25.0
@@ -28,10 +27,7 @@ _UNMOUNT_WAIT_SECONDS = 15.0
 NodeUnpublishVolume returns before the mount has flushed its writes and ended.
 """
 _RETRY_INTERVAL = 0.2
-_GC_INTERVAL = 60.0
-"""Seconds between the runs that free the space of deleted PVCs and files."""
 _NO_SUCH_NAME = (errno.ENOENT, errno.ESTALE, errno.ENAMETOOLONG)
-log = logs.get("curve_csi.files")
 
 
 class FilesystemBackend:
@@ -201,23 +197,3 @@ class FilesystemBackend:
     async def _ready_filesystems(self) -> list[str]:
         reply = await self._cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)
         return [each.name for each in reply.filesystems if each.status == pb.FILESYSTEM_STATUS_READY]
-
-    async def run_garbage_collection(self) -> None:
-        """Periodically free the space of deleted PVCs and files in all file systems.
-
-        Mounts do this too, but a file system may not be mounted anywhere.
-        """
-        while True:
-            await asyncio.sleep(_GC_INTERVAL)
-            try:
-                names = await self._ready_filesystems()
-            except CurveError as error:
-                log.warning("failed to list file systems for garbage collection; retrying later", reason=str(error))
-                continue
-            for name in names:
-                try:
-                    await lifecycle.collect_garbage(self._cluster, name)
-                except CurveError as error:
-                    log.warning(
-                        "garbage collection of a file system failed; retrying later", filesystem=name, reason=str(error)
-                    )

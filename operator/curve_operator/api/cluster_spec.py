@@ -357,6 +357,25 @@ class MetaPool(ApiModel):
     )
 
 
+class Worker(Daemon):
+    """The worker that does the background maintenance of shared file systems."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            rule(
+                "!has(self.config) || !('http' in self.config || 'mds' in self.config)",
+                "metaserver.worker.config must not set http or mds, which the operator manages. Remove those keys",
+            )
+        )
+    )
+    service_account_name: str | None = Field(
+        default=None,
+        max_length=253,
+        pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$",
+        description="Existing ServiceAccount for the pod, if a bucket is accessed with a workload identity",
+    )
+
+
 class Metaserver(Daemon):
     """The metaservers, which store the inodes and directories of shared file systems."""
 
@@ -389,6 +408,11 @@ class Metaserver(Daemon):
     port: PORT = 6800
     http_port: PORT = 6801
     pool: MetaPool = MetaPool()
+    worker: Worker | None = Field(
+        default=None,
+        description="The worker that compacts files and frees space in all file systems. It always runs, by default "
+        "with the placement of the metaservers",
+    )
     external_port: PORT | None = Field(default=None, description="Ignored: all clients connect to port")
     copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Ignored: use pool.copysets")
     instances: int | None = Field(default=None, ge=1, le=64, description="Ignored: use count")

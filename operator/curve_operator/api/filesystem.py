@@ -75,8 +75,12 @@ class ObjectServer(Daemon):
     )
     size: SIZE = Field(
         default="10Gi",
-        description="Size of the volume or PersistentVolumeClaim, which limits the file system's capacity. It can only "
-        "be increased",
+        description="Initial size of the volume, or size of the PersistentVolumeClaim. It can only be increased",
+    )
+    max_size: SIZE = Field(
+        default="100Gi",
+        description="Size up to which the volume grows automatically while its pool has space. A value that does not "
+        "exceed size disables the growth. A PersistentVolumeClaim does not grow automatically",
     )
 
 
@@ -131,6 +135,24 @@ class FilesystemSpec(ApiModel):
     )
 
 
+def _bytes(description: str) -> Any:
+    return Field(default=0, description=description, json_schema_extra=_INT64)
+
+
+class SpaceStatus(ApiModel):
+    """The size of a file system's object store, and what the file system keeps in it."""
+
+    capacity_bytes: int = _bytes("Current capacity of the store. 0 if it is unknown, as for S3")
+    free_bytes: int = _bytes("Free space in the store. 0 if the capacity is unknown")
+    limit_bytes: int = _bytes("Capacity up to which the store can still grow automatically")
+    live_bytes: int = _bytes("Data that applications can read")
+    hidden_bytes: int = _bytes("Overwritten data that awaits compaction")
+    pending_bytes: int = _bytes("Data that awaits deletion")
+    trash_bytes: int = _bytes("Data that can be restored from the trash")
+    capacity: str = ""
+    free: str = ""
+
+
 class FilesystemStatus(ApiModel):
     """The observed state of a shared file system."""
 
@@ -152,6 +174,7 @@ class FilesystemStatus(ApiModel):
     files: int = Field(
         default=0, description="Number of files and directories, excluding the root", json_schema_extra=_INT64
     )
+    space: SpaceStatus = SpaceStatus()
     mounts: int = 0
     in_use: str = Field(default="", description="What would be lost if the file system were deleted. Empty if nothing")
     conditions: list[Condition] = Field(

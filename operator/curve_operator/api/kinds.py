@@ -88,6 +88,8 @@ FILESYSTEM = ResourceKind(
     (
         _PHASE,
         ("Used", "string", ".status.used", 0),
+        ("Capacity", "string", ".status.space.capacity", 0),
+        ("Free", "string", ".status.space.free", 0),
         ("Files", "integer", ".status.files", 0),
         ("Mounts", "integer", ".status.mounts", 0),
         ("Store", "string", ".status.store", 1),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from curve_operator.api.cluster_spec import Worker
 from curve_operator.api.cluster_status import DaemonCount
 from curve_operator.components.base import CertificateRequest, PlanContext, Progress, server_sans
 from curve_operator.components.replica_server import PoolSpec, ReplicaServers
@@ -74,6 +75,7 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
         )
     # Metaservers on storage nodes need the placement that admits the chunkservers to those nodes.
     fallback = spec.storage if spec.storage.placement and not nodes else reader.common
+    worker = given.worker or Worker()
     return MetaserverSettings(
         count=count,
         nodes=nodes,
@@ -84,6 +86,10 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
         zones=zones,
         copysets=given.pool.copysets or 0,
         pods=options_of(given, fallback, reader.config(NAME, given.config)),
+        worker=options_of(
+            worker, given if given.placement else fallback, reader.config(f"{NAME}.worker", worker.config)
+        ),
+        worker_account=worker.service_account_name or "default",
     )
 
 

@@ -118,6 +118,8 @@ class MetaserverSettings:
     Attributes:
         nodes: Their nodes. If empty, they run on the storage nodes.
         copysets: The total number of copysets, or 0 to let the MDS choose.
+        worker: The options of the file system worker.
+        worker_account: The worker's ServiceAccount.
     """
 
     count: int
@@ -129,6 +131,8 @@ class MetaserverSettings:
     zones: int
     copysets: int
     pods: PodOptions
+    worker: PodOptions
+    worker_account: str
 
 
 @dataclass(frozen=True)

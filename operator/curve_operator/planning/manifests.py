@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections import OrderedDict
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cache
 from typing import Any
 
@@ -29,6 +30,9 @@ HOST_PATH_SECURITY_CONTEXT: Manifest = {
     "seccompProfile": {"type": "RuntimeDefault"},
 }
 """The securityContext of a container that must access a host directory regardless of who owns it."""
+TOLERATION_SECONDS = 30
+"""Seconds before a pod that can run on any node is evicted from a failed one."""
+_NODE_FAILURE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 MAX_CACHED_MANIFESTS = 10_000
 _rendered: OrderedDict[bytes, str] = OrderedDict()
 """An LRU cache of rendered templates as JSON.
@@ -159,6 +163,26 @@ def projected_sources(settings: ClusterSettings, config: str, file: str, compone
             }
         )
     return found
+
+
+def administrator_sources(settings: ClusterSettings, config: str) -> list[dict[str, Any]]:
+    """Return the sources of a projected volume with the ConfigMap `config` and the administrator's certificate."""
+    found: list[dict[str, Any]] = [{"configMap": {"name": config}}]
+    if settings.tls:
+        items = [{"key": key, "path": f"tls/{key}"} for key in ("ca.crt", "tls.crt", "tls.key")]
+        found.append({"secret": {"name": settings.client_secret, "items": items}})
+    return found
+
+
+def with_quick_eviction(options: PodOptions) -> PodOptions:
+    """Return options with which a pod leaves a failed node after TOLERATION_SECONDS, unless they set another time."""
+    given = {each.get("key") for each in options.tolerations}
+    short = [
+        {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS}
+        for key in _NODE_FAILURE_TAINTS
+        if key not in given
+    ]
+    return replace(options, tolerations=[*options.tolerations, *short])
 
 
 def affinity(settings: ClusterSettings, component: str, options: PodOptions, *nodes: str) -> dict[str, Any]:

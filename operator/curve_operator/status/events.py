@@ -34,6 +34,8 @@ _PROBLEMS = {
     ("DeletionBlocked", "True"): "DeletionBlocked",
     ("DisksRefused", "True"): "DisksRefused",
     ("Reconciled", "False"): "ReconcileFailed",
+    ("SpaceAvailable", "False"): "StoreNearlyFull",
+    ("WorkerActive", "False"): "WorkerInactive",
 }
 """The reason of the Warning event for each (condition type, status) that is reported independently of health."""
 
@@ -41,6 +43,7 @@ _CHANGES = {
     ("Accepted", "True"): "SpecAccepted",
     ("BackedUp", "True"): "BackupSucceeded",
     ("Reconciled", "True"): "ReconcileSucceeded",
+    ("SpaceAvailable", "True"): "SpaceAvailable",
     ("ZonesSpread", "False"): "ZonesNotSpread",
     ("ZonesSpread", "True"): "ZonesSpread",
 }

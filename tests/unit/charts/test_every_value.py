@@ -27,6 +27,7 @@ from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.config import parse
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.objectserver.config import ObjectServerConfig
+from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.mds.config import MdsConfig
 from curve_storage.volumehost.config import VolumeHostConfig
 from tests.support.chart_objects import CHARTS, rendered
@@ -49,6 +50,7 @@ WITHOUT_EFFECT = {
 FILES: dict[str, Any] = {
     "mds.yaml": MdsConfig,
     "chunkserver.yaml": ChunkServerConfig,
+    "fs-worker.yaml": WorkerConfig,
     "metaserver.yaml": MetaServerConfig,
     "volumehost.yaml": VolumeHostConfig,
 }

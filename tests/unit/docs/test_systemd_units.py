@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import configparser
+import os
 import re
 import shlex
 import shutil
@@ -17,6 +18,7 @@ from pydantic import BaseModel
 from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.client.config import ClientConfig
 from curve_storage.config import load
+from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.mds.config import MdsConfig
 from curve_storage.volumehost.config import VolumeHostConfig
 from tests.unit.docs.documents import ROOT
@@ -46,9 +48,9 @@ def words(path: Path) -> list[str]:
     return shlex.split(unit(path)["Service"]["ExecStart"])
 
 
-def test_every_block_storage_daemon_has_a_unit() -> None:
+def test_every_block_storage_daemon_and_the_worker_have_a_unit() -> None:
     started = {words(path)[0].removeprefix(INSTALLED) for path in UNITS}
-    assert started == {"curve-mds", "curve-chunkserver", "curve-keeper", "curve-volumehost"}
+    assert started == {"curve-mds", "curve-chunkserver", "curve-keeper", "curve-volumehost", "curve-fs-worker"}
 
 
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
@@ -116,7 +118,11 @@ def test_units_restart_except_after_a_configuration_error(path: Path) -> None:
 
     service = unit(path)["Service"]
     assert service["Restart"] == "always" and unit(path)["Unit"]["StartLimitIntervalSec"] == "0"
-    expected = {"curve-mds.service": str(mds), "curve-chunkserver@.service": str(chunkserver)}
+    expected = {
+        "curve-mds.service": str(mds),
+        "curve-chunkserver@.service": str(chunkserver),
+        "curve-fs-worker.service": str(os.EX_CONFIG),
+    }
     assert service.get("RestartPreventExitStatus") == expected.get(path.name)
 
 
@@ -124,7 +130,7 @@ def test_units_restart_except_after_a_configuration_error(path: Path) -> None:
     ("name", "model"),
     [
         ("mds.yaml", MdsConfig), ("chunkserver-disk0.yaml", ChunkServerConfig),
-        ("client.yaml", ClientConfig), ("volumehost.yaml", VolumeHostConfig),
+        ("client.yaml", ClientConfig), ("volumehost.yaml", VolumeHostConfig), ("fs-worker.yaml", WorkerConfig),
     ],
 )  # fmt: skip
 def test_configuration_files_are_valid(name: str, model: type[BaseModel]) -> None:

@@ -249,6 +249,10 @@ class World:
         for kind, name in list(self.objects):
             if kind == "StatefulSet":
                 self.run(name)
+            elif kind == "Deployment":
+                item = self.objects[kind, name]
+                generation = item["metadata"].get("generation")
+                item["status"] = {"observedGeneration": generation, "updatedReplicas": 1, "readyReplicas": 1}
 
     def metaservers(self) -> list[str]:
         return self.chunkservers("metaserver")

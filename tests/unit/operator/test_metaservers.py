@@ -16,10 +16,12 @@ from curve_operator.model.observed import NO_MDS, FilesystemView, PoolView, Stor
 from curve_operator.model.placement import Node
 from curve_storage.config import parse
 from curve_storage.fs.metaserver.config import MetaServerConfig
+from curve_storage.fs.worker.config import WorkerConfig
 from tests.unit.operator.plan_view import applied
 
 STORAGE = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
 SPEC = {"storage": STORAGE, "metaserver": {}}
+WORKER = ("Deployment", "curve-fs-worker")
 POOLS = (PoolView("default", 3, 24, 24, 3 << 40, 1 << 40), PoolView(names.META_POOL, 3, 6, 6, 5 << 40, 0, meta=True))
 
 
@@ -42,6 +44,7 @@ def files(make_world: Any) -> Any:
     serving(world)
     world.later(minutes=1)
     world.step()
+    world.objects[WORKER]["status"] = {"observedGeneration": 1, "updatedReplicas": 1, "readyReplicas": 1}
     return world
 
 
@@ -255,3 +258,40 @@ class TestDeletion:
         commands = [" ".join(job["spec"]["template"]["spec"]["containers"][0]["command"]) for job in jobs]
         assert len(jobs) == 3
         assert all("--cluster-id c-1 --directory /wipe/var/lib/curve/curve_demo/meta0" in each for each in commands)
+
+
+class TestWorker:
+    def test_worker_is_not_created_below_the_feature_level_of_file_systems(self, make_world: Any) -> None:
+        world = make_world(SPEC)
+        world.settle()
+        world.register(pool=True, level=1)
+        world.step()
+        assert WORKER not in world.objects
+
+    def test_worker_is_an_administrator_and_leaves_a_failed_node_quickly(self, files: Any) -> None:
+        pod = files.objects[WORKER]["spec"]["template"]["spec"]
+        secrets = [each["secret"]["name"] for each in pod["volumes"][1]["projected"]["sources"] if "secret" in each]
+        assert secrets == ["curve-admin-tls"]
+        assert [each["tolerationSeconds"] for each in pod["tolerations"]] == [30, 30]
+
+    def test_worker_setting_restarts_only_the_worker(self, files: Any) -> None:
+        files.resource["spec"] = {**SPEC, "metaserver": {"worker": {"config": {"bandwidth": "1Mi"}}}}
+        plan = files.step()
+        assert (applied(plan, "Deployment"), applied(plan, "StatefulSet")) == ([WORKER[1]], [])
+        text = files.objects["ConfigMap", WORKER[1]]["data"]["fs-worker.yaml"]
+        assert WorkerConfig.model_validate(yaml.safe_load(text)).bandwidth == 1 << 20
+
+    def test_worker_is_upgraded_after_all_daemons(self, files: Any) -> None:
+        files.resource["spec"] = {**SPEC, "image": "curve:next"}
+        order = []
+        for _ in range(12):
+            plan = files.step()
+            order += applied(plan, "Deployment") + applied(plan, "StatefulSet")
+            files.run_all()
+            serving(files)
+            files.later(minutes=1)
+        assert order.index(WORKER[1]) == len(order) - 1 and set(files.metaservers()) < set(order)
+
+    def test_unready_worker_is_reported(self, files: Any) -> None:
+        files.objects[WORKER]["status"]["readyReplicas"] = 0
+        assert files.step().waiting == ["the file system worker to be ready"]

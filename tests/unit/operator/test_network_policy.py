@@ -101,14 +101,14 @@ def connections(policy: Manifest, cluster: Manifest, operator: str = "storage") 
 
 
 def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
-    users = {"curve-operator", "objectserver", *DRIVER, *clients}
+    users = {"curve-operator", "objectserver", "fs-worker", *DRIVER, *clients}
     alone = ("objectserver", "curve-operator", *(DRIVER - {"keeper"}))
     found = {
         "etcd:client": {"etcd", "mds", "curve-operator"},
         "etcd:peer": {"etcd"},
         **{key: {"backup", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")},
         "objectserver:data": users,
-        **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", *DAEMONS)},
+        **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", "fs-worker", *DAEMONS)},
         **dict.fromkeys(("node:fs-http", "controller:fs-http", *(f"{role}:http" for role in alone)), scrapers),
     }
     return {port: inside for port, inside in found.items() if inside}

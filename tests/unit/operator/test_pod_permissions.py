@@ -39,7 +39,7 @@ def test_no_daemon_is_privileged_when_storage_uses_directories() -> None:
     assert rights(workloads(DIRECTORY, "storage")) == {
         "etcd": {"root", "folder"},
         **{role: {"root", "folder", *FILES} for role in ("chunkserver", "metaserver", "wipe")},
-        **{role: set() for role in ("mds", "objectserver", "backup")},
+        **{role: set() for role in ("mds", "objectserver", "fs-worker", "backup")},
     }
 
 

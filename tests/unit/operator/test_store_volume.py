@@ -19,7 +19,11 @@ from curve_operator.controllers.filesystem.actions import (
     LabelVolume,
 )
 from curve_operator.controllers.filesystem.observed import DELETED, ReportedState, StoreVolume
+from curve_operator.controllers.filesystem.space import WORKER_GRACE
 from curve_operator.model.placement import Node
+from curve_operator.status.events import transitions
+from curve_storage.fs.admin.space import SpaceReport
+from curve_storage.fs.protocol.model import SpaceUsage
 from curve_storage.units import GiB
 from tests.support.filesystem_harness import CLAIM, EMPTY, POD, RECORD, START, FilesystemHarness
 from tests.unit.operator.plan_view import applied
@@ -101,7 +105,10 @@ def test_store_volume_grows_and_never_shrinks(made: FilesystemHarness) -> None:
     made.resource["spec"] = {"objectServer": {"size": "20G"}}
     assert made.step().calls == [ExtendVolume("shared", 7, 19 * GiB, "spec requests 19 GiB")]
     made.resource["spec"] = {"objectServer": {"size": "1Gi"}}
+    assert not calls(made) and not made.status.notes
+    made.resource["spec"] = {"objectServer": {"size": "1Gi", "maxSize": "5Gi"}}
     assert not calls(made) and "cannot shrink" in made.status.notes[0]
+    assert f"max_size: {5 * GiB}" in made.objects["ConfigMap", PAIR[1]]["data"]["objectserver.yaml"]
 
 
 def test_object_servers_upgrade_after_cluster_and_prefer_separate_nodes(made: FilesystemHarness) -> None:
@@ -321,3 +328,42 @@ class TestDeletion:
         made.answers = answers
         made.delete()
         assert not calls(made) and not calls(made) and made.released()
+
+
+def report_space(place: FilesystemHarness, **changed: Any) -> list[str]:
+    """Reconcile with a space report, and return the reasons of the resulting events."""
+    usage = SpaceUsage(live=1, hidden=2, unlinked=3, garbage=4, trash=5)
+    report = SpaceReport(usage, 10 * GiB, GiB, 100 * GiB, nearly_full=False, worker_active=True, directories={})
+    place.answers, before = replace(place.answers, space=replace(report, **changed)), place.resource["status"]
+    place.step()
+    return [event.reason for event in transitions(before, place.status)]
+
+
+def test_status_shows_what_occupies_the_store_and_keeps_it_during_an_outage(made: FilesystemHarness) -> None:
+    assert report_space(made) == []
+    made.answers = ReportedState(error="the MDS is unreachable")
+    made.step()
+    space = made.status.space
+    assert (space.live_bytes, space.hidden_bytes, space.pending_bytes, space.trash_bytes) == (1, 2, 7, 5)
+    assert (space.capacity, space.free_bytes, space.limit_bytes) == ("10 GiB", GiB, 100 * GiB)
+
+
+@pytest.mark.parametrize(
+    ("max_size", "advice"), [("10Gi", "Raise objectServer.maxSize"), ("20Gi", "pool has no space")]
+)
+def test_nearly_full_store_produces_one_event_with_advice(made: FilesystemHarness, max_size: str, advice: str) -> None:
+    made.resource["spec"] = {"objectServer": {"maxSize": max_size}}
+    assert report_space(made, limit=10 * GiB) == []
+    for expected in (["StoreNearlyFull"], []):
+        assert report_space(made, limit=10 * GiB, nearly_full=True) == expected
+    assert made.status.phase == "Ready" and advice in made.status.message
+    assert report_space(made) == ["SpaceAvailable"]
+
+
+def test_missing_worker_is_reported_once_it_has_had_time_to_start(made: FilesystemHarness) -> None:
+    assert report_space(made, worker_active=False) == report_space(made, worker_active=False) == []
+    made.now += WORKER_GRACE
+    assert report_space(made, worker_active=False) == ["WorkerInactive"]
+    assert made.status.phase == "Ready" and "deploy/curve-fs-worker" in made.status.message
+    report_space(made)
+    assert report_space(made, worker_active=False) == ["WorkerInactive"]

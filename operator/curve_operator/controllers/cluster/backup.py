@@ -107,10 +107,6 @@ def _cron_job(settings: ClusterSettings, backup: Backup, verb: str, *more: str, 
         if s3.secret_ref is not None:
             secret = s3.secret_ref.name
             env = [{"name": key, "valueFrom": {"secretKeyRef": {"name": secret, "key": key}}} for key in _CREDENTIALS]
-    sources: list[dict[str, Any]] = [{"configMap": {"name": settings.client_config}}]
-    if settings.tls:
-        items = [{"key": key, "path": f"tls/{key}"} for key in ("ca.crt", "tls.crt", "tls.key")]
-        sources.append({"secret": {"name": settings.client_secret, "items": items}})
     return manifests.render(
         settings,
         "backup.yaml.j2",
@@ -125,5 +121,5 @@ def _cron_job(settings: ClusterSettings, backup: Backup, verb: str, *more: str, 
         env=env,
         claim="" if s3 is not None else backup.volume_claim,
         folder=MOUNT_PATH,
-        sources=sources,
+        sources=manifests.administrator_sources(settings, settings.client_config),
     )

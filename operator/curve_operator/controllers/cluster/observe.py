@@ -34,6 +34,7 @@ KINDS = (
     ("v1", "Secret"),
     ("v1", "Service"),
     ("apps/v1", "StatefulSet"),
+    ("apps/v1", "Deployment"),
     ("policy/v1", "PodDisruptionBudget"),
     ("batch/v1", "CronJob"),
     ("batch/v1", "Job"),

@@ -9,7 +9,7 @@ from curve_operator.components import COMPONENTS
 from curve_operator.components.base import PlanContext, Progress
 from curve_operator.components.daemon_placement import place_daemons
 from curve_operator.components.disruption_budget import plan_budget
-from curve_operator.controllers.cluster import backup, deletion, etcd_ca
+from curve_operator.controllers.cluster import backup, deletion, etcd_ca, fs_worker
 from curve_operator.controllers.cluster.deletion_blockers import find_deletion_blockers
 from curve_operator.controllers.cluster.etcd_cleanup import plan_etcd_cleanup
 from curve_operator.controllers.cluster.secrets import plan_renewal, plan_secrets
@@ -87,6 +87,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
     progress: dict[str, Progress] = {}
     for component in COMPONENTS:
         progress[component.NAME] = component.advance(context, plan, progress)
+    fs_worker.plan_worker(settings, observed, plan)
     backup.plan_backups(settings, observed, plan)
     zone_spread.report_spread(layout, plan)
     plan_etcd_cleanup(settings, observed, context.membership, plan)

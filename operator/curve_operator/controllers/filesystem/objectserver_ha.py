@@ -24,12 +24,6 @@ from curve_storage.system.network import host_of
 
 PODS = 2
 REQUESTS = {"requests": {"cpu": "100m", "memory": "128Mi"}}
-TOLERATION_SECONDS = 30
-"""Seconds before an object server pod is evicted from an unreachable node.
-
-A short time is safe, because the MDS fences the old pod's writes when another pod attaches the volume.
-"""
-_NODE_FAILURE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 _NODE_STATE_TAINT_PREFIX = "node.kubernetes.io/"
 """The prefix of the taints with which Kubernetes marks a node's temporary state."""
 
@@ -101,6 +95,7 @@ def configuration(desired: FilesystemSettings, cluster: ClusterSettings, volume_
         "id": volume_id,
         "mds": cluster.mds_addresses,
         "service": desired.service,
+        "max_size": desired.max_volume_size,
     }
     return objectserver_on_pvc.configuration(desired, cluster, {"volume": volume, "advertise": f"127.0.0.1:{PORT}"})
 
@@ -144,17 +139,12 @@ def _plan_spread(observed: ObservedFilesystem, options: PodOptions, now: datetim
 
 def _workload(desired: FilesystemSettings, cluster: ClusterSettings, pods: PodOptions, config: str) -> Manifest:
     labels = names.store_labels(cluster.name, desired.name)
-    given = {each.get("key") for each in pods.tolerations}
-    short = [
-        {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS}
-        for key in _NODE_FAILURE_TAINTS
-        if key not in given
-    ]
     values = objectserver_on_pvc.pod_values(desired, cluster, pods, config) | {
         "claim": "",
         "replicas": PODS,
         "resources": pods.resources or REQUESTS,
-        "pods": {**vars(pods), "tolerations": [*pods.tolerations, *short]},
+        # This is safe, because the MDS fences the old pod's writes when another pod attaches the volume.
+        "pods": manifests.with_quick_eviction(pods),
     }
     # During a rollout the old pods may occupy all nodes, so a new pod must above all avoid the other new pod. The
     # operator sets its own revision label, because `matchLabelKeys` requires Kubernetes 1.31.

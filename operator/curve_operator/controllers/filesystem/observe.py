@@ -26,7 +26,7 @@ from curve_operator.kube.client import KubeClient
 from curve_operator.model.settings import ClusterSettings
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, DeadlineExceeded, InvalidArgument
-from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.admin import lifecycle, space
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2
 
@@ -196,6 +196,9 @@ async def _query_cluster(
         )
         reported = replace(
             reported, backlog=await with_timeout(TIMEOUT, "metaservers", lifecycle.backlog(cluster, record.name))
+        )
+        reported = replace(
+            reported, space=await with_timeout(TIMEOUT, "metaservers", space.report(cluster, record.name))
         )
     except CurveError as error:
         reported = replace(reported, usage_error=str(error))

@@ -10,6 +10,7 @@ from curve_operator import names
 from curve_operator.model.observed import Manifest, ObservedResource
 from curve_operator.model.placement import Node
 from curve_operator.model.settings import ClusterSettings
+from curve_storage.fs.admin.space import SpaceReport
 from curve_storage.fs.protocol.model import QuotaUsage
 from curve_storage.fs.protocol.requests import DeletionBacklog
 
@@ -93,6 +94,7 @@ class ReportedState:
         found_volumes: The IDs of the volumes that a metadata restore has found but that were not in the backup.
         found_filesystems: The same for file systems.
         backlog: Objects whose deletion the store has been refusing.
+        space: What occupies the object store.
     """
 
     error: str = ""
@@ -108,6 +110,7 @@ class ReportedState:
     found_volumes: tuple[int, ...] = ()
     found_filesystems: tuple[int, ...] = ()
     backlog: DeletionBacklog | None = None
+    space: SpaceReport | None = None
 
 
 @dataclass(frozen=True)

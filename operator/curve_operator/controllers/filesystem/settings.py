@@ -13,7 +13,7 @@ from curve_operator.controllers.cluster.parse_spec import validated
 from curve_operator.kube.secrets import data
 from curve_operator.model.spec_reader import SpecReader
 from curve_storage.errors import InvalidArgument, NotFound
-from curve_storage.units import parse_size
+from curve_storage.units import GiB, parse_size
 
 PORT = 6900
 HTTP_PORT = 6901
@@ -51,6 +51,11 @@ class FilesystemSettings:
         if s3 is None:
             return f"curve://{self.service}"
         return f"s3://{s3.bucket}/{(s3.path or '').strip('/')}".rstrip("/")
+
+    @property
+    def max_volume_size(self) -> int:
+        """The size in bytes up to which the object servers extend their volume, rounded down to whole GiB."""
+        return parse_size(self.spec.object_server.max_size) // GiB * GiB
 
     @property
     def limits(self) -> tuple[int, int]:

@@ -11,6 +11,7 @@ from curve_operator.controllers.filesystem.actions import FilesystemPlan
 from curve_operator.controllers.filesystem.deletion import find_users
 from curve_operator.controllers.filesystem.observed import ObservedFilesystem
 from curve_operator.controllers.filesystem.settings import FilesystemSettings
+from curve_operator.controllers.filesystem.space import space_status
 from curve_operator.model.actions import ConditionUpdate
 from curve_operator.status.publisher import merge_conditions
 from curve_storage.units import format_size
@@ -68,6 +69,7 @@ def build_status(
             else "; ".join(find_users(desired, observed)) or (before.in_use if unknown else ""),
             "conditions": merge_conditions(updates, observed.status.get("conditions") or [], generation, now),
             **({"id": created.id, "cluster_id": reported.cluster_id, "mounts": len(created.mounts)} if created else {}),
+            **({"space": space_status(reported.space)} if created and reported.space else {}),
             **({"volume_id": observed.volume.id} if created and observed.volume else {}),
             **(
                 {"used_bytes": usage.bytes, "used": format_size(usage.bytes), "files": usage.files - 1} if usage else {}

@@ -50,10 +50,10 @@ def plan_volume(
         return _store_not_ready("VolumeConflict", text)
     if size > volume.size:
         plan.calls.append(ExtendVolume(desired.name, volume.id, size, f"spec requests {format_size(size)}"))
-    elif size < volume.size:
+    elif max(size, desired.max_volume_size) < volume.size:
         plan.notes.append(
-            f"objectServer.size {desired.spec.object_server.size} is ignored: the volume has "
-            f"{format_size(volume.size)} and cannot shrink"
+            f"the volume has {format_size(volume.size)}, more than objectServer.size and objectServer.maxSize, and "
+            "cannot shrink"
         )
     if volume.store_of != desired.name:
         # A volume that a restore has found is only as large as its last written data. Extend it first, because no

@@ -1,0 +1,81 @@
+"""Plan the Deployment of `curve-fs-worker`, which compacts files and frees space in all file systems of a cluster.
+
+The worker has no data and serves no I/O, so it has no disruption budget and does not affect the cluster's health. Two
+workers do no harm, so a replacement may start before the old pod is known to have stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from curve_operator import names
+from curve_operator.model import daemon_config
+from curve_operator.model.actions import Delete, Plan
+from curve_operator.model.observed import ObservedCluster, component_of, pod_failure, ready_replicas
+from curve_operator.model.settings import ClusterSettings, MetaserverSettings
+from curve_operator.planning import manifests
+from curve_operator.planning.manifests import Manifest
+from curve_operator.planning.rollout import plan_objects, plan_rollout
+
+FILE = "fs-worker.yaml"
+HTTP_PORT = 6951
+REQUESTS = {"requests": {"cpu": "50m", "memory": "128Mi"}}
+
+
+def plan_worker(settings: ClusterSettings, observed: ObservedCluster, plan: Plan) -> None:
+    """Plan the worker of a cluster that has metaservers. Call this after planning the daemons, which update first."""
+    desired, name = settings.metaserver, names.worker_name(settings.name)
+    if desired is None and not observed.existing("metaserver"):
+        for api, kind in (("apps/v1", "Deployment"), ("v1", "ConfigMap")):
+            if observed.get(kind, name) is not None:
+                plan.add(Delete(api, kind, name, "the cluster no longer has metaservers"))
+    if desired is None or not observed.existing("metaserver"):
+        return
+    config = _configuration(settings, desired)
+    plan_objects(plan, [manifests.config_map(settings, name, names.FS_WORKER, {FILE: config})], observed.get)
+    live = observed.get("Deployment", name)
+    gate = "the other daemons must be updated first" if plan.updating else ""
+    plan_rollout(plan, "file system worker", [_workload(settings, desired, config)], lambda _: live, gate=gate)
+    failures = (
+        f" ({pod['metadata']['name']}: {text})"
+        for pod in observed.pods
+        if component_of(pod) == names.FS_WORKER and _is_current(pod) and (text := pod_failure(pod))
+    )
+    if (why := next(failures, "")) or (live is not None and not ready_replicas(live)):
+        plan.wait_for(f"the file system worker to be ready{why}")
+
+
+def _is_current(pod: Mapping[str, Any]) -> bool:
+    """Return whether the Deployment still counts on a pod. Evicted pods remain listed after they were replaced."""
+    ended = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
+    return not ended and not pod["metadata"].get("deletionTimestamp")
+
+
+def _configuration(settings: ClusterSettings, desired: MetaserverSettings) -> str:
+    config: dict[str, Any] = {
+        "mds": settings.mds_addresses,
+        "http": f"0.0.0.0:{HTTP_PORT}",
+        "log_level": settings.log_level,
+    }
+    if settings.tls:
+        config["tls"] = daemon_config.TLS
+    return daemon_config.dump(daemon_config.merge(config, desired.worker.config))
+
+
+def _workload(settings: ClusterSettings, desired: MetaserverSettings, config: str) -> Manifest:
+    name, pods = names.worker_name(settings.name), desired.worker
+    return manifests.render(
+        settings,
+        "fs-worker.yaml.j2",
+        name=name,
+        labels=names.labels(settings.name, names.FS_WORKER),
+        pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
+        pods=manifests.with_quick_eviction(pods),
+        affinity={"nodeAffinity": pods.node_affinity} if pods.node_affinity else {},
+        account=desired.worker_account,
+        image=settings.image,
+        http_port=HTTP_PORT,
+        resources=pods.resources or REQUESTS,
+        sources=manifests.administrator_sources(settings, name),
+    )

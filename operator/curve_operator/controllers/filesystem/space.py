@@ -1,0 +1,80 @@
+"""Report the space of a file system's object store, and whether a worker frees it. This module performs no I/O."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+from curve_operator import names
+from curve_operator.api.filesystem import SpaceStatus
+from curve_operator.controllers.filesystem.actions import FilesystemPlan
+from curve_operator.controllers.filesystem.observed import ObservedFilesystem
+from curve_operator.controllers.filesystem.settings import FilesystemSettings
+from curve_operator.model.actions import ConditionUpdate
+from curve_operator.model.observed import parse_time
+from curve_storage.fs.admin.space import SpaceReport
+from curve_storage.units import format_size
+
+WORKER_GRACE = timedelta(minutes=2)
+"""How long a worker may take to report on a file system that is new or has been unavailable."""
+
+
+def space_status(report: SpaceReport) -> SpaceStatus:
+    """Return the value of `status.space`."""
+    return SpaceStatus(
+        capacity_bytes=report.capacity or 0,
+        free_bytes=report.free or 0,
+        limit_bytes=report.limit or 0,
+        live_bytes=report.usage.live,
+        hidden_bytes=report.usage.hidden,
+        pending_bytes=report.usage.pending,
+        trash_bytes=report.usage.trash,
+        capacity=format_size(report.capacity) if report.capacity else "",
+        free="" if report.free is None else format_size(report.free),
+    )
+
+
+def plan_conditions(
+    desired: FilesystemSettings, observed: ObservedFilesystem, now: datetime, plan: FilesystemPlan
+) -> None:
+    """Add the conditions WorkerActive and SpaceAvailable, unless the metaservers did not answer."""
+    if (report := observed.reported.space) is not None:
+        plan.conditions += [
+            _worker_condition(desired, observed, report, now),
+            _space_condition(desired, observed, report),
+        ]
+
+
+def _worker_condition(
+    desired: FilesystemSettings, observed: ObservedFilesystem, report: SpaceReport, now: datetime
+) -> ConditionUpdate:
+    if report.worker_active:
+        return ConditionUpdate("WorkerActive", True, "Reporting")
+    before = next((each for each in observed.status.get("conditions") or () if each["type"] == "WorkerActive"), None)
+    if before is None or (
+        before["status"] == "Unknown" and now - parse_time(before["lastTransitionTime"]) < WORKER_GRACE
+    ):
+        return ConditionUpdate("WorkerActive", None, "Starting", "the worker has not reported yet")
+    text = (
+        "no worker is active, so the space of deleted and overwritten data is not freed. Check that it runs and "
+        f"reaches the store: kubectl logs -n {desired.namespace} deploy/{names.worker_name(desired.spec.cluster_name)}"
+    )
+    return ConditionUpdate("WorkerActive", False, "NoWorker", text)
+
+
+def _space_condition(desired: FilesystemSettings, observed: ObservedFilesystem, report: SpaceReport) -> ConditionUpdate:
+    volume = observed.volume
+    below_max_size = volume is not None and volume.size < desired.max_volume_size
+    if below_max_size and report.capacity and report.limit == report.capacity:
+        growth = "its volume cannot grow to objectServer.maxSize because the pool has no space"
+        reason, remedy = "PoolFull", f", and {growth}. Add disks, delete volumes or files, or empty the recycle bin"
+        if not report.nearly_full:
+            return ConditionUpdate("SpaceAvailable", True, reason, f"the object store has free space, but {growth}")
+    elif not report.nearly_full:
+        return ConditionUpdate("SpaceAvailable", True, "Sufficient", "the object store is not short of space")
+    elif desired.spec.s3 is not None:
+        reason, remedy = "NearlyFull", ". Raise the bucket's quota, or delete files"
+    else:
+        field = "maxSize" if observed.on_volume else "size"
+        reason, remedy = "NearlyFull", f". Raise objectServer.{field}, or delete files"
+    amount = f" ({format_size(report.free or 0)} of {format_size(report.capacity)} free)" if report.capacity else ""
+    return ConditionUpdate("SpaceAvailable", False, reason, f"the object store is nearly full{amount}{remedy}")
