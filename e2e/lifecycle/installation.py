@@ -64,6 +64,7 @@ class LifecycleInstallation:
         cluster["spec"]["storage"]["selectedNodes"] = [disks(box.nodes()[0].name, 0, 1, 2, size=SMALL_DISK)]
         for role, cpu in REQUESTS.items():
             cluster["spec"].setdefault(role, {})["resources"] = {"requests": {"cpu": cpu}}
+        cluster["spec"]["metaserver"]["worker"] = {"resources": {"requests": {"cpu": "10m"}}}
         cluster["filesystem"] = {"spec": {"objectServer": {"size": "1Gi"}}}
         installation.install()
         return cls(box, installation, progress)

@@ -20,6 +20,7 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.shard(5, "csi/curve_csi/fs", "charts/curve-csi", "operator/curve_operator/controllers/filesystem"),
 ]
+CURVE = ("exec", "deploy/curve-csi-controller", "-c", "fs-driver", "-n", NAMESPACE, "--", "curve")
 # This script writes numbered files and verifies those of the other pod, while keeping one file open throughout. After
 # each iteration it prints the number of files written, the number read, and the longest iteration in seconds.
 LOAD = """
@@ -50,9 +51,18 @@ def shared_claim(name: str, size: str = "1Gi", storage_class: str = FILES_CLASS)
     return claim(name, size, mode="ReadWriteMany", storage_class=storage_class)
 
 
+def files_class(name: str, **parameters: str) -> dict[str, Any]:
+    return {
+        "apiVersion": "storage.k8s.io/v1",
+        "kind": "StorageClass",
+        "metadata": {"name": name},
+        "provisioner": "fs.csi.curve.io",
+        "parameters": parameters,
+    }
+
+
 def curve(box: KubeCluster, *arguments: str) -> Any:
-    command = ["exec", "deploy/curve-csi-controller", "-c", "fs-driver", "-n", NAMESPACE, "--", "curve"]
-    return json.loads(box.kubectl(*command, *arguments, "-o", "json"))
+    return json.loads(box.kubectl(*CURVE, *arguments, "-o", "json"))
 
 
 @pytest.fixture
@@ -124,33 +134,34 @@ def test_shared_pvc_enforces_quota_expands_and_supports_subpath_mounts(box: Kube
 
 
 def test_space_of_overwritten_data_comes_back(box: KubeCluster, work: Workload) -> None:
-    def space() -> Any:
-        return box.get("curvefilesystem", FILESYSTEM, "-n", NAMESPACE)["status"]["space"]
-
-    box.wait("the worker has reported the store's capacity", lambda: space()["capacityBytes"], 120, every=2)
-    box.apply(shared_claim("rewritten", "16Mi"), pod("rewritten", "rewritten", "sleep 600"))
-    box.wait("pod ready", lambda: work.ready("rewritten"), 180)
-    before = curve(box, "fs", "usage", FILESYSTEM)["store"]["free"]
-    # Each pass starts one block later, so that it does not cover the previous one and only compaction can free that.
-    write = "dd if=/dev/urandom of=/data/file bs=4k count=512 seek=$n conv=notrunc,fsync"
-    work.run("rewritten", "sh", "-ec", f"for n in $(seq 40); do {write}; done; sha256sum /data/file > /data/sum")
+    def status() -> Any:
+        return box.get("curvefilesystem", FILESYSTEM, "-n", NAMESPACE)["status"]
 
     def is_freed() -> bool:
-        return bool(before - curve(box, "fs", "usage", FILESYSTEM)["store"]["free"] < 40 << 20)
+        usage = curve(box, "fs", "usage", name)
+        return bool(max(usage["hidden_bytes"] + usage["pending_bytes"], free - usage["store"]["free"]) < 16 << 20)
 
-    box.wait("most of the 80 MiB written is free again", is_freed, 240, every=5)
-    work.run("rewritten", "sha256sum", "--check", "/data/sum")
-    work.delete("pod/rewritten", "pvc/rewritten")
+    box.wait("the worker has reported the store's capacity", lambda: status()["space"]["capacityBytes"], 120, every=2)
+    name, free = "rewritten", curve(box, "fs", "usage", FILESYSTEM)["store"]["free"]
+    # The chart's file system retains garbage for ten minutes, so use another one in the same store.
+    box.kubectl(*CURVE, "fs", "create", name, "--store", status()["store"], "--retention", "10")
+    try:
+        box.apply(files_class(name, filesystem=name), shared_claim(name, "16Mi", name), pod(name, name, "sleep 600"))
+        box.wait("pod ready", lambda: work.ready(name), 180)
+        # Each pass starts one block later and does not cover the previous one, so only compaction can free that.
+        write = "dd if=/dev/urandom of=/data/file bs=4k count=512 seek=$n conv=notrunc,fsync"
+        work.run(name, "sh", "-ec", f"for n in $(seq 24); do {write}; done; sha256sum /data/file > /data/sum")
+        box.wait("most of the 48 MiB written is free again", is_freed, 180, every=5)
+        work.run(name, "sha256sum", "--check", "/data/sum")
+    finally:
+        work.remove_all()
+        box.kubectl("delete", "storageclass", name)
+        box.wait("no node has it mounted", lambda: not curve(box, "fs", "mounts", name), every=2)
+        box.kubectl(*CURVE, "fs", "delete", name, "--yes")
 
 
 def test_deleting_shared_pvcs_frees_file_systems_mounts_and_space(box: KubeCluster, work: Workload) -> None:
-    own = {
-        "apiVersion": "storage.k8s.io/v1",
-        "kind": "StorageClass",
-        "metadata": {"name": "own"},
-        "provisioner": "fs.csi.curve.io",
-        "parameters": {"filesystem": FILESYSTEM, "dedicated": "true"},
-    }
+    own = files_class("own", filesystem=FILESYSTEM, dedicated="true")
     script = "head -c 1M /dev/urandom > /data/file; grep ' /data ' /proc/mounts"
     box.apply(
         own,

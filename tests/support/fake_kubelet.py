@@ -28,6 +28,17 @@ from curve_storage.errors import NotFound
 from curve_storage.playground.layout import DAEMON_MODULES
 from tests.support.etcd_cluster import find_etcd
 
+WORKER_PROGRAM = """
+import asyncio, pathlib, socket, sys, uvloop
+from curve_storage.fs.worker.main import main
+directory, resolve = pathlib.Path(sys.argv.pop(1)), socket.getaddrinfo
+def resolve_service(host, *more, **named):
+    return resolve((directory / host).read_text() if str(host).endswith(".svc") else host, *more, **named)
+socket.getaddrinfo, uvloop.run = resolve_service, asyncio.run  # uvloop would bypass the substitute.
+main()
+"""
+"""A script that runs the file system worker, and resolves the name of a Service by reading the file of that name."""
+
 
 class FakeKubelet:
     """Runs the pods of one namespace. Call `sync` periodically, and `close` at the end."""
@@ -59,6 +70,9 @@ class FakeKubelet:
         self._serving = [pod["metadata"]["name"] for pod in pods.values() if ready_since(pod)]
         for uid, pod in pods.items():
             name = pod["metadata"]["name"]
+            if component_of(pod) == names.OBJECT_SERVER:
+                service = names.store_name(pod["metadata"]["labels"][names.LABEL_INSTANCE])
+                (self.directory / f"{service}.{self._namespace}.svc").write_text(self.service_address(service))
             # The pod may have been deleted, or its Secrets and ConfigMaps may not exist yet.
             with suppress(NotFound):
                 if component_of(pod) == "etcd":
@@ -154,6 +168,10 @@ class FakeKubelet:
         own["CURVE_REQUIRE_ROLE"] = "true"
         environment = {each["name"]: own[each["name"]] for each in container.get("env", ()) if each["name"] in own}
         program, *arguments = container["command"]
+        if component_of(pod) == names.FS_WORKER:
+            return await self._run(
+                pod, [sys.executable, "-c", WORKER_PROGRAM, str(self.directory)], arguments, environment
+            )
         module = DAEMON_MODULES[program.removeprefix("curve-")]
         return await self._run(pod, [sys.executable, "-m", module], arguments, environment)
 

@@ -358,6 +358,12 @@ async def test_volume_backed_file_system_is_created_resized_and_fully_deleted(si
     assert (volume.id, volume.size, volume.labels["object-store"]) == (status["volumeId"], 2 * GiB, "shared")
     assert volume.attached_node.startswith("objects@")
 
+    # The worker reports the store's space. The only disk is too small for the volume to grow.
+    status = await site.until(FILESYSTEM, "shared", lambda status: status["space"]["capacityBytes"] > GiB)
+    assert GiB < status["space"]["freeBytes"] < status["space"]["capacityBytes"] == status["space"]["limitBytes"]
+    assert condition(status, "WorkerActive")["status"] == "True"
+    assert condition(status, "SpaceAvailable")["reason"] == "PoolFull"
+
     await site.until(site.kind, "files", lambda status: (status["volumes"], status["storeVolumes"]) == (1, 1))
     await site.delete(site.kind, "files")
     # The object servers are killed, so the volume is still attached when it is deleted.
