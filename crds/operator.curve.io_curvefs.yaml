@@ -758,6 +758,54 @@ spec:
                         description: Total number of copysets. By default the MDS chooses it
                     type: object
                     default: &id001 {}
+                  worker:
+                    description: The worker that compacts files and frees space in all file systems. It always runs,
+                      by default with the placement of the metaservers
+                    properties:
+                      resources:
+                        type: object
+                        description: Resource requests and limits of the container
+                        x-kubernetes-preserve-unknown-fields: true
+                      placement:
+                        description: Scheduling constraints for pods.
+                        properties:
+                          nodeSelector:
+                            type: object
+                            additionalProperties:
+                              type: string
+                            maxProperties: 100
+                          tolerations:
+                            items:
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                            maxItems: 32
+                            type: array
+                          nodeAffinity:
+                            type: object
+                            x-kubernetes-preserve-unknown-fields: true
+                          priorityClassName:
+                            maxLength: 253
+                            type: string
+                        type: object
+                      config:
+                        maxProperties: 100
+                        type: object
+                        description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                          and values are YAML
+                        additionalProperties:
+                          maxLength: 4096
+                          type: string
+                      serviceAccountName:
+                        maxLength: 253
+                        pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                        type: string
+                        description: Existing ServiceAccount for the pod, if a bucket is accessed with a workload
+                          identity
+                    type: object
+                    x-kubernetes-validations:
+                    - message: metaserver.worker.config must not set http or mds, which the operator manages. Remove
+                        those keys
+                      rule: '!has(self.config) || !(''http'' in self.config || ''mds'' in self.config)'
                   externalPort:
                     maximum: 65535
                     minimum: 1

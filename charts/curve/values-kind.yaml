@@ -10,6 +10,6 @@ cluster:
       - {size: 8Gi}
   filesystem:
     spec:
-      objectServer: {size: 2Gi}
+      objectServer: {size: 2Gi, maxSize: 4Gi}
 csi:
   image: {pullPolicy: Never}

@@ -10,6 +10,8 @@ cluster:
       resources: {requests: {cpu: 30m}}
     metaserver:
       resources: {requests: {cpu: 60m}}
+      worker:
+        resources: {requests: {cpu: 10m}}
     storage:
       resources: {requests: {cpu: 100m}}
       # Three replicas need three directories.
@@ -21,6 +23,7 @@ cluster:
     spec:
       objectServer:
         size: 3Gi
+        maxSize: 5Gi
         resources: {requests: {cpu: 30m}}
 csi:
   controller:

@@ -144,7 +144,7 @@ def test_space_of_overwritten_data_comes_back(box: KubeCluster, work: Workload) 
     box.wait("the worker has reported the store's capacity", lambda: status()["space"]["capacityBytes"], 120, every=2)
     name, free = "rewritten", curve(box, "fs", "usage", FILESYSTEM)["store"]["free"]
     # The chart's file system retains garbage for ten minutes, so use another one in the same store.
-    box.kubectl(*CURVE, "fs", "create", name, "--store", status()["store"], "--retention", "10")
+    box.kubectl(*CURVE, "fs", "create", name, "--store", status()["store"], "--keep", "10")
     try:
         box.apply(files_class(name, filesystem=name), shared_claim(name, "16Mi", name), pod(name, name, "sleep 600"))
         box.wait("pod ready", lambda: work.ready(name), 180)

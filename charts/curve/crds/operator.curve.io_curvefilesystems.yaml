@@ -30,6 +30,12 @@ spec:
     - name: Used
       type: string
       jsonPath: .status.used
+    - name: Capacity
+      type: string
+      jsonPath: .status.space.capacity
+    - name: Free
+      type: string
+      jsonPath: .status.space.free
     - name: Files
       type: integer
       jsonPath: .status.files
@@ -184,8 +190,15 @@ spec:
                       of two on a block volume of the cluster
                   size:
                     default: 10Gi
-                    description: Size of the volume or PersistentVolumeClaim, which limits the file system's capacity.
-                      It can only be increased
+                    description: Initial size of the volume, or size of the PersistentVolumeClaim. It can only be
+                      increased
+                    maxLength: 16
+                    pattern: ^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$
+                    type: string
+                  maxSize:
+                    default: 100Gi
+                    description: Size up to which the volume grows automatically while its pool has space. A value
+                      that does not exceed size disables the growth. A PersistentVolumeClaim does not grow automatically
                     maxLength: 16
                     pattern: ^[1-9][0-9]{0,5}(\.[0-9]+)?[MGT]i?$
                     type: string
@@ -196,6 +209,7 @@ spec:
                   rule: '!has(self.config) || self.config.all(k, !k.matches(''^(data|volume([.].*)?|advertise|listen|http)$''))'
                 default:
                   size: 10Gi
+                  maxSize: 100Gi
               quota:
                 description: Quota of the whole file system. PersistentVolumeClaims in it also have their own quotas
                 properties:
@@ -271,6 +285,42 @@ spec:
                 description: Number of files and directories, excluding the root
                 format: int64
                 type: integer
+              space:
+                description: The size of a file system's object store, and what the file system keeps in it.
+                properties:
+                  capacityBytes:
+                    description: Current capacity of the store. 0 if it is unknown, as for S3
+                    format: int64
+                    type: integer
+                  freeBytes:
+                    description: Free space in the store. 0 if the capacity is unknown
+                    format: int64
+                    type: integer
+                  limitBytes:
+                    description: Capacity up to which the store can still grow automatically
+                    format: int64
+                    type: integer
+                  liveBytes:
+                    description: Data that applications can read
+                    format: int64
+                    type: integer
+                  hiddenBytes:
+                    description: Overwritten data that awaits compaction
+                    format: int64
+                    type: integer
+                  pendingBytes:
+                    description: Data that awaits deletion
+                    format: int64
+                    type: integer
+                  trashBytes:
+                    description: Data that can be restored from the trash
+                    format: int64
+                    type: integer
+                  capacity:
+                    type: string
+                  free:
+                    type: string
+                type: object
               mounts:
                 type: integer
               inUse:
