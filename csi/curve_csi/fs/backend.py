@@ -12,22 +12,21 @@ from curve_csi.fs import volume_id
 from curve_csi.fs.parameters import Parameters, default_max_files
 from curve_csi.fs.volume_id import VolumeId
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
+from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.admin import lifecycle, quotas
+from curve_storage.fs.maintenance import trash
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests import Lookup
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.proto import mds_pb2 as mds
+from curve_storage.telemetry import logs
 from curve_storage.units import format_size
 
 MDS_TIMEOUT = 25.0
-_UNMOUNT_WAIT_SECONDS = 15.0
-"""Seconds for which deleting a PVC's dedicated file system is retried while that is still mounted.
-
-NodeUnpublishVolume returns before the mount has flushed its writes and ended.
-"""
-_RETRY_INTERVAL = 0.2
+_CLEANUP_INTERVAL = 60.0
+"""Seconds between the searches for dedicated file systems whose PVC has left the trash."""
 _NO_SUCH_NAME = (errno.ENOENT, errno.ESTALE, errno.ENAMETOOLONG)
+log = logs.get("curve_csi.files")
 
 
 class FilesystemBackend:
@@ -151,11 +150,10 @@ class FilesystemBackend:
         return max(present, size)
 
     async def delete(self, csi_id: str) -> None:
-        """Delete a volume with all its files. Deleting a missing volume succeeds.
+        """Move a volume to the trash of its file system. Deleting a missing volume succeeds.
 
         Raises:
             InvalidArgument: This driver did not create the volume.
-            InUse: The volume's dedicated file system is still mounted.
         """
         with suppress(NotFound):
             volume = await self._parse_local_id(csi_id)
@@ -165,21 +163,32 @@ class FilesystemBackend:
                     where=csi_id,
                     todo="Set the PersistentVolume's reclaim policy to Retain",
                 )
-            if volume.dedicated:
-                await self._delete_filesystem(volume.filesystem)
-            else:
-                await quotas.delete(self._cluster, volume.filesystem, volume.directory)
+            await quotas.delete(self._cluster, volume.filesystem, volume.directory)
 
-    async def _delete_filesystem(self, name: str) -> None:
-        clock = self._cluster.clock
-        end = clock.monotonic() + _UNMOUNT_WAIT_SECONDS
+    async def run_cleanup(self) -> None:
+        """Call `delete_purged_filesystems` periodically until cancelled."""
         while True:
+            await asyncio.sleep(_CLEANUP_INTERVAL)
             try:
-                return await lifecycle.delete(self._cluster, name)
-            except InUse:
-                if clock.monotonic() > end:
-                    raise
-            await asyncio.sleep(_RETRY_INTERVAL)
+                await self.delete_purged_filesystems()
+            except CurveError as error:
+                log.warning("failed to list the file systems; it will be retried", reason=str(error))
+
+    async def delete_purged_filesystems(self) -> None:
+        """Delete the dedicated file systems whose volume has been deleted and has left the trash."""
+        for each in (await self._cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)).filesystems:
+            if not volume_id.is_dedicated(each.name) or each.mounts or each.status == pb.FILESYSTEM_STATUS_CREATING:
+                continue
+            try:
+                interrupted = each.status == pb.FILESYSTEM_STATUS_DELETING
+                if interrupted or await trash.is_everything_purged(self._cluster, each.name):
+                    await lifecycle.delete(self._cluster, each.name)
+            except CurveError as error:
+                log.warning(
+                    "failed to clean up a dedicated file system; it will be retried",
+                    filesystem=each.name,
+                    reason=str(error),
+                )
 
     async def list_page(self, limit: int, after: str) -> tuple[dict[str, int], str]:
         """Return the sizes of up to `limit` volumes (0 for all) after ID `after`, and the last ID if more follow."""

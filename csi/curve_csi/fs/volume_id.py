@@ -38,7 +38,7 @@ class VolumeId(NamedTuple):
     @property
     def dedicated(self) -> bool:
         """Whether the file system was created for this volume, and is deleted with it."""
-        return self.filesystem.startswith(_DEDICATED_PREFIX) and self.directory == _DEDICATED_DIRECTORY
+        return is_dedicated(self.filesystem) and self.directory == _DEDICATED_DIRECTORY
 
     def not_found_error(self) -> NotFound:
         """Return the error for a volume whose directory does not exist."""
@@ -49,10 +49,15 @@ class VolumeId(NamedTuple):
         )
 
 
+def is_dedicated(filesystem: str) -> bool:
+    """Return whether the driver has created the file system with this name for a single volume."""
+    return filesystem.startswith(_DEDICATED_PREFIX)
+
+
 def create(cluster: str, filesystem: str, name: str, *, dedicated: bool) -> VolumeId:
     """Build the volume ID for the name in a CreateVolume request. Raises InvalidArgument."""
     word = plain_name(name, _MAX_NAME_LENGTH)
-    if filesystem.startswith(_DEDICATED_PREFIX):
+    if is_dedicated(filesystem):
         raise InvalidArgument(
             f"file system {filesystem} is dedicated to a single PVC",
             where="parameters.filesystem",

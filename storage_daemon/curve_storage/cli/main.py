@@ -29,6 +29,7 @@ from curve_storage.cli.commands import (
     filesystem,
     filesystem_space,
     filesystem_tools,
+    filesystem_trash,
     metadata,
     playground,
     scheduler,
@@ -50,6 +51,7 @@ attach.register(volume.app)
 app.add_typer(volume.app, name="volume")
 filesystem_space.register(filesystem.app)
 filesystem_tools.register(filesystem.app)
+filesystem.app.add_typer(filesystem_trash.app, name="trash")
 app.add_typer(filesystem.app, name="fs")
 app.add_typer(topology.servers, name="server")
 app.add_typer(topology.chunkservers, name="chunkserver")

@@ -135,6 +135,11 @@ def size(value: int) -> str:
     return format_size(value) if value else "0"
 
 
+def printable(text: str) -> str:
+    """Escape a file name for the terminal. File names are untrusted and may contain any bytes."""
+    return text if text.isprintable() else ascii(text)
+
+
 def percent(part: int, whole: int) -> str:
     return f"{100 * part / whole:.0f} %" if whole else "-"
 

@@ -50,7 +50,7 @@ def test_directory_quota_applies_to_all_mounts_and_is_reclaimed_while_unmounted(
         assert await quotas.names(cluster, name) == ["claim"]
         away = mounted.objects.rename(mounted.objects.with_name("away"))
         for gone in ("claim", "claim", "outside"):
-            await quotas.delete(cluster, name, gone)
+            await quotas.delete(cluster, name, gone, to_trash=False)
         with pytest.raises(NotFound):
             await quotas.usage(cluster, name, "claim")
         assert await lifecycle.usage(cluster, name) == QuotaUsage(3 * MiB, 2)

@@ -220,7 +220,7 @@ def _refuse_unless_empty(used: QuotaUsage, where: str) -> None:
         raise FailedPrecondition(
             f"not deleted, because it holds {used.files - 1} files and directories, {size(used.bytes)}",
             where=where,
-            todo="To delete them permanently, add --yes",
+            todo="To delete them, add --yes",
         )
 
 
@@ -579,18 +579,17 @@ def quota(
 def delete_tree(
     name: NameArgument,
     tree: Annotated[str, typer.Argument(metavar="DIR", help="A quota directory, as listed by `curve fs usage`.")],
-    yes: Annotated[
-        bool, typer.Option("--yes", help="Delete even if it contains files. This cannot be undone.")
-    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Delete even if it contains files.")] = False,
+    purge: Annotated[bool, typer.Option("--purge", help="Bypass the trash. This cannot be undone.")] = False,
     config: ConfigOption = None,
 ) -> None:
-    """Delete a quota directory and all of its contents, even if it is in use."""
+    """Delete a quota directory with its contents, even if it is in use. It stays in the trash for a day."""
 
     async def work(cluster: Cluster) -> None:
         held = await quotas.usage(cluster, name, tree.strip("/"))
         if not yes:
             _refuse_unless_empty(held, f"{name}/{tree}")
-        await quotas.delete(cluster, name, tree.strip("/"))
+        await quotas.delete(cluster, name, tree.strip("/"), to_trash=not purge)
 
     run_on_cluster(config, work)
     print(f"{tree} deleted")

@@ -29,7 +29,7 @@ from curve_storage.cli.commands.filesystem import (
 )
 from curve_storage.cli.commands.s3_options import CaFileOption, S3Option, store_options, stored_options_only
 from curve_storage.cli.connect import ConfigOption, OutputOption
-from curve_storage.cli.output import Format, show, size
+from curve_storage.cli.output import Format, printable, show, size
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, InvalidArgument
 from curve_storage.fs.admin import lifecycle
@@ -64,11 +64,6 @@ def _local_files(path: Path) -> Iterator[None]:
             where=str(error.filename or path),
             todo="Check the path, and the free space there and in TMPDIR",
         ) from error
-
-
-def _printable(text: str) -> str:
-    """Escape a file name for the terminal. File names are untrusted and may contain any bytes."""
-    return text if text.isprintable() else ascii(text)
 
 
 def dump(
@@ -133,7 +128,7 @@ def import_(
     with _local_files(file):
         lacking = run_on_cluster(config, work)
     for path in lacking:
-        print(f"{_printable(path)}: some of its objects are missing")
+        print(f"{printable(path)}: some of its objects are missing")
     print(f"{name} imported")
     if lacking:
         raise typer.Exit(EXIT_DAMAGED)
@@ -200,7 +195,7 @@ def fsck(
 
     def render(out: Console) -> None:
         for each in report.findings:
-            out.print(Text(f"{_printable(each.path) or '(no path)'}, inode {each.ino}: {each.what}"))
+            out.print(Text(f"{printable(each.path) or '(no path)'}, inode {each.ino}: {each.what}"))
         if report.unnamed:
             out.print(
                 f"{report.unnamed} objects ({size(report.unnamed_bytes)}) belong to no file; they may be garbage "

@@ -85,24 +85,26 @@ async def set_quota(
     return reply.usage
 
 
-async def delete(cluster: Cluster, filesystem: str, name: str) -> None:
-    """Permanently delete a quota directory, even while it is in use. Does nothing if it does not exist.
+async def delete(cluster: Cluster, filesystem: str, name: str, *, to_trash: bool = True) -> None:
+    """Delete a quota directory, even while it is in use. Does nothing if it does not exist.
 
-    Its name and its share of the file system's quota are freed immediately. The maintenance worker removes its
-    contents.
+    Its name and its share of the file system's quota are freed immediately. With `to_trash`, it can be restored for a
+    day. The maintenance worker then removes its contents.
     """
     async with admin_access(cluster, filesystem) as (_, metadata):
         quota_dir = (await metadata.query(ROOT_INO, GetQuotaDirectory(_encode_name(name)), expected=_ABSENT)).quota_dir
         if quota_dir is not None:
-            await metadata.execute(ROOT_INO, DeleteQuotaDirectory(quota_dir.ino, _now(cluster)))
+            await metadata.execute(
+                ROOT_INO, DeleteQuotaDirectory(quota_dir.ino, _now(cluster), to_trash, quota_dir.restores)
+            )
 
 
 async def list_directories(metadata: MetadataClient) -> list[QuotaDirectory]:
-    """Return all quota directories, sorted by inode number."""
+    """Return all quota directories outside the trash, sorted by inode number."""
     found: list[QuotaDirectory] = []
     while page := (await metadata.query(ROOT_INO, ListQuotaDirectories(found[-1].ino if found else 0))).quota_dirs:
         found += page
-    return found
+    return [each for each in found if not each.in_trash]
 
 
 async def usages(cluster: Cluster, filesystem: str) -> dict[str, QuotaUsage]:

@@ -5,5 +5,6 @@ Every step is a conditional metadata command, so several callers at once, or a c
 - `session`: the connection to a file system that all of this work uses.
 - `policy`: decides which slices of a chunk to rewrite, without I/O. `compactor` rewrites them.
 - `garbage`: deletes unlinked files and the objects of removed slices.
+- `trash`: lists, restores and purges deleted files and quota directories.
 - `orphans`: deletes objects that were uploaded but never committed.
 """

@@ -22,6 +22,7 @@ from curve_storage.fs.metadata.ops import (
     reservations,
     slices,
     space,
+    trash,
 )
 from curve_storage.fs.metadata.partition import (
     BYPASS_NO_LEASES,
@@ -120,6 +121,11 @@ def _execute_admin_command(partition: Partition, command: r.Command) -> Reply:
             return reply
         case r.HoldGarbage():
             return space.hold_garbage(partition, command)
+        case r.SetTrashRetention():
+            partition.state.trash_retention_ms = command.seconds * 1000
+            return Reply()
+        case r.PurgeTrash():
+            return trash.purge(partition, command.ids)
     fail(errno.EINVAL)
 
 
@@ -149,6 +155,10 @@ def _execute_maintenance_command(
             return compaction.forget_changed(partition, command)
         case r.RecordOrphanScan():
             return space.record_orphan_scan(partition)
+        case r.RestoreTrash():
+            return trash.restore(partition, command)
+        case r.ExpireTrash():
+            return trash.expire(partition)
         case _:
             assert_never(command)
 
@@ -238,6 +248,8 @@ def _execute_mount_command(
             | r.ImportPage()
             | r.EvictSession()
             | r.HoldGarbage()
+            | r.SetTrashRetention()
+            | r.PurgeTrash()
         ):
             fail(errno.EINVAL)
         case _:

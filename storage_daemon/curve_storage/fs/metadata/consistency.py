@@ -8,14 +8,14 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import attributes, directories, slices
+from curve_storage.fs.metadata.ops import attributes, directories, slices, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inode, QuotaUsage, Slice, SpaceUsage
@@ -105,6 +105,8 @@ class _ConsistencyCheck:
         """For each inode, in sorted order: the names that refer to it, its entries and its subdirectories."""
         self._unlinked: set[int] = set()
         self._rooted = {ROOT_INO}
+        self._trash_links: Counter[int] = Counter()
+        self._trashed_quota_dirs: set[int] = set()
         self._used: defaultdict[int, QuotaUsage] = defaultdict(QuotaUsage)
         """The recomputed usage of each quota directory."""
         self._space: defaultdict[int, SpaceUsage] = defaultdict(SpaceUsage)
@@ -113,6 +115,7 @@ class _ConsistencyCheck:
         steps: tuple[tuple[bytes, Callable[[bytes, bytes], Iterator[Problem]]], ...] = (
             (keys.ENTRY, self._check_entry), (keys.POSITION, self._check_position),
             (keys.UNLINKED, self._check_unlinked),
+            (keys.TRASH, self._check_trash), (keys.TRASHED_QUOTA_DIR, self._check_trash),
             (keys.SLICE, self._check_slice), (keys.XATTR, self._check_inode_exists),
             (keys.DELETED_DIR, self._check_inode_exists),
             (keys.INODE, self._check_inode), (keys.QUOTA_DIR, self._check_quota_dir),
@@ -131,7 +134,8 @@ class _ConsistencyCheck:
                         int.from_bytes(key[1:9]),
                         f"the key {key.hex()}, or a key that it refers to, is unreadable: {error}",
                     )
-        found = QuotaUsage(sum(one.bytes for one in self._used.values()), sum(one.files for one in self._used.values()))
+        counted = [used for ino, used in self._used.items() if ino not in self._trashed_quota_dirs]
+        found = QuotaUsage(sum(one.bytes for one in counted), sum(one.files for one in counted))
         yield from _check_usage(ROOT_INO, "the file system", self._partition.state.usage, found)
 
     def _index_of(self, ino: int) -> int | None:
@@ -179,6 +183,18 @@ class _ConsistencyCheck:
         if (inode := _read_inode(self._partition, ino)) is None or inode.links:
             yield ino, "the inode is queued for removal, but is missing or still has links"
 
+    def _check_trash(self, _: bytes, value: bytes) -> Iterator[Problem]:
+        entry = trash_entries.decode(value)
+        if entry.is_quota_dir:
+            self._trashed_quota_dirs.add(entry.ino)
+        else:
+            self._trash_links[entry.ino] += 1
+            self._space[entry.quota_dir].trash_entries += 1
+        # The inodes of a deleted quota directory may be removed before their trash entries are.
+        being_removed = entry.quota_dir and self._partition.get_quota_dir(entry.quota_dir) is None
+        if self._index_of(entry.ino) is None and not being_removed:
+            yield entry.ino, f"the inode of trash entry {entry.id} is missing"
+
     def _check_inode_exists(self, key: bytes, _: bytes) -> Iterator[Problem]:
         if self._index_of(ino := keys.unpack(key, 1)[0]) is None:
             yield ino, f"the inode is missing, but its key {key.hex()} still exists"
@@ -213,7 +229,7 @@ class _ConsistencyCheck:
             yield keys.unpack(key, 1)[0], f"the inode number {ino} belongs to another inode or will be assigned again"
             return
         self._space[inode.quota_dir].add(inode.space)
-        if not inode.links and ino not in self._unlinked:
+        if not (inode.links or inode.trash_links) and ino not in self._unlinked:
             yield ino, "the inode has no links but is not queued for removal"
         # The counters of an inode are not maintained while its deleted quota directory is being removed.
         if partition.is_in_deleted_quota_dir(inode):
@@ -223,12 +239,13 @@ class _ConsistencyCheck:
         if inode.links or inode.open_unlinked:
             self._used[inode.quota_dir].bytes += inode.charged_bytes
             self._used[inode.quota_dir].files += inode.charged_files
-        links = self._names[at] + (ino == ROOT_INO)
+        links = self._names[at] + (ino == ROOT_INO or ino in self._trashed_quota_dirs)
         if inode.is_directory and links:
             links += 1 + self._directories[at]
             if not self._is_rooted(inode):
                 yield ino, "the directory's chain of parents does not lead to the root"
         counts = [("links", inode.links, links), ("entries", inode.entries, self._entries[at])]
+        counts.append(("trash entries", inode.trash_links, self._trash_links[ino]))
         name_bytes = xattr_bytes = 0
         for name, content in iter_pairs(partition, keys.key(keys.XATTR, ino)):
             name_bytes += len(name) - 8
@@ -263,7 +280,7 @@ class _ConsistencyCheck:
     def _check_quota_dir(self, key: bytes, value: bytes) -> Iterator[Problem]:
         quota_dir = decode_quota_dir(value)
         entry = self._partition.get(keys.key(keys.ENTRY, ROOT_INO) + quota_dir.name)
-        if entry is None or directories.decode_entry(entry).ino != quota_dir.ino:
+        if not quota_dir.in_trash and (entry is None or directories.decode_entry(entry).ino != quota_dir.ino):
             yield quota_dir.ino, f"the quota directory {quota_dir.name!r} has no entry in the root directory"
         yield from _check_usage(quota_dir.ino, "the quota directory", quota_dir.usage, self._used[quota_dir.ino])
 

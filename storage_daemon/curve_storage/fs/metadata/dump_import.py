@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, slices
+from curve_storage.fs.metadata.ops import directories, slices, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space, decode_state
 from curve_storage.fs.protocol.requests import ImportPage, encode
 
@@ -17,6 +17,7 @@ IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.STATE: decode_state, keys.INODE: decode_inode, keys.ENTRY: directories.decode_entry, keys.POSITION: bytes,
     keys.SLICE: slices.decode_slice, keys.XATTR: bytes, keys.UNLINKED: bytes, keys.QUOTA_DIR: decode_quota_dir,
     keys.DELETED_DIR: bytes, keys.SPACE: decode_space, keys.CHANGED_CHUNK: slices.decode_chunk_change,
+    keys.TRASH: trash_entries.decode, keys.TRASH_INDEX: bytes, keys.TRASHED_QUOTA_DIR: trash_entries.decode,
 }  # fmt: skip
 """The kinds of keys that are imported, each with a decoder that validates its values.
 

@@ -22,6 +22,9 @@ its arguments:
     o                          what is known about the object store
     q ino                      a quota directory
     z ino                      a directory below a deleted quota directory: the position up to which it is emptied
+    t id                       a removed name in the trash
+    n dir id                   the index of those names by quota directory
+    d id                       a deleted quota directory in the trash
     b                          the ID of the import that fills, or has filled, the partition
 """
 
@@ -57,6 +60,9 @@ CHANGED_CHUNK: Final = b"f"
 CHUNK_LAYOUT: Final = b"y"
 SPACE: Final = b"w"
 STORE: Final = b"o"
+TRASH: Final = b"t"
+TRASH_INDEX: Final = b"n"
+TRASHED_QUOTA_DIR: Final = b"d"
 
 
 def prefix(filesystem: int, partition: int) -> bytes:

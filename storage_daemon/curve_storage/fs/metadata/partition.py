@@ -253,7 +253,7 @@ class Partition:
         Returns MAX_INT64 if no byte quota applies.
         """
         free, quota_dir = MAX_INT64, self.get_quota_dir(ino)
-        if ino and (quota_dir is None or quota_dir.has_too_much_deleted):
+        if ino and (quota_dir is None or quota_dir.in_trash or quota_dir.has_too_much_deleted):
             return 0
         for usage, within in [(self.state.usage, 0), *([(quota_dir.usage, ino)] if quota_dir else [])]:
             if usage.max_bytes:
@@ -282,6 +282,8 @@ class Partition:
                 if size > 0 or files > 0:
                     fail(errno.ESTALE)
                 return
+            if checked and quota_dir.in_trash and (size > 0 or files > 0):
+                fail(errno.ESTALE)
             # Acknowledged writes must not fail here. Those without a reservation are late writes, and writes to a
             # directory without a byte limit.
             limited = files > 0 or (size > 0 and quota_dir.usage.max_bytes > 0 and not self.is_late_write)
@@ -289,6 +291,8 @@ class Partition:
                 fail(errno.ENOSPC)
             self._charge(quota_dir.usage, quota_dir.ino, size, files, checked)
             self.store_quota_dir(quota_dir)
+            if quota_dir.in_trash:
+                return
         self._charge(self.state.usage, 0, size, files, checked)
 
     def _charge(self, usage: QuotaUsage, quota_dir: int, size: int, files: int, checked: bool) -> None:

@@ -7,7 +7,7 @@ from typing import assert_never
 
 from curve_storage.errors import Fenced
 from curve_storage.fs.metadata import keys, sessions
-from curve_storage.fs.metadata.ops import attributes, compaction, directories, gc, locks, quotas, slices, space
+from curve_storage.fs.metadata.ops import attributes, compaction, directories, gc, locks, quotas, slices, space, trash
 from curve_storage.fs.metadata.partition import (
     KeyReader,
     LeaseConflictError,
@@ -107,11 +107,13 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
         case r.GetWriteBudget():
             return space.write_budget(partition, query.quota_dir)
         case r.GetSpace():
-            return space.describe(partition, query)
+            return space.describe(partition, query, trash_due=bool(trash.find_due(partition)[0]))
         case r.ListChangedChunks():
             return compaction.list_changed(partition, query)
         case r.PeekInode():
             return _peek_inode(partition, query.ino)
+        case r.ListTrash():
+            return trash.list_page(partition, query)
         case r.ListSessions():
             return _list_sessions(partition)
         case r.GetDeletionBacklog():

@@ -46,6 +46,8 @@ class PartitionState(msgspec.Struct, array_like=True):
         wall: The leader's wall-clock time at the last command, in milliseconds.
         dropped: Whether the partition was deleted. This record remains, so that no delayed command recreates it.
         last_lease_id: The ID of the newest lease.
+        trash_retention_ms: How long removed files stay in the trash, or 0 if they bypass it.
+        last_trash_id: The ID of the newest trash entry.
     """
 
     retention_ms: int = 0
@@ -57,3 +59,5 @@ class PartitionState(msgspec.Struct, array_like=True):
     last_lease_id: int = 0
     leases: dict[int, InodeLease] = {}
     reservations: list[Reservation] = []
+    trash_retention_ms: int = 0
+    last_trash_id: int = 0

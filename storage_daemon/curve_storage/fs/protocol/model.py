@@ -72,6 +72,7 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         trash: Data that can be restored from the trash.
         garbage: Objects of removed slices that await deletion.
         inline: The part of all the above that is in the metadata until compaction moves it to the object store.
+        trash_entries: The number of removed names in the trash.
     """
 
     live: int = 0
@@ -80,6 +81,7 @@ class SpaceUsage(msgspec.Struct, array_like=True):
     trash: int = 0
     garbage: int = 0
     inline: int = 0
+    trash_entries: int = 0
 
     @property
     def pending(self) -> int:
@@ -98,6 +100,7 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         self.trash += sign * other.trash
         self.garbage += sign * other.garbage
         self.inline += sign * other.inline
+        self.trash_entries += sign * other.trash_entries
 
 
 class Inode(msgspec.Struct, array_like=True):
@@ -161,6 +164,8 @@ class Inode(msgspec.Struct, array_like=True):
     """
     layout: int = 0
     """Incremented by each compaction, which replaces slices without changing the content or `version`."""
+    trash_links: int = 0
+    """The number of the inode's former names that are in the trash. They keep it from being removed."""
 
     @property
     def is_directory(self) -> bool:
@@ -187,7 +192,7 @@ class Inode(msgspec.Struct, array_like=True):
         """What the file's slices contribute to the space usage, apart from `SpaceUsage.inline`."""
         if self.links or self.open_unlinked:
             return SpaceUsage(live=self.used_bytes, hidden=self.stored_bytes - self.used_bytes)
-        return SpaceUsage(unlinked=self.stored_bytes)
+        return SpaceUsage(trash=self.stored_bytes) if self.trash_links else SpaceUsage(unlinked=self.stored_bytes)
 
     @property
     def charged_bytes(self) -> int:
@@ -296,6 +301,10 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     """The number of locks on the directory's files, not counting the first `locks.FREE_LOCKS` of each file."""
     deleted: QuotaUsage = msgspec.field(default_factory=QuotaUsage)
     """The closed, unlinked inodes that wait for garbage collection. They do not count towards `usage`."""
+    in_trash: bool = False
+    """Whether it was deleted but can be restored. It then has no name, cannot grow and uses no file system quota."""
+    restores: int = 0
+    """How often it has been restored from the trash."""
 
     @property
     def has_too_much_deleted(self) -> bool:
@@ -307,3 +316,31 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
         if quota.max_bytes and deleted.bytes > quota.max_bytes + DELETED_BYTES_ALLOWANCE:
             return True
         return bool(quota.max_files) and deleted.files > quota.max_files + DELETED_FILES_ALLOWANCE
+
+
+class TrashEntry(msgspec.Struct, array_like=True, frozen=True):
+    """A removed name that can be restored.
+
+    Attributes:
+        id: A number that is higher for each later entry of the partition.
+        size: The bytes of data in the file or, for a quota directory, in all of its files.
+        time: The wall-clock time of the removal.
+        clock: The same on the partition's clock, in milliseconds.
+        parent_mtime: The modification time that the parent directory had before the removal.
+    """
+
+    id: int
+    ino: int
+    quota_dir: int
+    parent: int
+    name: bytes
+    is_directory: bool
+    size: int
+    time: int
+    clock: int
+    parent_mtime: int
+
+    @property
+    def is_quota_dir(self) -> bool:
+        """Whether this one entry stands for a whole quota directory with its contents."""
+        return self.ino == self.quota_dir

@@ -26,6 +26,7 @@ from curve_storage.fs.protocol.model import (
     Slice,
     SpaceUsage,
     Time,
+    TrashEntry,
     Uint32,
 )
 from curve_storage.units import MiB
@@ -344,6 +345,7 @@ class SpaceReply(Reply):
         nearly_full: Whether the store is so full that everything reclaimable is freed early.
         reported_wall: The leader's wall-clock time at a worker's last `ReportStore`, in milliseconds.
         orphan_scan_age_ms: The time since orphaned objects were last collected.
+        trash_due: Whether an `ExpireTrash` command would find entries to purge.
     """
 
     usage: SpaceUsage = msgspec.field(default_factory=SpaceUsage)
@@ -353,6 +355,7 @@ class SpaceReply(Reply):
     nearly_full: bool = False
     reported_wall: int = 0
     orphan_scan_age_ms: int = 0
+    trash_due: bool = False
     directories: list[DirectorySpace] = []
     has_more: bool = False
 
@@ -362,6 +365,26 @@ class ChangedChunksReply(Reply):
 
     chunks: list[ChangedChunk] = []
     next_after: bytes = b""
+
+
+class TrashReply(Reply):
+    """One page of the trash, oldest first. An empty page marks the end.
+
+    Attributes:
+        retention_seconds: How long removed files are kept, or 0 if they bypass the trash.
+        last_id: The ID of the newest entry that the trash has ever had, or 0.
+    """
+
+    entries: list[TrashEntry] = []
+    retention_seconds: int = 0
+    last_id: int = 0
+
+
+class ExpireTrashReply(Reply):
+    """The number of purged trash entries, and whether they were purged before their time because space was short."""
+
+    purged: int = 0
+    early: bool = False
 
 
 class SessionsReply(Reply):
@@ -479,13 +502,16 @@ class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
 
 
 class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
-    """Remove a quota directory's name and quota. Garbage collection deletes its contents later.
+    """Remove a quota directory's name and quota. It goes to the trash, or its contents are deleted.
 
-    The directory is identified by its inode number, so that a delayed duplicate cannot delete a newer one of that name.
+    The directory is identified by its inode number and `QuotaDirectory.restores`, so that a delayed duplicate cannot
+    delete a newer or restored one of that name.
     """
 
     ino: Number
     time: Time
+    to_trash: bool = False
+    restores: Number = 0
 
 
 class EvictSession(BaseCommand[Reply], tag=34):
@@ -524,6 +550,18 @@ class HoldGarbage(BaseCommand[Reply], tag=37):
     """Keep all objects that files refer to now for `seconds`, unless space runs short, so that a dump stays usable."""
 
     seconds: Uint32
+
+
+class SetTrashRetention(BaseCommand[Reply], tag=30):
+    """Set the seconds for which removed files stay in the trash, including those already there. 0 turns that off."""
+
+    seconds: Uint32
+
+
+class PurgeTrash(BaseCommand[Reply], tag=31):
+    """Permanently delete trash entries. IDs that do not exist are ignored."""
+
+    ids: Annotated[list[Number], Meta(max_length=MAX_PAGE_ITEMS)]
 
 
 # ---- Maintenance commands. They need a session, like a mount's commands, and an administrator's token.
@@ -579,6 +617,28 @@ class ForgetChangedChunks(BaseCommand[Reply], tag=51):
     """Remove chunks that need no compaction from the list of changed chunks, unless they have changed again."""
 
     chunks: Annotated[list[ChangedChunk], Meta(max_length=MAX_PAGE_ITEMS)]
+
+
+class RestoreTrash(BaseCommand[Reply], tag=53):
+    """Give the inode of a trash entry a name again.
+
+    Fails with ESTALE if the entry no longer exists, and otherwise as link(2) does.
+
+    Attributes:
+        mtime: The modification time to give a directory, or None to leave it.
+        keep_parent_mtime: Leave the parent's modification time, because the parent has just been restored too.
+    """
+
+    id: Number
+    parent: Number
+    name: bytes
+    time: Time
+    mtime: Time | None = None
+    keep_parent_mtime: bool = False
+
+
+class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
+    """Purge one batch of the trash entries that have expired or whose space is needed."""
 
 
 class RecordOrphanScan(BaseCommand[Reply], tag=52):
@@ -941,6 +1001,12 @@ class PeekInode(BaseQuery[InodeReply], tag=82):
     ino: Number
 
 
+class ListTrash(BaseQuery[TrashReply], tag=84):
+    """Return one page of the trash entries whose ID is greater than `after`."""
+
+    after: Number = 0
+
+
 class ListSessions(BaseQuery[SessionsReply], tag=83):
     """Return the mounts and maintenance sessions that have not ended."""
 
@@ -1002,9 +1068,12 @@ class WatchLease(BaseQuery[WatchReply], tag=92):
 
 AdminCommand = (
     FormatPartition | DropPartition | SetQuota | CreateQuotaDirectory | DeleteQuotaDirectory | ImportPage | EvictSession
-    | HoldGarbage
+    | HoldGarbage | SetTrashRetention | PurgeTrash
 )  # fmt: skip
-MaintenanceCommand = RenewMaintenance | ReportStore | CollectGarbage | Compact | ForgetChangedChunks | RecordOrphanScan
+MaintenanceCommand = (
+    RenewMaintenance | ReportStore | CollectGarbage | Compact | ForgetChangedChunks | RecordOrphanScan | RestoreTrash
+    | ExpireTrash
+)  # fmt: skip
 Command = (
     AdminCommand | RenewSession | EndSession | CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write
     | Append | Allocate | SetLock | CloseLocks | RequestSpace | AcquireLease | ReplayJournal | InvalidateInodes
@@ -1015,7 +1084,7 @@ Query = (
     Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork
     | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
     | ListLocks | GetDeletionBacklog | FindUnlinked | GetWriteBudget | GetSpace | ListChangedChunks | PeekInode
-    | ListSessions
+    | ListSessions | ListTrash
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -15,7 +15,7 @@ from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.session import RENEW_INTERVAL, MaintenanceSession
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import SESSION_TTL, ReportStore, SpaceReply
+from curve_storage.fs.protocol.requests import SESSION_TTL, ExpireTrash, ReportStore, SpaceReply
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
@@ -55,6 +55,7 @@ class Maintainer:
                     self._repeat("store", RENEW_INTERVAL, self._report_store),
                     self._repeat("space", _POLL_INTERVAL, self._refresh_space),
                     self._repeat("garbage", _POLL_INTERVAL, self._collect_garbage),
+                    self._repeat("trash", _POLL_INTERVAL, self._expire_trash),
                     self._repeat("compaction", _POLL_INTERVAL, self._scanner.scan),
                     self._repeat("orphans", SESSION_TTL, self._collect_orphans),
                 ]
@@ -107,6 +108,13 @@ class Maintainer:
                 await asyncio.sleep(_URGENT_INTERVAL)
             else:
                 return
+
+    async def _expire_trash(self) -> None:
+        metadata = self._session.metadata
+        while self._space.trash_due and (reply := await metadata.execute(ROOT_INO, ExpireTrash())).purged:
+            metrics.PURGED.labels(self._name, "space" if reply.early else "expired").inc(reply.purged)
+            if reply.early:
+                _log.warning("purged trash entries early to free space", filesystem=self._name, entries=reply.purged)
 
     async def _collect_orphans(self) -> None:
         await orphans.end_abandoned_sessions(self._cluster, self._session)

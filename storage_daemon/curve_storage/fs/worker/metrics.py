@@ -10,6 +10,7 @@ _LABEL = "filesystem"
 COMPACTIONS = metrics.counter("curve_fs_compactions_total", "Compactions, by result", (_LABEL, "result"))
 REWRITTEN = metrics.counter("curve_fs_rewritten_bytes_total", "Bytes that compaction has rewritten", (_LABEL,))
 DELETED = metrics.counter("curve_fs_deleted_bytes_total", "Bytes deleted from the object store", (_LABEL, "kind"))
+PURGED = metrics.counter("curve_fs_purged_trash_entries_total", "Purged trash entries", (_LABEL, "reason"))
 FAILURES = metrics.counter("curve_fs_maintenance_failures_total", "Failed maintenance steps", (_LABEL, "task"))
 _DATA = metrics.gauge("curve_fs_data_bytes", "Stored file data, by the reason it is kept", (_LABEL, "state"))
 _INLINE = metrics.gauge("curve_fs_inline_bytes", "Small writes that are held on the metaservers", (_LABEL,))
@@ -33,5 +34,5 @@ def record_space(filesystem: str, space: SpaceReply) -> None:
 
 def forget(filesystem: str) -> None:
     """Remove the series of a file system that this worker no longer maintains."""
-    for metric in (COMPACTIONS, REWRITTEN, DELETED, FAILURES, _DATA, _INLINE, _CAPACITY, _FREE, _THROTTLED):
+    for metric in (COMPACTIONS, REWRITTEN, DELETED, PURGED, FAILURES, _DATA, _INLINE, _CAPACITY, _FREE, _THROTTLED):
         metric.remove_by_labels({_LABEL: filesystem})

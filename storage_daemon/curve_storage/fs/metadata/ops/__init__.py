@@ -6,5 +6,6 @@ Each operation reads and changes a `Partition`. It reports a POSIX error by rais
 - `quotas`, `reservations`: quota directories, and quota that is set aside for staged writes.
 - `leases`, `journaled`: exclusive access by one mount, and the commands that it may then apply locally.
 - `gc`: removal of unlinked inodes and unreferenced objects.
+- `trash`, `trash_entries`: removed files and quota directories that can still be restored.
 - `compaction`, `space`: replacing fragmented slices, and sharing the free space of the object store.
 """

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import attributes, gc, slices
+from curve_storage.fs.metadata.ops import attributes, gc, slices, trash_entries
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import MAX_LINKS, MAX_NAME_LENGTH, MAX_SYMLINK_LENGTH, ROOT_INO, DirEntry, Inode
 from curve_storage.fs.protocol.requests import CreateInode, InodeReply, Link, Remove, Rename, UnlinkReply, encode
@@ -80,13 +80,19 @@ def link(partition: Partition, request: Link) -> InodeReply:
     inode, parent = partition.inode(request.ino), get_directory(partition, request.parent)
     if inode.is_directory:
         fail(errno.EPERM)
-    if find_entry(partition, parent.ino, request.name) is not None:
+    add_link(partition, inode, parent, request.name, request.time)
+    return InodeReply(inode=inode)
+
+
+def add_link(partition: Partition, inode: Inode, parent: Inode, name: bytes, time: int) -> None:
+    """Give a file another name, or give a removed directory a name again. Fails as link(2) does."""
+    if find_entry(partition, parent.ino, name) is not None:
         fail(errno.EEXIST)
     if inode.quota_dir != parent.quota_dir:
         fail(errno.EXDEV)
     if inode.links >= MAX_LINKS:
         fail(errno.EMLINK)
-    # The file was created with O_TMPFILE, or another mount has just unlinked it.
+    # The file was created with O_TMPFILE, is in the trash, or another mount has just unlinked it.
     if not inode.links:
         gc.cancel_removal(partition, inode)
         slices.charge_unlinked(partition, inode)
@@ -94,9 +100,8 @@ def link(partition: Partition, request: Link) -> InodeReply:
         inode.open_unlinked = False
     else:
         partition.charge_quota(inode, 0, 1)
-    inode.links += 1
-    _add_entry(partition, parent, request.name, inode, request.time)
-    return InodeReply(inode=inode)
+    inode.links += 2 if inode.is_directory else 1
+    _add_entry(partition, parent, name, inode, time)
 
 
 def remove(partition: Partition, request: Remove) -> UnlinkReply:
@@ -105,6 +110,7 @@ def remove(partition: Partition, request: Remove) -> UnlinkReply:
     inode = partition.inode(entry.ino)
     _check_removal(inode, request.directory)
     _check_not_quota_dir(inode)
+    _keep_in_trash(partition, parent, request.name, inode, request.time)
     _remove_entry(partition, parent, request.name, entry, request.time)
     return _unlink(partition, inode)
 
@@ -142,6 +148,7 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
         _check_no_cycle(partition, other, source)
     else:
         _check_removal(other, inode.is_directory)
+        _keep_in_trash(partition, target, request.new_name, other, time)
     _remove_entry(partition, target, request.new_name, existing, time)
     _add_entry(partition, target, request.new_name, inode, time, existing.position)
     if request.exchange:
@@ -155,6 +162,19 @@ def detach_from_root(partition: Partition, name: bytes, time: int) -> None:
     _remove_entry(
         partition, partition.inode(ROOT_INO), name, find_entry(partition, ROOT_INO, name) or fail(errno.ENOENT), time
     )
+
+
+def attach_to_root(partition: Partition, name: bytes, inode: Inode, time: int) -> None:
+    """Undo `detach_from_root`. Fails with EEXIST if the name is taken."""
+    if find_entry(partition, ROOT_INO, name) is not None:
+        fail(errno.EEXIST)
+    _add_entry(partition, partition.inode(ROOT_INO), name, inode, time)
+
+
+def _keep_in_trash(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int) -> None:
+    # A mount's copy of leased inodes has no trash. The metaserver adds the entry when it replays the journal.
+    if partition.state.trash_retention_ms:
+        trash_entries.add(partition, parent, name, inode, time)
 
 
 def _check_not_quota_dir(inode: Inode) -> None:

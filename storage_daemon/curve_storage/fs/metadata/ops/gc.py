@@ -152,6 +152,11 @@ def collect(partition: Partition, request: CollectGarbage) -> Reply:
         inode = partition.inode(keys.unpack(key, 2)[1])
         if work >= slices.MAX_SLICES_PER_STEP:
             break
+        if inode.trash_links:
+            # Purging its last trash entry queues the inode again.
+            slices.uncharge_unlinked(partition, inode)
+            partition.delete(key)
+            continue
         work += _weight(inode)
         if not _destroy(partition, inode):
             inode.last_open_time = _REMOVING

@@ -75,7 +75,8 @@ def acquire_lease(
         or partition.get(keys.key(keys.LOCKS, inode.ino))
     ):
         return r.AcquireReply()
-    if partition.has_too_much_deleted(inode.quota_dir):
+    quota_dir = partition.get_quota_dir(inode.quota_dir)
+    if quota_dir is not None and (quota_dir.in_trash or quota_dir.has_too_much_deleted):
         return r.AcquireReply()
     state = partition.state
     inode.lease = next(

@@ -10,7 +10,7 @@ import errno
 import stat
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, gc
+from curve_storage.fs.metadata.ops import directories, gc, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, QuotaDirectory, QuotaUsage
 from curve_storage.fs.protocol.requests import (
@@ -54,14 +54,37 @@ def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
 
 
 def delete(partition: Partition, request: DeleteQuotaDirectory) -> Reply:
-    """Detach a quota directory from the root, free its usage and queue its contents for removal."""
-    if (quota_dir := partition.get_quota_dir(request.ino)) is not None:
-        partition.require_no_leases(quota_dir.ino)
-        directories.detach_from_root(partition, quota_dir.name, request.time)
-        partition.charge_quota(partition.inode(ROOT_INO), -quota_dir.usage.bytes, -quota_dir.usage.files)
-        partition.delete(keys.key(keys.QUOTA_DIR, quota_dir.ino))
-        gc.mark_deleted(partition, quota_dir.ino)
+    """Detach a quota directory from the root and free its usage. Move it to the trash or queue it for removal."""
+    quota_dir = partition.get_quota_dir(request.ino)
+    if quota_dir is None or quota_dir.in_trash or quota_dir.restores != request.restores:
+        return Reply()
+    partition.require_no_leases(quota_dir.ino)
+    root = partition.inode(ROOT_INO)
+    if request.to_trash:
+        trash_entries.add(partition, root, quota_dir.name, partition.inode(quota_dir.ino), request.time)
+        quota_dir.in_trash = True
+        partition.store_quota_dir(quota_dir)
+    else:
+        destroy(partition, quota_dir.ino)
+    directories.detach_from_root(partition, quota_dir.name, request.time)
+    partition.charge_quota(root, -quota_dir.usage.bytes, -quota_dir.usage.files)
     return Reply()
+
+
+def destroy(partition: Partition, ino: int) -> None:
+    """Queue the contents of a quota directory that has lost its name for removal."""
+    partition.delete(keys.key(keys.QUOTA_DIR, ino))
+    gc.mark_deleted(partition, ino)
+
+
+def restore(partition: Partition, ino: int, name: bytes, time: int) -> None:
+    """Attach a quota directory from the trash to the root. Fails with EEXIST, or with ENOSPC if it does not fit."""
+    quota_dir = partition.get_quota_dir(ino) or fail(errno.ESTALE)
+    directories.attach_to_root(partition, name, partition.inode(ino), time)
+    partition.charge_quota(partition.inode(ROOT_INO), quota_dir.usage.bytes, quota_dir.usage.files)
+    quota_dir.name, quota_dir.in_trash = name, False
+    quota_dir.restores += 1
+    partition.store_quota_dir(quota_dir)
 
 
 def set_quota(partition: Partition, request: SetQuota) -> UsageReply:

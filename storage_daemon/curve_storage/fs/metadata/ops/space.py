@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_INT64, TOLERATED_HIDDEN_PERCENT, SpaceUsage
@@ -30,6 +31,8 @@ _MAX_BUDGET: Final = 512 * MiB
 _MAX_INLINE_BUDGET: Final = MiB
 _FULL_MS: Final = 10_000
 """The time for which the store counts as nearly full after it has refused an object."""
+_FULL_SHORTFALL: Final = 32 * MiB
+"""The bytes that must be freed after the store has refused an object."""
 _MAX_HOLDS: Final = 64
 
 
@@ -42,6 +45,7 @@ class StoreState(msgspec.Struct, array_like=True):
         reported_at: The time of that report, or None if there has been none.
         reported_wall: The leader's wall-clock time at that report.
         full_until: The time until which the store counts as nearly full because it has refused an object.
+        usage_when_full: The partition's `SpaceUsage.total` at that refusal.
         holds: The start and end times of `HoldGarbage` commands.
     """
 
@@ -52,6 +56,7 @@ class StoreState(msgspec.Struct, array_like=True):
     reported_at: int | None = None
     reported_wall: int = 0
     full_until: int = 0
+    usage_when_full: int = 0
     last_orphan_scan: int = 0
     holds: list[tuple[int, int]] = []
 
@@ -116,6 +121,30 @@ def is_nearly_full(partition: Partition) -> bool:
     return free is not None and 100 * (store.capacity - free) >= NEARLY_FULL_PERCENT * store.limit
 
 
+def shortfall(partition: Partition) -> int:
+    """Return the bytes by which the store will still be too full after compaction and garbage collection."""
+    # The contents of a deleted quota directory count as live until they have been removed.
+    if partition.scan_prefix(keys.DELETED_DIR, 1):
+        return 0
+    store, free = _load(partition), free_bytes(partition)
+    needed = 0 if free is None else store.capacity - free - store.limit * NEARLY_FULL_PERCENT // 100
+    usage = partition.space()
+    if partition.state.clock < store.full_until and store.limit == store.capacity:
+        freed = max(0, store.usage_when_full - usage.total)
+        # Compaction needs free space itself, so it does not count here.
+        return max(0, max(needed, _FULL_SHORTFALL - freed) - usage.pending)
+    return max(0, needed - _reclaimable(usage))
+
+
+def _total_usage(partition: Partition) -> SpaceUsage:
+    """Return the partition's usage, in which the files of deleted quota directories count as trash."""
+    usage = partition.space()
+    for entry in trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR):
+        live = partition.space(entry.ino).live
+        usage.add(SpaceUsage(live=-live, trash=live, trash_entries=1))
+    return usage
+
+
 def _reclaimable(usage: SpaceUsage) -> int:
     """Return the bytes that compaction and garbage collection will free."""
     return usage.pending + max(0, usage.hidden - usage.live * TOLERATED_HIDDEN_PERCENT // 100)
@@ -141,14 +170,14 @@ def write_budget(partition: Partition, quota_dir: int) -> r.WriteBudgetReply:
 
 def request_space(partition: Partition) -> r.RequestSpaceReply:
     """Record that the store has refused an object, and reply whether waiting for free space is worthwhile."""
-    store, usage, now = _load(partition), partition.space(), partition.state.clock
-    _update(partition, full_until=now + _FULL_MS)
+    store, usage, now = _load(partition), _total_usage(partition), partition.state.clock
+    _update(partition, full_until=now + _FULL_MS, usage_when_full=usage.total)
     has_worker = store.reported_at is not None and now - store.reported_at <= r.SESSION_TTL * 1000
     can_free = bool(_reclaimable(usage) or usage.trash or partition.scan_prefix(keys.DELETED_DIR, 1))
     return r.RequestSpaceReply(expected=store.limit > store.capacity or (has_worker and can_free))
 
 
-def describe(partition: Partition, query: r.GetSpace) -> r.SpaceReply:
+def describe(partition: Partition, query: r.GetSpace, *, trash_due: bool) -> r.SpaceReply:
     """Return the space usage of the partition, and of one page of its quota directories."""
     store, free, now = _load(partition), free_bytes(partition), partition.state.clock
     found = partition.scan(keys.key(keys.SPACE, query.first), keys.prefix_end(keys.SPACE), r.MAX_PAGE_ITEMS)
@@ -159,13 +188,14 @@ def describe(partition: Partition, query: r.GetSpace) -> r.SpaceReply:
         urgent = reclaimable > (0 if now < store.full_until else allowance // 2)
         directories.append(r.DirectorySpace(keys.unpack(key, 1)[0], usage, urgent, reclaimable >= allowance))
     return r.SpaceReply(
-        usage=partition.space(),
+        usage=_total_usage(partition),
         capacity=store.capacity,
         limit=store.limit,
         free=free,
         nearly_full=is_nearly_full(partition),
         reported_wall=store.reported_wall,
         orphan_scan_age_ms=now - store.last_orphan_scan,
+        trash_due=trash_due,
         directories=directories,
         has_more=len(found) == r.MAX_PAGE_ITEMS,
     )

@@ -1,0 +1,165 @@
+"""The `curve fs trash` commands, which recover deleted files and quota directories."""
+
+from __future__ import annotations
+
+from pathlib import PurePosixPath
+from typing import Annotated, Any
+
+import typer
+from rich.console import Console
+from rich.progress import Progress
+from rich.text import Text
+
+from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
+from curve_storage.cli.commands.volume import short_time
+from curve_storage.cli.connect import ConfigOption, OutputOption
+from curve_storage.cli.output import Column, Format, format_timestamp, printable, show_rows, size
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound
+from curve_storage.fs.admin.lifecycle import admin_access
+from curve_storage.fs.maintenance import trash
+from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests import ListTrash, SetTrashRetention
+
+app = typer.Typer(help="List, restore and purge deleted files and quota directories.", no_args_is_help=True)
+
+_SECONDS_PER_DAY = 24 * 3600
+PathArgument = Annotated[
+    str, typer.Argument(metavar="PATH", help="The former path of a file or directory, from the file system root.")
+]
+YesOption = Annotated[bool, typer.Option("--yes", help="Confirm the permanent deletion.")]
+_COLUMNS = (
+    Column("ID", lambda r: str(r["id"]), right=True),
+    Column("DELETED", lambda r: short_time(r["deleted"])),
+    Column("TYPE", lambda r: r["type"]),
+    Column("SIZE", lambda r: size(r["size"]), right=True),
+    Column("PATH", lambda r: Text(r["path"])),
+)
+
+
+def _absolute(path: str) -> PurePosixPath:
+    return PurePosixPath("/", path.lstrip("/"))
+
+
+def _fields(item: trash.TrashItem) -> dict[str, Any]:
+    entry = item.entry
+    return {
+        "id": entry.id,
+        "deleted": format_timestamp(entry.time // 1_000_000),
+        "type": "tree" if entry.is_quota_dir else "directory" if entry.is_directory else "file",
+        "size": entry.size,
+        "path": printable(str(item.path)),
+    }
+
+
+@app.command("list")
+def list_(
+    name: NameArgument, path: PathArgument = "/", config: ConfigOption = None, output: OutputOption = Format.TABLE
+) -> None:
+    """List what was deleted at or below a path. The type `tree` is a whole quota directory, such as a PVC."""
+
+    async def work(cluster: Cluster) -> tuple[list[trash.TrashItem], int]:
+        async with admin_access(cluster, name) as (_, metadata):
+            return await trash.list_items(metadata), (await metadata.query(ROOT_INO, ListTrash())).retention_seconds
+
+    items, retention = run_on_cluster(config, work)
+    rows = [_fields(each) for each in trash.select(items, _absolute(path))]
+    hint = "" if retention else f" Deleted files are kept only after `curve fs trash enable {name}`."
+    show_rows(rows, _COLUMNS, output, empty=f"The trash has nothing at this path.{hint}")
+
+
+@app.command()
+def restore(
+    name: NameArgument,
+    path: PathArgument,
+    to: Annotated[str, typer.Option(metavar="PATH", help="Restore it under this path instead.")] = "",
+    last_id: Annotated[
+        int | None, typer.Option("--id", help="Undo the deletion that ended with this entry instead of the last one.")
+    ] = None,
+    max_gap: Annotated[
+        float, typer.Option(min=0, help="Removals at most this many seconds apart count as one deletion.")
+    ] = trash.DEFAULT_MAX_GAP,
+    config: ConfigOption = None,
+) -> None:
+    """Undo the last deletion at or below a path, such as one `rm -r`. Existing files are never overwritten."""
+    source = _absolute(path)
+
+    async def work(cluster: Cluster) -> trash.RestoreReport:
+        async with open_session(cluster, name) as session:
+            items = trash.last_deletion(
+                trash.select(await trash.list_items(session.metadata), source, last_id), max_gap
+            )
+            if not items:
+                raise NotFound(
+                    "the trash has nothing at this path", where=path, todo=f"See `curve fs trash list {name}`"
+                )
+            with Progress(console=Console(stderr=True), transient=True) as progress:
+                bar = progress.add_task("restoring", total=len(items))
+                target = _absolute(to or path)
+                return await trash.restore(session.metadata, items, source, target, lambda: progress.advance(bar))
+
+    report = run_on_cluster(config, work)
+    print(f"restored {report.restored} entries")
+    for item in report.skipped:
+        print(f"not restored: {printable(str(item.path))} (ID {item.entry.id})")
+    if report.skipped:
+        raise AlreadyExists(
+            f"{len(report.skipped)} entries stay in the trash, because their paths exist",
+            where=name,
+            todo="Restore them under other paths with --to",
+        )
+
+
+@app.command()
+def purge(name: NameArgument, path: PathArgument = "/", yes: YesOption = False, config: ConfigOption = None) -> None:
+    """Permanently delete what the trash has at or below a path."""
+
+    async def work(cluster: Cluster) -> int:
+        async with admin_access(cluster, name) as (_, metadata):
+            items = trash.select(await trash.list_items(metadata), _absolute(path))
+            _require_confirmation(items, name, yes)
+            await trash.purge(metadata, items)
+        return len(items)
+
+    print(f"purged {run_on_cluster(config, work)} entries")
+
+
+@app.command()
+def enable(
+    name: NameArgument,
+    days: Annotated[float, typer.Option(min=0.0001, max=3650, help="Days for which deleted files are kept.")] = 7,
+    config: ConfigOption = None,
+) -> None:
+    """Keep deleted files in the trash, or change for how long. The time also applies to those already there."""
+
+    async def work(cluster: Cluster) -> None:
+        async with admin_access(cluster, name) as (_, metadata):
+            await metadata.execute(ROOT_INO, SetTrashRetention(round(days * _SECONDS_PER_DAY)))
+
+    run_on_cluster(config, work)
+    print(f"{name} keeps deleted files for {days:g} days")
+
+
+@app.command()
+def disable(name: NameArgument, yes: YesOption = False, config: ConfigOption = None) -> None:
+    """Stop keeping deleted files, and purge those in the trash. Deleted quota directories are still kept for a day."""
+
+    async def work(cluster: Cluster) -> None:
+        async with admin_access(cluster, name) as (_, metadata):
+            files = [each for each in await trash.list_items(metadata) if not each.entry.is_quota_dir]
+            _require_confirmation(files, name, yes)
+            await metadata.execute(ROOT_INO, SetTrashRetention(0))
+
+    run_on_cluster(config, work)
+    print(f"{name} does not keep deleted files")
+
+
+def _require_confirmation(items: list[trash.TrashItem], name: str, confirmed: bool) -> None:
+    if items and not confirmed:
+        total = size(sum(each.entry.size for each in items))
+        raise FailedPrecondition(
+            f"nothing was changed, because this permanently deletes {len(items)} trash entries ({total})",
+            where=name,
+            todo="To delete them, add --yes",
+        )

@@ -1,0 +1,191 @@
+"""List, restore and purge the trash of a file system. `fs.metadata.ops.trash` has the rules.
+
+Every removed name is one entry. A directory tree is restored by undoing the removals below its path. All functions
+raise CurveError if the cluster is unavailable.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+from typing import Final, NamedTuple
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import FailedPrecondition, NotFound
+from curve_storage.fs.admin import paths
+from curve_storage.fs.admin.lifecycle import admin_access
+from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
+from curve_storage.fs.metadata.ops.directories import decode_entry
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO, TrashEntry
+
+DEFAULT_MAX_GAP: Final = 60.0
+"""Removals that follow each other within this many seconds count as one deletion, such as one `rm -r`."""
+_ROOT: Final = PurePosixPath("/")
+_REFUSALS: Final = {
+    errno.ENOSPC: ("it does not fit into the quota", "Raise the quota or delete files, then repeat the command"),
+    errno.EXDEV: (
+        "a file must stay in its quota directory, and a quota directory directly below the root",
+        "Choose another path with --to",
+    ),
+    errno.ESTALE: ("it has just been purged or restored", "See `curve fs trash list`"),
+}
+
+
+class TrashItem(NamedTuple):
+    """A trash entry with the path that it would have if it were restored."""
+
+    path: PurePosixPath
+    entry: TrashEntry
+
+
+@dataclass
+class RestoreReport:
+    """The number of restored names, and the items that stay in the trash because their path exists."""
+
+    restored: int = 0
+    skipped: list[TrashItem] = field(default_factory=list)
+
+
+async def list_items(metadata: MetadataClient) -> list[TrashItem]:
+    """Return everything in the trash, oldest first."""
+    entries: list[TrashEntry] = []
+    while page := (await metadata.query(ROOT_INO, r.ListTrash(entries[-1].id if entries else 0))).entries:
+        entries += page
+    directories = _DirectoryPaths(metadata, entries)
+    return [TrashItem(await directories.find(each.parent) / os.fsdecode(each.name), each) for each in entries]
+
+
+class _DirectoryPaths:
+    """Finds the paths of existing and removed directories from their inode numbers."""
+
+    def __init__(self, metadata: MetadataClient, entries: list[TrashEntry]) -> None:
+        self._metadata = metadata
+        self._locations = {each.ino: (each.parent, each.name) for each in entries if each.is_directory}
+        self._paths = {ROOT_INO: _ROOT}
+
+    async def find(self, ino: int) -> PurePosixPath:
+        names: dict[int, bytes] = {}
+        while ino not in self._paths:
+            if ino not in self._locations:
+                await self._read_siblings(ino)
+            # Concurrent renames can make the locations that were read form a cycle.
+            if ino in self._locations and ino not in names:
+                parent, names[ino] = self._locations[ino]
+                ino = parent
+            else:
+                self._paths[ino] = _ROOT / f"(removed directory {ino})"
+        path = self._paths[ino]
+        for below, name in reversed(names.items()):
+            path = self._paths[below] = path / os.fsdecode(name)
+        return path
+
+    async def _read_siblings(self, ino: int) -> None:
+        inode = (await self._metadata.query(ino, r.PeekInode(ino))).inode
+        name, more = b"", True
+        while inode is not None and more:
+            page = await self._metadata.query(inode.parent, r.GetEntries(inode.parent, name))
+            for name, encoded in page.entries:
+                self._locations[decode_entry(encoded).ino] = (inode.parent, name)
+            more = page.has_more
+
+
+def select(items: list[TrashItem], path: PurePosixPath, last_id: int | None = None) -> list[TrashItem]:
+    """Return the items at or below a path, leaving out those that are newer than the entry `last_id`."""
+    return [each for each in items if each.path.is_relative_to(path) and (last_id is None or each.entry.id <= last_id)]
+
+
+def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
+    """Return the newest items, back to the first pause of more than `max_gap` seconds between two removals.
+
+    Only the newest item of each path is included. The result is sorted so that directories precede their contents.
+    """
+    chosen: dict[PurePosixPath, TrashItem] = {}
+    whole_quota_dirs: set[int] = set()
+    later: TrashEntry | None = None
+    for item in reversed(items):
+        if later is not None and later.clock - item.entry.clock > max_gap * 1000:
+            break
+        later = item.entry
+        # A quota directory comes back as it was when it was deleted, without the files that it had lost before.
+        if item.entry.quota_dir not in whole_quota_dirs:
+            chosen.setdefault(item.path, item)
+        if item.entry.is_quota_dir:
+            whole_quota_dirs.add(item.entry.ino)
+    return [chosen[path] for path in sorted(chosen)]
+
+
+async def restore(
+    metadata: MetadataClient,
+    items: list[TrashItem],
+    source: PurePosixPath,
+    target: PurePosixPath,
+    on_progress: Callable[[], None] = lambda: None,
+) -> RestoreReport:
+    """Restore the result of `last_deletion`, moving what was at `source` to `target`. Nothing is overwritten.
+
+    `metadata` must belong to a maintenance session. Raises FailedPrecondition if an item cannot be restored. The items
+    before it then stay restored, and repeating the operation continues with the rest.
+    """
+    report, now = RestoreReport(), int(metadata.clock.wall() * 1e9)
+    newest_first = sorted((each.entry for each in items), key=lambda entry: -entry.id)
+    original_mtimes = {entry.parent: entry.parent_mtime for entry in newest_first}
+    directories: dict[PurePosixPath, int] = {}
+    restored_directories: set[int] = set()
+    for item in items:
+        entry, path = item.entry, target / item.path.relative_to(source)
+        if path.parent not in directories:
+            directories[path.parent] = await _resolve_parent(metadata, path)
+        parent = directories[path.parent]
+        command = r.RestoreTrash(
+            entry.id,
+            parent,
+            os.fsencode(path.name),
+            now,
+            original_mtimes.get(entry.ino),
+            parent in restored_directories,
+        )
+        refusal = (await metadata.execute(parent, command, expected=ANY_ERRNO)).errno
+        if refusal == errno.EEXIST:
+            # The contents of a directory are restored into the one that has taken its place.
+            if entry.is_quota_dir or not entry.is_directory:
+                report.skipped.append(item)
+        elif refusal:
+            cause, remedy = _REFUSALS.get(refusal, (os.strerror(refusal), "Choose another path with --to"))
+            raise FailedPrecondition(f"cannot restore {str(path)!r}: {cause}", todo=remedy)
+        else:
+            report.restored += 1
+            if entry.is_directory:
+                directories[path] = entry.ino
+                restored_directories.add(entry.ino)
+        on_progress()
+    return report
+
+
+async def _resolve_parent(metadata: MetadataClient, path: PurePosixPath) -> int:
+    try:
+        return (await paths.resolve(metadata, str(path.parent))).ino
+    except NotFound:
+        raise FailedPrecondition(
+            f"cannot restore {str(path)!r}: its parent directory does not exist",
+            todo="Restore or create that directory, or choose another path with --to",
+        ) from None
+
+
+async def purge(metadata: MetadataClient, items: list[TrashItem]) -> None:
+    """Permanently delete these items."""
+    ids = [each.entry.id for each in items]
+    for first in range(0, len(ids), r.MAX_PAGE_ITEMS):
+        await metadata.execute(ROOT_INO, r.PurgeTrash(ids[first : first + r.MAX_PAGE_ITEMS]))
+
+
+async def is_everything_purged(cluster: Cluster, name: str) -> bool:
+    """Return whether all contents of a file system have been deleted and purged. This is False for a new one."""
+    async with admin_access(cluster, name) as (_, metadata):
+        before = await metadata.query(ROOT_INO, r.ListTrash())
+        root = await paths.resolve(metadata, "/")
+        after = await metadata.query(ROOT_INO, r.ListTrash())
+    return before.last_id > 0 and not (before.entries or root.entries or after.entries)

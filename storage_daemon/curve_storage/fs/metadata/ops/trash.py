@@ -1,0 +1,114 @@
+"""Restore and purge the trash, which keeps deleted quota directories and, if it is enabled, removed files.
+
+The trash is not a directory, because that would show one tenant's files to another. It counts towards no quota. Entries
+are purged before their time if a quota directory has more trash than its quota, or if the object store is nearly full.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import directories, gc, quotas, space, trash_entries
+from curve_storage.fs.metadata.partition import Partition, decode_space, fail
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, TrashEntry
+
+QUOTA_DIR_RETENTION_MS: Final = 24 * 3600 * 1000
+"""How long a deleted quota directory can be restored. It equals the default for deleted block volumes."""
+_ENTRIES_PER_STEP: Final = 256
+
+
+def list_page(partition: Partition, query: r.ListTrash) -> r.TrashReply:
+    """Return one page of the trash, oldest first."""
+    entries = [
+        entry
+        for kind in (keys.TRASH, keys.TRASHED_QUOTA_DIR)
+        for entry in trash_entries.oldest(partition, kind, r.MAX_PAGE_ITEMS, query.after)
+    ]
+    return r.TrashReply(
+        entries=sorted(entries, key=lambda entry: entry.id)[: r.MAX_PAGE_ITEMS],
+        retention_seconds=partition.state.trash_retention_ms // 1000,
+        last_id=partition.state.last_trash_id,
+    )
+
+
+def restore(partition: Partition, request: r.RestoreTrash) -> r.Reply:
+    """Give the inode of a trash entry a name again, and charge it to the quotas."""
+    entry = trash_entries.find(partition, request.id) or fail(errno.ESTALE)
+    inode, parent = partition.inode(entry.ino), directories.get_directory(partition, request.parent)
+    parent_mtime = parent.mtime
+    trash_entries.remove(partition, entry)
+    if entry.is_quota_dir:
+        if parent.ino != ROOT_INO:
+            fail(errno.EXDEV)
+        quotas.restore(partition, entry.ino, request.name, request.time)
+        return r.Reply()
+    inode.trash_links -= 1
+    directories.add_link(partition, inode, parent, request.name, request.time)
+    if request.mtime is not None:
+        inode.mtime = request.mtime
+    if request.keep_parent_mtime:
+        parent.mtime = parent_mtime
+    return r.Reply()
+
+
+def purge(partition: Partition, ids: list[int]) -> r.Reply:
+    """Remove entries from the trash, and leave what only they have kept to garbage collection."""
+    for entry_id in ids:
+        if (entry := trash_entries.find(partition, entry_id)) is None:
+            continue
+        trash_entries.remove(partition, entry)
+        if entry.is_quota_dir:
+            quotas.destroy(partition, entry.ino)
+        # The inode may have another name and be leased, which `peek` does not disturb.
+        elif (inode := partition.inodes.get(entry.ino) or partition.peek(entry.ino)) is not None:
+            inode.trash_links -= 1
+            partition.mark_changed(inode)
+            if not (inode.links or inode.trash_links):
+                gc.retain(partition, inode)
+    return r.Reply()
+
+
+def expire(partition: Partition) -> r.ExpireTrashReply:
+    """Purge one batch of the entries that `find_due` returns."""
+    entries, early = find_due(partition)
+    purge(partition, [entry.id for entry in entries])
+    return r.ExpireTrashReply(purged=len(entries), early=early)
+
+
+def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
+    """Return the next entries to purge, and whether that happens before their time because space is short."""
+    now = partition.state.clock
+    files = trash_entries.oldest(partition, keys.TRASH, _ENTRIES_PER_STEP)
+    quota_dirs = trash_entries.oldest(partition, keys.TRASHED_QUOTA_DIR, 1)
+    expired = [each for each in files if now - each.clock >= partition.state.trash_retention_ms]
+    expired += [each for each in quota_dirs if now - each.clock >= QUOTA_DIR_RETENTION_MS]
+    if expired or not (files or quota_dirs):
+        return expired, False
+    for key, value in partition.scan(keys.key(keys.SPACE, 1), keys.prefix_end(keys.SPACE)) if files else ():
+        (ino,), usage = keys.unpack(key, 1), decode_space(value)
+        if not usage.trash_entries:
+            continue
+        quota_dir = partition.get_quota_dir(ino)
+        if quota_dir is None or quota_dir.has_too_much_deleted:
+            return trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), quota_dir is not None
+        excess_bytes = usage.trash - (quota_dir.usage.max_bytes or MAX_INT64)
+        excess_entries = usage.trash_entries - (quota_dir.usage.max_files or MAX_INT64)
+        if excess_bytes > 0 or excess_entries > 0:
+            candidates = trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP)
+            return _take(candidates, excess_bytes, excess_entries), True
+    # Files go first, so that a tenant who deletes many of them does not push another's whole PVC out of the trash.
+    return _take(files if partition.space().trash else quota_dirs, space.shortfall(partition), 0), True
+
+
+def _take(entries: list[TrashEntry], size: int, count: int) -> list[TrashEntry]:
+    """Return the first entries that together have at least `size` bytes and `count` entries, or all of them."""
+    taken: list[TrashEntry] = []
+    for entry in entries:
+        if size <= 0 and len(taken) >= count:
+            break
+        taken.append(entry)
+        size -= entry.size
+    return taken

@@ -1,0 +1,66 @@
+"""Store and read the entries of the trash. `fs.metadata.ops.trash` restores and purges them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.protocol.model import MAX_INT64, Inode, TrashEntry
+from curve_storage.fs.protocol.requests import encode
+
+decode: Final = msgspec.msgpack.Decoder(TrashEntry).decode
+
+
+def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int) -> None:
+    """Record a name that is about to be removed from `parent`."""
+    state = partition.state
+    state.last_trash_id += 1
+    entry = TrashEntry(
+        id=state.last_trash_id,
+        ino=inode.ino,
+        quota_dir=inode.quota_dir,
+        parent=parent.ino,
+        name=name,
+        is_directory=inode.is_directory,
+        size=partition.space(inode.ino).live if inode.ino == inode.quota_dir else inode.used_bytes,
+        time=time,
+        clock=state.clock,
+        parent_mtime=parent.mtime,
+    )
+    if entry.is_quota_dir:
+        partition.put(keys.key(keys.TRASHED_QUOTA_DIR, entry.id), encode(entry))
+        return
+    partition.put(keys.key(keys.TRASH, entry.id), encode(entry))
+    partition.put(keys.key(keys.TRASH_INDEX, entry.quota_dir, entry.id), b"")
+    partition.space_change(entry.quota_dir).trash_entries += 1
+    inode.trash_links += 1
+
+
+def remove(partition: Partition, entry: TrashEntry) -> None:
+    """Remove an entry. The caller must update `Inode.trash_links`."""
+    if entry.is_quota_dir:
+        partition.delete(keys.key(keys.TRASHED_QUOTA_DIR, entry.id))
+        return
+    partition.delete(keys.key(keys.TRASH, entry.id))
+    partition.delete(keys.key(keys.TRASH_INDEX, entry.quota_dir, entry.id))
+    partition.space_change(entry.quota_dir).trash_entries -= 1
+
+
+def find(partition: Partition, entry_id: int) -> TrashEntry | None:
+    """Return the entry with this ID, or None."""
+    found = partition.get(keys.key(keys.TRASH, entry_id)) or partition.get(keys.key(keys.TRASHED_QUOTA_DIR, entry_id))
+    return None if found is None else decode(found)
+
+
+def oldest(partition: Partition, kind: bytes, limit: int = MAX_INT64, after: int = 0) -> list[TrashEntry]:
+    """Return the oldest entries of the kind TRASH or TRASHED_QUOTA_DIR whose ID is greater than `after`."""
+    return [decode(value) for _, value in partition.scan(keys.key(kind, after + 1), keys.prefix_end(kind), limit)]
+
+
+def oldest_in(partition: Partition, quota_dir: int, limit: int) -> list[TrashEntry]:
+    """Return the oldest entries for names that were removed within one quota directory."""
+    index = partition.scan_prefix(keys.key(keys.TRASH_INDEX, quota_dir), limit)
+    return [entry for key, _ in index if (entry := find(partition, keys.unpack(key, 2)[1])) is not None]
