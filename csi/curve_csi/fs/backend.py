@@ -12,8 +12,9 @@ from curve_csi.fs import volume_id
 from curve_csi.fs.parameters import Parameters, default_max_files
 from curve_csi.fs.volume_id import VolumeId
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InUse, InvalidArgument, NotFound
+from curve_storage.errors import AlreadyExists, CurveError, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.admin import lifecycle, quotas
+from curve_storage.fs.maintenance import trash
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests import Lookup
 from curve_storage.proto import filesystems_pb2 as pb
@@ -22,14 +23,8 @@ from curve_storage.telemetry import logs
 from curve_storage.units import format_size
 
 MDS_TIMEOUT = 25.0
-_UNMOUNT_WAIT_SECONDS = 15.0
-"""Seconds for which deleting a PVC's dedicated file system is retried while that is still mounted.
-
-NodeUnpublishVolume returns before the mount has flushed its writes and ended.
-"""
-_RETRY_INTERVAL = 0.2
-_GC_INTERVAL = 60.0
-"""Seconds between the runs that free the space of deleted PVCs and files."""
+_CLEANUP_INTERVAL = 60.0
+"""Seconds between the searches for dedicated file systems whose PVC has left the trash."""
 _NO_SUCH_NAME = (errno.ENOENT, errno.ESTALE, errno.ENAMETOOLONG)
 log = logs.get("curve_csi.files")
 
@@ -155,11 +150,10 @@ class FilesystemBackend:
         return max(present, size)
 
     async def delete(self, csi_id: str) -> None:
-        """Delete a volume with all its files. Deleting a missing volume succeeds.
+        """Move a volume to the trash of its file system. Deleting a missing volume succeeds.
 
         Raises:
             InvalidArgument: This driver did not create the volume.
-            InUse: The volume's dedicated file system is still mounted.
         """
         with suppress(NotFound):
             volume = await self._parse_local_id(csi_id)
@@ -169,21 +163,32 @@ class FilesystemBackend:
                     where=csi_id,
                     todo="Set the PersistentVolume's reclaim policy to Retain",
                 )
-            if volume.dedicated:
-                await self._delete_filesystem(volume.filesystem)
-            else:
-                await quotas.delete(self._cluster, volume.filesystem, volume.directory)
+            await quotas.delete(self._cluster, volume.filesystem, volume.directory)
 
-    async def _delete_filesystem(self, name: str) -> None:
-        clock = self._cluster.clock
-        end = clock.monotonic() + _UNMOUNT_WAIT_SECONDS
+    async def run_cleanup(self) -> None:
+        """Call `delete_purged_filesystems` periodically until cancelled."""
         while True:
+            await asyncio.sleep(_CLEANUP_INTERVAL)
             try:
-                return await lifecycle.delete(self._cluster, name)
-            except InUse:
-                if clock.monotonic() > end:
-                    raise
-            await asyncio.sleep(_RETRY_INTERVAL)
+                await self.delete_purged_filesystems()
+            except CurveError as error:
+                log.warning("failed to list the file systems; it will be retried", reason=str(error))
+
+    async def delete_purged_filesystems(self) -> None:
+        """Delete the dedicated file systems whose volume has been deleted and has left the trash."""
+        for each in (await self._cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)).filesystems:
+            if not volume_id.is_dedicated(each.name) or each.mounts or each.status == pb.FILESYSTEM_STATUS_CREATING:
+                continue
+            try:
+                interrupted = each.status == pb.FILESYSTEM_STATUS_DELETING
+                if interrupted or await trash.is_everything_purged(self._cluster, each.name):
+                    await lifecycle.delete(self._cluster, each.name)
+            except CurveError as error:
+                log.warning(
+                    "failed to clean up a dedicated file system; it will be retried",
+                    filesystem=each.name,
+                    reason=str(error),
+                )
 
     async def list_page(self, limit: int, after: str) -> tuple[dict[str, int], str]:
         """Return the sizes of up to `limit` volumes (0 for all) after ID `after`, and the last ID if more follow."""
@@ -201,23 +206,3 @@ class FilesystemBackend:
     async def _ready_filesystems(self) -> list[str]:
         reply = await self._cluster.mds.filesystems.List(pb.ListRequest(), timeout=MDS_TIMEOUT)
         return [each.name for each in reply.filesystems if each.status == pb.FILESYSTEM_STATUS_READY]
-
-    async def run_garbage_collection(self) -> None:
-        """Periodically free the space of deleted PVCs and files in all file systems.
-
-        Mounts do this too, but a file system may not be mounted anywhere.
-        """
-        while True:
-            await asyncio.sleep(_GC_INTERVAL)
-            try:
-                names = await self._ready_filesystems()
-            except CurveError as error:
-                log.warning("failed to list file systems for garbage collection; retrying later", reason=str(error))
-                continue
-            for name in names:
-                try:
-                    await lifecycle.collect_garbage(self._cluster, name)
-                except CurveError as error:
-                    log.warning(
-                        "garbage collection of a file system failed; retrying later", filesystem=name, reason=str(error)
-                    )
