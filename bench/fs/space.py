@@ -137,9 +137,9 @@ class Job:
         yield Row.ratio("cold read, compacted / written in one go", compacted, whole, "MiB/s", 0.9, at_least=True)
 
     def appends(self) -> Iterator[Row]:
-        """Append to a log while the worker compacts it."""
+        """Append to a synced log while the worker compacts it."""
         size = self._options.writes * 4 * KiB
-        rewritten = self._rewritten_by(range(0, size, 4 * KiB), 4 * KiB, os.O_APPEND)
+        rewritten = self._rewritten_by(range(0, size, 4 * KiB), 4 * KiB, os.O_APPEND | os.O_DSYNC)
         yield Row.ratio("rewritten / written, 4 KiB appends", rewritten / MiB, size / MiB, "MiB", 10)
 
     def overwrites(self) -> Iterator[Row]:
