@@ -176,6 +176,9 @@ def test_deleting_shared_pvcs_frees_file_systems_mounts_and_space(box: KubeClust
         work.remove_all()
     finally:
         box.kubectl("delete", "storageclass", "own")
-    assert [each["name"] for each in curve(box, "fs", "list")] == [FILESYSTEM]
+    for name in [each["name"] for each in curve(box, "fs", "list")]:
+        assert {each["type"] for each in curve(box, "fs", "trash", "list", name)} == {"tree"}
+        box.kubectl(*CURVE, "fs", "trash", "purge", name, "--yes")
+    box.wait("the dedicated file system is deleted", lambda: len(curve(box, "fs", "list")) == 1, 180, every=5)
     box.wait("no node has it mounted", lambda: not curve(box, "fs", "mounts", FILESYSTEM), every=2)
     box.wait("its space is free", lambda: curve(box, "fs", "usage", FILESYSTEM)["bytes"] == 0, 180, every=5)

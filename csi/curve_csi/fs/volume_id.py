@@ -35,11 +35,6 @@ class VolumeId(NamedTuple):
     def __str__(self) -> str:
         return f"{self.cluster and VERSION + self.cluster}/{self.filesystem}{self.directory and '/' + self.directory}"
 
-    @property
-    def dedicated(self) -> bool:
-        """Whether the file system was created for this volume, and is deleted with it."""
-        return is_dedicated(self.filesystem) and self.directory == _DEDICATED_DIRECTORY
-
     def not_found_error(self) -> NotFound:
         """Return the error for a volume whose directory does not exist."""
         return NotFound(

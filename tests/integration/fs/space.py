@@ -52,7 +52,7 @@ class Claim:
             finally:
                 done.set()
                 shrinking.join()
-                self._resize_store(STORE_SIZE, check=True)
+                self.resize_store(STORE_SIZE, check=True)
             return
         filler = self.paths[0] / "filler"
         with filler.open("wb", buffering=0) as file:
@@ -74,9 +74,9 @@ class Claim:
         usage = os.statvfs(self.store)
         # The remount fails if a writer has used more space in the meantime.
         if usage.f_bfree * usage.f_frsize > free:
-            self._resize_store((usage.f_blocks - usage.f_bfree) * usage.f_frsize + free, check=False)
+            self.resize_store((usage.f_blocks - usage.f_bfree) * usage.f_frsize + free, check=False)
 
-    def _resize_store(self, size: int, *, check: bool) -> None:
+    def resize_store(self, size: int, *, check: bool) -> None:
         subprocess.run(["mount", "-o", f"remount,size={size}", self.store], check=check)
 
 

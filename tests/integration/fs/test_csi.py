@@ -18,9 +18,12 @@ from typing import Any
 import grpc
 import pytest
 
+from curve_csi.fs.backend import FilesystemBackend
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
+from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.maintenance import trash
 from curve_storage.proto import filesystems_pb2
 from curve_storage.proto import volumehost_pb2 as pb
 from curve_storage.system import mountinfo
@@ -137,7 +140,7 @@ def driver(files: FsPlayground) -> Iterator[Driver]:
 
 @pytest.mark.shard(2, "csi/curve_csi")
 @pytest.mark.parametrize("dedicated", ["false", "true"])
-def test_csi_sanity_suite_passes(driver: Driver, dedicated: str) -> None:
+def test_csi_sanity_suite_passes(files: FsPlayground, driver: Driver, dedicated: str) -> None:
     cache = os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve"
     program = os.environ.get("CSI_SANITY") or shutil.which("csi-sanity") or f"{cache}/bin/csi-sanity"
     parameters = driver.folder / "parameters.yaml"
@@ -156,7 +159,19 @@ def test_csi_sanity_suite_passes(driver: Driver, dedicated: str) -> None:
     # csi-sanity skips what the driver does not advertise: attaching, staging, snapshots, clones and groups.
     assert int(summary[1]) >= 44
     driver.nothing_is_mounted()
-    assert not [name for name in driver.filesystems() if name.startswith("csi.")]
+    in_trash = [name for name in driver.filesystems() if name.startswith("csi.")]
+    assert bool(in_trash) == (dedicated == "true")
+
+    async def purge_and_clean_up(cluster: Cluster) -> None:
+        # The file systems must outlast a cleanup for as long as their volumes are in the trash.
+        await FilesystemBackend(cluster).delete_purged_filesystems()
+        for name in in_trash:
+            async with lifecycle.admin_access(cluster, name) as (_, metadata):
+                await trash.purge(metadata, await trash.list_items(metadata))
+        await FilesystemBackend(cluster).delete_purged_filesystems()
+
+    files.on_cluster(purge_and_clean_up)
+    until(lambda: not set(in_trash) & set(driver.filesystems()))
 
 
 def test_pods_share_one_mount_that_is_removed_with_last_pod(driver: Driver) -> None:

@@ -28,7 +28,7 @@ CLUSTER = "0a1b2c3d-0a1b-0a1b-0a1b-0a1b2c3d4e5f"
 @given(name=st.text(min_size=1, max_size=128) | st.from_regex("[a-z]{40,128}", fullmatch=True), own=st.booleans())
 def test_volume_id_round_trips_for_any_name(name: str, own: bool) -> None:
     made = volume_id.create(CLUSTER, "shared.1", name, dedicated=own)
-    assert volume_id.parse(str(made)) == made and made.dedicated == own
+    assert volume_id.parse(str(made)) == made and volume_id.is_dedicated(made.filesystem) == own
 
 
 def test_static_volume_ids_are_parsed() -> None:

@@ -104,7 +104,7 @@ async def test_recovery_does_not_overwrite_later_write_of_another_mount(world: A
     await world.mount(2).write(b"theirs", PART, flags=os.O_DSYNC)
     reasons = await save(world)
     assert len(reasons) == 3 and "changed" in reasons[0] and await content(world) == part(0) + b"theirs"
-    assert len([each for each in world.store.rglob("*") if each.is_file()]) == 2
+    assert len([each for each in world.store.rglob("*") if each.is_file()]) == 1
 
 
 async def test_recovery_detects_foreign_write_even_after_own_earlier_commit(world: Any) -> None:

@@ -118,19 +118,20 @@ async def test_restarted_data_process_does_not_repeat_committed_write(world: Any
 async def test_flush_failing_on_full_store_leaves_no_objects(world: Any) -> None:
     mount = world.mount(1)
     store = mount.files.objects.store
-    put, stored = store.put, asyncio.Semaphore(0)
+    put, stored, both_stored = store.put, [], asyncio.Event()
 
     async def room_for_two(name: str, data: bytes) -> None:
         if len(data) == 7:
-            await stored.acquire()
-            await stored.acquire()
+            await both_stored.wait()
             raise NoSpace("the store is full")
         await put(name, data)
-        stored.release()
+        stored.append(name)
+        if len(stored) == 2:
+            both_stored.set()
 
     store.put = room_for_two
     await mount.open()
-    await mount.write(b"x", INLINE_LIMIT)
+    await mount.write(b"x" * 2 * INLINE_LIMIT)
     await mount.write(bytes(OBJECT_SIZE + 7), OBJECT_SIZE)
     with pytest.raises(NoSpace):
         await mount.flush()

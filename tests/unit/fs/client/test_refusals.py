@@ -269,12 +269,12 @@ async def test_flush_that_is_refused_midway_keeps_its_committed_part_and_leaves_
     monkeypatch.setattr(open_file, "MAX_SLICES_PER_COMMAND", 1)
     mount = world.mount(1)
     handle = await mount.open()
-    await mount.write(b"first", INLINE_LIMIT)
-    await mount.write(b"x" * 100, MiB // 2)
-    quota(world, 100)
+    await mount.write(LARGE)
+    await mount.write(LARGE, MiB // 2)
+    quota(world, len(LARGE))
     with no_space():
         await mount.sync(handle)
-    assert await mount.read() == bytes(INLINE_LIMIT) + b"first" and len(list(world.store.glob("*/*"))) == 1
+    assert await mount.read() == LARGE and len(list(world.store.glob("*/*"))) == 1
 
 
 async def test_truncation_works_on_a_full_store(world: Any) -> None:

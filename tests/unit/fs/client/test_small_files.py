@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
 import random
 from pathlib import Path
@@ -180,14 +179,8 @@ async def test_restarted_data_process_uploads_journaled_small_files(
 async def test_upload_timeout_starts_cooldown_that_skips_further_uploads(
     one: Process, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    command = r.Write(2, [Slice(INLINE_LIMIT, 1, data=b"x")], 1)
+    command = r.Write(2, [Slice(0, INLINE_LIMIT + 1, data=bytes(INLINE_LIMIT + 1))], 1)
     store.open.clear()
     for timeout in (0.01, 60):
         monkeypatch.setattr(small_files, "UPLOAD_TIMEOUT", timeout)
         assert await asyncio.wait_for(one.cargo.upload(command), 10) == command
-
-
-async def test_inline_append_past_inline_limit_fails_with_erange(one: Process) -> None:
-    node = await one.put(await one.begin(), b"file", bytes(INLINE_LIMIT))
-    command = r.Append(node, [Slice(0, 1, data=b"x")], 1)
-    assert (await one.client.behind.execute(node, command, expected=(errno.ERANGE,))).errno == errno.ERANGE

@@ -67,6 +67,11 @@ class Replica:
             self.wall += 1
             self.do(r.RenewSession(), session)
 
+    def forget_changed_chunks(self) -> None:
+        """Empty the list of changed chunks, as the maintenance worker does for deleted files."""
+        while chunks := self.ask(r.ListChangedChunks()).chunks:
+            self.do(r.ForgetChangedChunks(chunks))
+
     def everything(self) -> list[tuple[bytes, bytes]]:
         return self.machine.kv_store.scan(b"", b"\xff", 1 << 30)
 

@@ -169,8 +169,7 @@ def test_links_and_renames_across_or_of_quota_directories_are_rejected(replica: 
     assert [each.name for each in replica.ask(r.ListQuotaDirectories(top)).quota_dirs] == [b"b"]
 
 
-@pytest.mark.parametrize("session", [0, 1])
-def test_deleted_quota_directory_is_removed_incrementally_and_completely(replica: Any, session: int) -> None:
+def test_deleted_quota_directory_is_removed_incrementally_and_completely(replica: Any) -> None:
     kept = replica.make(b"kept")
     write(replica, kept, 5)
     before = {key for key, _ in replica.everything()}
@@ -197,9 +196,10 @@ def test_deleted_quota_directory_is_removed_incrementally_and_completely(replica
     objects, steps = set(), 0
     while (due := replica.ask(r.GetGcWork())).garbage or due.inodes_due:
         objects |= {(each.ino, each.file_slice.offset) for each in due.garbage}
-        assert not replica.do(r.CollectGarbage([each.key for each in due.garbage]), session).errno
+        assert not replica.do(r.CollectGarbage([each.key for each in due.garbage])).errno
         steps += 1
     assert len(objects) == 450 + 600 and steps > 5
+    replica.forget_changed_chunks()
     assert {key for key, _ in replica.everything()} == before
     assert replica.ask(r.GetUsage()).usage == QuotaUsage(5, 2)
 

@@ -93,6 +93,7 @@ def test_slices_show_latest_writes_and_no_object_leaks(
     for name in (b"a", b"b", b"c"):
         replica.do(r.Remove(ROOT_INO, name, False, 1))
     assert collect(replica) == named
+    replica.forget_changed_chunks()
     assert {key[8:9] for key, _ in replica.everything() if key[3]} == {b"p", b"i", b"s"}
     assert replica.ask(r.GetUsage()).usage.bytes == 0
 

@@ -25,6 +25,7 @@ from curve_storage.fs.client.meta import client as partitions
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.metadata import commands, queries
+from curve_storage.fs.metaserver.exports import ExportViews
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
@@ -59,7 +60,7 @@ class Calls:
     async def call(self, kind: int, group: int, pack: Any, payload: bytes, *, length: int) -> Any:
         head = r.RequestHeader._make(r.REQUEST_HEADER.unpack(pack(self._generation, None)))
         if kind == r.META_READ:
-            return SimpleNamespace(payload=r.encode(queries.execute(self._world.engine, head, r.decode_query(payload))))
+            return SimpleNamespace(payload=r.encode(self._world.query(head, r.decode_query(payload))))
         command = r.decode_command(payload)
         await self.before(command)
         result = self._world.apply(head, command)
@@ -125,6 +126,7 @@ class World:
         self.folder, self.store = directory, directory / "store"
         self.store.mkdir()
         self.engine = KvStore(directory / "db", shared_cache(MiB), create=True)
+        self.exports = ExportViews(self.engine)
         self.numbers = itertools.count(1)
         self._wall = 0
         self.apply(r.RequestHeader(1, 1, 0), r.FormatPartition(1, 600))
@@ -137,6 +139,11 @@ class World:
         if isinstance(outcome.result, CurveError):
             raise outcome.result
         return outcome.result
+
+    def query(self, head: r.RequestHeader, query: r.Query) -> r.Reply:
+        if isinstance(query, r.ExportPage):
+            return self.exports.handle(head, query)
+        return queries.execute(self.engine, head, query)
 
     def wait(self, seconds: int) -> None:
         """Advance the metaserver's clock while no mount sends heartbeats."""

@@ -1,0 +1,1 @@
+"""Tests for compaction, garbage collection, the trash and the sharing of the object store."""

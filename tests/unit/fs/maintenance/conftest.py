@@ -1,0 +1,72 @@
+"""A maintenance session on the in-process file system of the `world` fixture."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from curve_storage.client.token_bucket import TokenBucket
+from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.maintenance import garbage, policy
+from curve_storage.fs.maintenance.compactor import Chunk, Compactor, load_chunk
+from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.metadata import consistency
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.objectstore.api import MARKER_NAME
+from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.proto import filesystems_pb2 as pb
+
+FILESYSTEM = pb.Filesystem(id=1, name="test")
+
+
+class Maintenance:
+    """The real compactor and garbage collector, with shortcuts for the first chunk of the world's file."""
+
+    def __init__(self, world: Any, session_id: int) -> None:
+        self.world = world
+        self.metadata = world.mount(session_id).files.metadata
+        self.session = MaintenanceSession(FILESYSTEM, self.metadata, DirectoryStore(world.store))
+        self.compactor = Compactor(self.session, TokenBucket(0, 0.0))
+
+    def another(self) -> Maintenance:
+        return Maintenance(self.world, self.metadata.session + 1)
+
+    async def do(self, command: r.Command) -> Any:
+        if isinstance(command, r.AdminCommand):
+            return r.decode_reply(command, self.world.apply(r.RequestHeader(1, 1, 0), command))
+        return await self.metadata.execute(ROOT_INO, command)
+
+    async def ask(self, query: r.Query) -> Any:
+        return await self.metadata.query(ROOT_INO, query)
+
+    async def chunk(self) -> Chunk:
+        chunk = await load_chunk(self.metadata, self.world.node, 0)
+        assert chunk is not None
+        return chunk
+
+    async def compact(self, threshold: int = policy.DEFAULT_THRESHOLD) -> None:
+        await self.compactor.compact_tree((await self.chunk()).inode, threshold)
+
+    async def collect(self, *, early: bool = True) -> int:
+        return await garbage.collect(self.session, early=early)
+
+    def objects(self) -> dict[str, int]:
+        """Return the size of each object in the store, by name."""
+        return {f"{path.parent.name}/{path.name}": path.stat().st_size for path in self.world.store.glob("*/*")}
+
+    def problems(self) -> list[consistency.Problem]:
+        return list(consistency.find_problems(Partition(self.world.engine, 1, 0)))
+
+
+@pytest.fixture
+async def worker(world: Any) -> AsyncIterator[Maintenance]:
+    """Provide a maintenance session, and check the metadata and its space counters after the test."""
+    (world.store / MARKER_NAME).write_bytes(lifecycle.marker_content(FILESYSTEM))
+    made = Maintenance(world, 1000)
+    await made.do(r.RenewMaintenance())
+    yield made
+    assert made.problems() == []

@@ -1,0 +1,115 @@
+"""Tests for the collection of orphaned objects."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import Corruption, CurveError, Fenced, Unavailable
+from curve_storage.fs.maintenance import orphans
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO, Slice
+from curve_storage.objectstore.api import MARKER_NAME
+
+DATA = os.urandom(20_000)
+
+
+async def upload(world: Any, mount: Any) -> Slice:
+    """Upload DATA as the beginning of the file, without committing it."""
+    await mount.files.metadata.execute(ROOT_INO, r.RenewSession())
+    return await mount.files.objects.write(world.node, 0, len(DATA), lambda *_: DATA)
+
+
+@pytest.mark.parametrize(
+    ("moment", "step", "orphaned"),
+    [
+        ("before", r.Compact, 1),
+        ("after", r.Compact, 0),
+        ("before", r.CollectGarbage, 0),
+        ("after", r.CollectGarbage, 0),
+    ],
+)
+async def test_crash_after_each_step_leaves_a_readable_file_and_only_its_objects(
+    world: Any, worker: Any, moment: str, step: type, orphaned: int
+) -> None:
+    writer, victim = world.mount(1), worker.another()
+    for number in range(21):
+        await writer.write(DATA, number * len(DATA), os.O_DSYNC)
+
+    async def crash(command: r.Command) -> None:
+        if isinstance(command, step):
+            raise asyncio.CancelledError
+
+    setattr(victim.metadata.calls, moment, crash)
+    with pytest.raises(asyncio.CancelledError):
+        await victim.compact()
+        await victim.collect()
+    assert await world.mount(2).read() == 21 * DATA
+    assert (await orphans.collect(worker.session)).objects == 0
+
+    await worker.do(r.EvictSession(victim.metadata.session))
+    listed = (await orphans.collect(worker.session, dry_run=True)).names
+    assert len(listed) == orphaned and set(listed) <= set(worker.objects())
+    await orphans.collect(worker.session)
+    await worker.collect()
+    assert set(worker.objects()) == {each.objects.name(world.node, 0) for _, each in (await worker.chunk()).slices}
+    assert await world.mount(3).read() == 21 * DATA
+
+
+async def test_node_that_returns_after_a_collection_can_commit_its_journal(world: Any, worker: Any) -> None:
+    lost = world.mount(1)
+    lease = (await lost.files.metadata.execute(ROOT_INO, r.AcquireLease(world.node))).grant.lease
+    journaled, _ = await upload(world, lost), await upload(world, lost)
+    world.wait(700)
+    returned = world.mount(1, 2)
+    await upload(world, returned)
+    assert (await orphans.collect(worker.session)).kept_objects == 3
+
+    for command in (r.ReplayJournal(lease, 0, [r.Write(world.node, [journaled], 1)], True), r.ReleaseLeases()):
+        await returned.files.metadata.execute(ROOT_INO, command)
+    report = await orphans.collect(worker.session)
+    assert (report.objects, report.kept_objects) == (1, 1) and await world.mount(2).read() == DATA
+
+
+async def test_released_mount_cannot_commit_and_foreign_objects_are_kept(world: Any, worker: Any) -> None:
+    released = world.mount(1)
+    uploaded, foreign = await upload(world, released), f"{1:016x}/notes"
+    (world.store / foreign).write_bytes(b"x")
+    await worker.do(r.EvictSession(1))
+    await orphans.collect(worker.session)
+    assert list(worker.objects()) == [foreign]
+    with pytest.raises(Fenced):
+        await released.files.metadata.execute(ROOT_INO, r.Write(world.node, [uploaded], 1))
+
+
+@pytest.mark.parametrize("fault", ["listing", "export", "marker", "missing object"])
+async def test_nothing_is_deleted_after_a_read_error_or_a_finding(world: Any, worker: Any, fault: str) -> None:
+    await world.mount(2).write(DATA, flags=os.O_DSYNC)
+    await upload(world, world.mount(1))
+    await worker.do(r.EvictSession(1))
+    orphan, committed = sorted(worker.objects())
+    listing, export = worker.session.store.listing, world.exports.handle
+
+    async def list_only_first_page(after: str) -> Any:
+        if after:
+            raise Unavailable("the listing failed")
+        return await listing(after)
+
+    def export_only_first_page(header: r.RequestHeader, query: r.ExportPage) -> Any:
+        if query.after:
+            export(header, r.ExportPage(query.view, None))
+            raise Corruption("a table file is corrupt")
+        return export(header, query)
+
+    if fault == "listing":
+        worker.session.store.listing = list_only_first_page
+    elif fault == "export":
+        world.exports.handle = export_only_first_page
+    else:
+        (world.store / (MARKER_NAME if fault == "marker" else committed)).unlink()
+    with pytest.raises(CurveError):
+        await orphans.collect(worker.session)
+    assert orphan in worker.objects()

@@ -1,0 +1,124 @@
+"""Tests for keeping, restoring and purging deleted files and quota directories."""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import PurePosixPath
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import FailedPrecondition
+from curve_storage.fs.admin import paths
+from curve_storage.fs.maintenance import trash
+from curve_storage.fs.metadata.ops import trash as rules
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO, Slice, SpaceUsage
+
+
+@pytest.fixture
+async def claim(worker: Any) -> int:
+    """Enable the trash, and return the inode number of the directory /claim, whose quota is 1,000 bytes."""
+    await worker.do(r.SetTrashRetention(100))
+    await worker.do(r.CreateQuotaDirectory(b"claim", 0o777, 1, 1000, 0))
+    return (await paths.resolve(worker.metadata, "claim")).ino
+
+
+async def create(worker: Any, parent: int, name: str, size: int = 400, *, remove: bool = False) -> int:
+    ino = (await worker.do(r.CreateInode(parent, os.fsencode(name), stat.S_IFREG, 0, 0, 0, 1))).inode.ino
+    await worker.do(r.Write(ino, [Slice(0, size, data=bytes(size))], 1))
+    if remove:
+        await worker.do(r.Remove(parent, os.fsencode(name), False, 1))
+    return ino
+
+
+async def maintain(worker: Any, seconds: int = 0) -> list[str]:
+    """Let time pass, purge and collect what is due, and return the paths that are left in the trash."""
+    worker.world.wait(seconds)
+    while (await worker.do(r.ExpireTrash())).purged:
+        assert worker.problems() == []
+    worker.world.wait(3)
+    await worker.collect()
+    assert worker.problems() == []
+    return [str(each.path) for each in await trash.list_items(worker.metadata)]
+
+
+async def restore(worker: Any, path: str, to: str = "") -> trash.RestoreReport:
+    source = PurePosixPath(path)
+    items = trash.last_deletion(trash.select(await trash.list_items(worker.metadata), source), trash.DEFAULT_MAX_GAP)
+    return await trash.restore(worker.metadata, items, source, PurePosixPath(to or path))
+
+
+async def test_file_is_kept_outside_the_quota_until_it_expires(worker: Any, claim: int) -> None:
+    await create(worker, claim, "a", remove=True)
+    assert await maintain(worker, 90) == ["/claim/a"] and (await worker.ask(r.GetUsage(claim))).usage.bytes == 0
+    assert (await worker.ask(r.GetSpace())).usage == SpaceUsage(trash=400, trash_entries=1)
+    assert await maintain(worker, 10) == [] and (await worker.ask(r.GetSpace())).usage == SpaceUsage()
+
+
+async def test_restore_undoes_only_the_last_deletion_and_must_fit_into_the_quota(worker: Any, claim: int) -> None:
+    await create(worker, claim, "old", remove=True)
+    await maintain(worker, 70)
+    await create(worker, claim, "new", remove=True)
+    await restore(worker, "/claim")
+    await create(worker, claim, "filler")
+    with pytest.raises(FailedPrecondition, match="does not fit"):
+        await restore(worker, "/claim")
+    with pytest.raises(FailedPrecondition, match="must stay in its quota directory"):
+        await restore(worker, "/claim/old", "/outside")
+    assert await maintain(worker) == ["/claim/old"]
+
+
+async def test_file_replaced_by_a_rename_is_restored_without_overwriting(worker: Any, claim: int) -> None:
+    old, _ = await create(worker, claim, "a"), await create(worker, claim, "a.new")
+    await worker.do(r.Rename(claim, b"a.new", claim, b"a", 1))
+    assert len((await restore(worker, "/claim/a")).skipped) == 1
+    await restore(worker, "/claim/a", "/claim/a.old")
+    assert (await paths.resolve(worker.metadata, "/claim/a.old")).ino == old
+
+
+async def test_oldest_entries_are_purged_when_the_trash_exceeds_the_quota(worker: Any, claim: int) -> None:
+    await create(worker, ROOT_INO, "other", remove=True)
+    for name in "abc":
+        await create(worker, claim, name, remove=True)
+    assert await maintain(worker) == ["/other", "/claim/b", "/claim/c"]
+
+
+async def test_nearly_full_store_purges_only_what_it_needs_and_files_first(worker: Any, claim: int) -> None:
+    await create(worker, claim, "kept")
+    await worker.do(r.DeleteQuotaDirectory(claim, 1, to_trash=True))
+    for name in "ab":
+        await create(worker, ROOT_INO, name, remove=True)
+    await worker.do(r.ReportStore(10_000, 1400, 20_000))
+    assert await maintain(worker) == ["/claim", "/a", "/b"]
+    await worker.do(r.ReportStore(10_000, 1400, 10_000))
+    assert await maintain(worker) == await maintain(worker) == ["/claim", "/b"]
+    await worker.do(r.ReportStore(10_000, 0, 10_000))
+    assert await maintain(worker) == []
+
+
+async def test_quota_directory_is_restored_with_its_quota_and_ignores_a_delayed_deletion(
+    worker: Any, claim: int
+) -> None:
+    await create(worker, claim, "a")
+    await create(worker, claim, "removed", remove=True)
+    before, deletion = await worker.ask(r.GetUsage(claim)), r.DeleteQuotaDirectory(claim, 1, to_trash=True)
+    await worker.do(deletion)
+    with pytest.raises(OSError, match="Stale"):
+        await create(worker, claim, "late")
+    assert (await worker.ask(r.GetUsage())).usage.bytes == (await worker.ask(r.GetSpace())).usage.live == 0
+    await restore(worker, "/claim", "/rescued")
+    await worker.do(deletion)
+    assert await maintain(worker) == ["/rescued/removed"] and await worker.ask(r.GetUsage(claim)) == before
+
+
+async def test_expired_quota_directory_takes_its_trash_with_it(
+    worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rules, "QUOTA_DIR_RETENTION_MS", 10_000)
+    await worker.do(r.Link(await create(worker, claim, "a"), claim, b"link", 1))
+    await worker.do(r.Remove(claim, b"a", False, 1))
+    await create(worker, claim, "b", remove=True)
+    await worker.do(r.DeleteQuotaDirectory(claim, 1, to_trash=True))
+    assert await maintain(worker, 10) == [] and (await worker.ask(r.GetSpace())).usage == SpaceUsage()
