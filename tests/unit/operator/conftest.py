@@ -249,7 +249,11 @@ class World:
         for kind, name in list(self.objects):
             if kind == "StatefulSet":
                 self.run(name)
-            elif kind == "Deployment":
+        self.run_deployments()
+
+    def run_deployments(self) -> None:
+        for kind, name in self.objects:
+            if kind == "Deployment":
                 item = self.objects[kind, name]
                 generation = item["metadata"].get("generation")
                 item["status"] = {"observedGeneration": generation, "updatedReplicas": 1, "readyReplicas": 1}

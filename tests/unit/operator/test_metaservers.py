@@ -21,7 +21,7 @@ from tests.unit.operator.plan_view import applied
 
 STORAGE = {"useAllNodes": True, "directories": [{"path": "/d0", "size": "4Gi"}]}
 SPEC = {"storage": STORAGE, "metaserver": {}}
-WORKER = ("Deployment", "curve-fs-worker")
+WORKER = ("Deployment", "demo-fs-worker")
 POOLS = (PoolView("default", 3, 24, 24, 3 << 40, 1 << 40), PoolView(names.META_POOL, 3, 6, 6, 5 << 40, 0, meta=True))
 
 
@@ -44,7 +44,7 @@ def files(make_world: Any) -> Any:
     serving(world)
     world.later(minutes=1)
     world.step()
-    world.objects[WORKER]["status"] = {"observedGeneration": 1, "updatedReplicas": 1, "readyReplicas": 1}
+    world.run_deployments()
     return world
 
 
@@ -271,7 +271,7 @@ class TestWorker:
     def test_worker_is_an_administrator_and_leaves_a_failed_node_quickly(self, files: Any) -> None:
         pod = files.objects[WORKER]["spec"]["template"]["spec"]
         secrets = [each["secret"]["name"] for each in pod["volumes"][1]["projected"]["sources"] if "secret" in each]
-        assert secrets == ["curve-admin-tls"]
+        assert secrets == ["demo-admin-tls"]
         assert [each["tolerationSeconds"] for each in pod["tolerations"]] == [30, 30]
 
     def test_worker_setting_restarts_only_the_worker(self, files: Any) -> None:

@@ -69,6 +69,7 @@ class Cluster:
 
     def _start(self) -> None:
         world = self.world
+        world.run_deployments()
         views = {view.id: view for view in world.mds.chunkservers}
         for name in [name for kind, name in world.objects if kind == "StatefulSet"]:
             item, fresh = world.objects["StatefulSet", name], self._restarts(name)
