@@ -292,6 +292,11 @@ class TestWorker:
             files.later(minutes=1)
         assert order.index(WORKER[1]) == len(order) - 1 and set(files.metaservers()) < set(order)
 
+    def test_cluster_is_updating_until_the_previous_worker_is_gone(self, files: Any) -> None:
+        assert not files.step().updating
+        files.objects[WORKER]["status"]["replicas"] = 2
+        assert files.step().updating
+
     def test_unready_worker_is_reported(self, files: Any) -> None:
         files.objects[WORKER]["status"]["readyReplicas"] = 0
         assert files.step().waiting == ["the file system worker to be ready"]

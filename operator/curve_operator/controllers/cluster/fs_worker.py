@@ -12,7 +12,7 @@ from typing import Any
 from curve_operator import names
 from curve_operator.model import daemon_config
 from curve_operator.model.actions import Delete, Plan
-from curve_operator.model.observed import ObservedCluster, component_of, pod_failure, ready_replicas
+from curve_operator.model.observed import ObservedCluster, component_of, is_rolled_out, pod_failure, ready_replicas
 from curve_operator.model.settings import ClusterSettings, MetaserverSettings
 from curve_operator.planning import manifests
 from curve_operator.planning.manifests import Manifest
@@ -44,6 +44,9 @@ def plan_worker(settings: ClusterSettings, observed: ObservedCluster, plan: Plan
     )
     if (why := next(failures, "")) or (live is not None and not ready_replicas(live)):
         plan.wait_for(f"the file system worker to be ready{why}")
+    elif live is not None and (not is_rolled_out(live) or live["status"].get("replicas", 1) > 1):
+        plan.updating = True
+        plan.wait_for("the previous file system worker to be replaced")
 
 
 def _is_current(pod: Mapping[str, Any]) -> bool:
