@@ -62,7 +62,9 @@ def test_documented_metrics_exist() -> None:
     """Some names are assembled from a prefix and a table, and prometheus_client adds the suffix `_total`."""
     sources = [p.read_text() for part in ("storage_daemon", "operator", "csi") for p in (ROOT / part).rglob("*.py")]
     code = "\n".join(sources)
-    code += "".join(f'"curve_objectserver_disk_{each}_bytes"' for each in re.findall(r'\("(total|free|limit)", "', code))
+    code += "".join(
+        f'"curve_objectserver_disk_{each}_bytes"' for each in re.findall(r'\("(total|free|limit)", "', code)
+    )
     metaserver = (ROOT / "storage_daemon" / "curve_storage" / "fs" / "metaserver" / "metrics.py").read_text()
     code += "".join(f'"curve_metaserver_deletion_backlog_{key}"' for key in re.findall(r'"(\w+)": "', metaserver))
     named = {name for page in PAGES for name in re.findall(r"`(curve_[a-z_]+)`", page.read_text())}
