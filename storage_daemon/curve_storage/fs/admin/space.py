@@ -25,7 +25,7 @@ class SpaceReport:
         capacity, free, limit: The store's size, its free space, and the size to which it can grow. They are None for
             S3, and until a worker has reported them.
         nearly_full: Whether the store has just refused an object, or is nearly full even if it grows to its limit.
-        worker_active: Whether a maintenance worker has recently reached both the metaservers and the store.
+        worker_active: Whether a maintenance worker has reported to the metaservers within the last minute.
         directories: The usage of the quota directories that have data, by name.
     """
 

@@ -572,7 +572,7 @@ class RenewMaintenance(BaseCommand[Reply], tag=48):
 
 
 class ReportStore(BaseCommand[Reply], tag=49):
-    """Record that a worker can reach the object store, and the store's `StoreSpace`. All sizes are 0 if unknown."""
+    """Record that a worker is active, and the object store's `StoreSpace`. All sizes are 0 if unknown."""
 
     capacity: Number = 0
     free: Number = 0
