@@ -8,16 +8,13 @@ import os
 import subprocess
 import sys
 import time
-import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from prometheus_client.parser import text_string_to_metric_families
-
-from bench.harness.fs_cluster import on_cluster
+from bench.harness.fs_cluster import on_cluster, read_metric
 from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle
@@ -137,11 +134,7 @@ class FsPlayground:
 
     def worker_metric(self, name: str, **labels: str) -> float:
         """Return the value of one series of the maintenance worker, or 0 if it does not exist."""
-        with urllib.request.urlopen(f"http://{self.playground.layout().address('fs-worker.http')}/metrics") as page:
-            samples = [
-                each for family in text_string_to_metric_families(page.read().decode()) for each in family.samples
-            ]
-        return sum(each.value for each in samples if (each.name, each.labels) == (name, labels))
+        return read_metric(self.playground.layout(), "fs-worker", name, **labels)
 
     def make_lead(self, name: str, change: Callable[[], Any]) -> None:
         """Make the named metaserver the Raft leader.
