@@ -55,3 +55,5 @@ def test_table_shows_largest_pod_of_each_kind_and_totals() -> None:
         ("mds", "2", "1020m", "1024 MiB", "50 MiB"),
         ("total", "2", "2040m", "2048 MiB", "90 MiB"),
     ]
+    after_replacement = table(pods[:1], {"a": 40 * MiB, "b": 50 * MiB}, seen=pods).columns
+    assert list(after_replacement[-1].cells) == ["50 MiB", "40 MiB"]
