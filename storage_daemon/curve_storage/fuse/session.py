@@ -7,7 +7,8 @@ leaves a partial reply.
 
 Kernels before Linux 6.9 cannot resend. On those, the session remembers each request until it is answered, so that a
 process that exits in an orderly way can pass the rest to its successor (`give_up_unanswered`, `start`). The kernel
-accepts a reply from any process that has the descriptor.
+accepts a reply from any process that has the descriptor. After a crash, the successor fails the lost requests. It tries
+all recent request IDs, and the older ones that its predecessor has reported (`on_long_running`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import mmap
 import os
 from collections import deque
 from collections.abc import Callable, Coroutine
+from itertools import chain
 from typing import Any, Final
 
 from curve_storage.aio import eager
@@ -37,6 +39,9 @@ _OUT_OF_ORDER: Final = {int(abi.Opcode.FORGET), int(abi.Opcode.BATCH_FORGET), in
 """Requests whose IDs and order of arrival say nothing about the progress of ordinary requests."""
 # How many earlier request IDs are checked for requests that were lost with a previous process.
 _LOST_REQUEST_WINDOW: Final = 1 << 17
+# A request is long-running when the IDs, which increase by two, have advanced by this much. The session checks that at
+# the same interval, so it reports each request before it has passed half of the window above.
+_LONG_RUNNING_IDS: Final = _LOST_REQUEST_WINDOW // 2
 # How many requests are read before other work on the event loop gets to run.
 _MAX_BATCH: Final = 32
 # How many empty reads are tried before the session goes back to waiting on the event loop.
@@ -86,6 +91,8 @@ class FuseSession:
         parameters: The parameters that a previous process negotiated, or None if INIT is still to come.
         on_negotiated: Called when INIT has been negotiated.
         on_end: Called once when the kernel ends the connection, after an unmount or an abort.
+        on_long_running: Called with the IDs of all requests that many later ones have overtaken, such as waits for a
+            lock, if the kernel cannot resend. The last list must survive a crash, for the successor's `start`.
         slabs: The number of 2 MiB request buffers. While all are in use, requests stay queued in the kernel.
     """
 
@@ -98,6 +105,7 @@ class FuseSession:
         parameters: SessionParameters | None = None,
         on_negotiated: Callable[[SessionParameters], None] | None = None,
         on_end: Callable[[], None] | None = None,
+        on_long_running: Callable[[list[int]], None] | None = None,
         slabs: int = DEFAULT_SLABS,
     ) -> None:
         self.parameters = parameters
@@ -123,6 +131,9 @@ class FuseSession:
         self._now = clock.monotonic
         self._on_negotiated = on_negotiated
         self._on_end = on_end
+        self._on_long_running = on_long_running
+        self._next_long_running_check = 0
+        self._earlier_long_running: list[int] = []
         self._pool = SlabPool(max(MAX_WRITE, abi.MIN_READ_BUFFER), slabs)
         self._header = bytearray(abi.HEADERS_SIZE)
         self._inflight: dict[int, tuple[float, int, asyncio.Task[None] | _FastRequest | None]] = {}
@@ -147,11 +158,15 @@ class FuseSession:
 
     # -- Lifecycle
 
-    def start(self, *, takeover: bool = False, inherited: list[bytes] | None = None) -> None:
+    def start(
+        self, *, takeover: bool = False, inherited: list[bytes] | None = None, long_running: list[int] | None = None
+    ) -> None:
         """Start reading requests. With `takeover`, first recover those that a previous process left unanswered.
 
         `inherited` is what `give_up_unanswered` returned in that process. Those requests are run again.
+        `long_running` is the last list that any earlier process passed to `on_long_running`.
         """
+        self._earlier_long_running = long_running or []
         if takeover:
             self._request_resend()
         if takeover and inherited:
@@ -368,6 +383,15 @@ class FuseSession:
         """Remember the request that was read last. A write's payload needs no copy, because its buffer is leased."""
         rest = space[: max(0, length - len(self._header))]
         self._kept[fuse_request_id] = (bytes(self._header[:length]), rest if opcode == _WRITE else bytes(rest))
+        # The predecessor's report is needed until the first new request has arrived.
+        if fuse_request_id >= self._next_long_running_check and self._seen_new_request:
+            self._report_long_running(fuse_request_id)
+
+    def _report_long_running(self, newest_id: int) -> None:
+        self._next_long_running_check = newest_id + _LONG_RUNNING_IDS
+        found = [each for each in [*self._kept, *self._kept_withheld] if each < newest_id - _LONG_RUNNING_IDS]
+        if found and self._on_long_running is not None:
+            self._on_long_running(found)
 
     def _keep_withheld(self, fuse_request_id: int) -> None:
         """Copy a request that this process will not answer, before its buffer is reused."""
@@ -627,7 +651,9 @@ class FuseSession:
         waiting for.
         """
         failed = 0
-        for fuse_request_id in range(next_request_id - 2, max(0, next_request_id - 2 * _LOST_REQUEST_WINDOW), -2):
+        window_start = max(0, next_request_id - 2 * _LOST_REQUEST_WINDOW)
+        older = [each for each in self._earlier_long_running if 0 < each <= window_start]
+        for fuse_request_id in chain(range(next_request_id - 2, window_start, -2), older):
             if fuse_request_id in self._inflight or fuse_request_id in self._kept_withheld:
                 continue
             try:

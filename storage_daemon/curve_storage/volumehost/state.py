@@ -6,7 +6,7 @@ Each volume has a directory that contains:
 - `mount/`, the FUSE mount point with the file `volume`, or the socket `nbd.sock`;
 - `control.<generation>`, the control sockets of its data processes;
 - `process.log`, their log;
-- `unanswered`, only while one of them passes requests to the next (see `worker.saved_requests`).
+- `unanswered` and `long-running`, in which one of them passes requests to the next (see `worker.saved_requests`).
 """
 
 from __future__ import annotations

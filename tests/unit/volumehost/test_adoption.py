@@ -11,6 +11,8 @@ import pytest
 
 from curve_storage.clock import SystemClock
 from curve_storage.errors import DeadlineExceeded, Unavailable
+from curve_storage.fuse import abi
+from curve_storage.fuse.handshake import negotiate
 from curve_storage.volumehost.block.attachment import Attachment
 from curve_storage.volumehost.state import Backend, Phase
 from curve_storage.volumehost.volume_process import VolumeProcess, parse_arguments
@@ -30,9 +32,9 @@ async def found(served: Any) -> Mock:
 async def adopting(*processes: Mock) -> Any:
     """Adopt `processes`, given newest first, with a freshly started keeper."""
     node = Mock(clock=SystemClock(), keeper=AsyncMock(names=AsyncMock(return_value={})))
-    attachment: Any = Attachment(node, Mock(path="/a", phase=Phase.ATTACHED, backend=Backend.LOOP))
+    attachment: Any = Attachment(node, Mock(path="/a", size=0, fenced=False, phase=Phase.ATTACHED, backend=Backend.LOOP))
     attachment._find_processes = AsyncMock(return_value=processes)
-    attachment._supervise = attachment._observe = attachment._keeper_blob = Mock()
+    attachment._supervise = attachment._keeper_blob = Mock()
     await attachment._adopt()
     return attachment
 
@@ -93,3 +95,12 @@ async def test_descriptor_is_stored_in_keeper_before_its_last_holder_is_killed()
     attachment = await adopting(last, gone)
     attachment._keeper.store.assert_awaited_once()
     assert last.kill.called
+
+
+async def test_stopping_process_gets_time_to_save_its_requests_on_an_old_kernel() -> None:
+    without_resend, _ = negotiate(memoryview(abi.INIT_IN.pack(7, 31, 0, 0)), 0)
+    stopping = AsyncMock(report={"stage": "stopping", "facts": without_resend.as_dict()}, kill=Mock())
+    stopping.fetch_descriptor.return_value = os.open(os.devnull, os.O_RDONLY)
+    await adopting(stopping)
+    stopping.wait_or_kill.assert_awaited_once_with(30.0)
+    assert not stopping.kill.called

@@ -26,3 +26,10 @@ def test_request_that_was_cut_off_by_a_full_disk_is_not_run(tmp_path: Path) -> N
     saved_requests.save(tmp_path, [request(2, bytes(4096)), request(4, b"data")])
     os.truncate(tmp_path / saved_requests.FILE_NAME, 4096)
     assert saved_requests.take(tmp_path) == [request(4, b"data")]
+
+
+def test_corrupt_request_is_not_run(tmp_path: Path) -> None:
+    saved_requests.save(tmp_path, [request(2, b""), request(4, b"data")])
+    file = tmp_path / saved_requests.FILE_NAME
+    file.write_bytes(file.read_bytes().replace(b"data", b"date"))
+    assert saved_requests.take(tmp_path) == [request(2, b"")]

@@ -155,6 +155,10 @@ class SupervisedProcess(ABC):
         """Whether the FUSE connection is known to lose the requests in flight when its data process is killed."""
         return self._session_facts is not None and not SessionParameters.from_dict(self._session_facts).supports_resend
 
+    @property
+    def _graceful_stop_timeout(self) -> float:
+        return _STOP_TIMEOUT_WITHOUT_RESEND if self._lacks_resend else STOP_TIMEOUT
+
     def _observe(self, report: dict[str, Any]) -> None:
         if (facts := report.get("facts")) is not None:
             self._session_facts = facts
@@ -209,9 +213,11 @@ class SupervisedProcess(ABC):
         for process in found:
             if process is not self.process:
                 # A stopping process exits by itself, and may still have to save its unanswered requests.
-                if process.report.get("stage") != "stopping":
+                if process.report.get("stage") == "stopping":
+                    await process.wait_or_kill(self._graceful_stop_timeout)
+                else:
                     process.kill()
-                await process.wait_or_kill(STOP_TIMEOUT)
+                    await process.wait_or_kill(STOP_TIMEOUT)
         # The previous volume host may have been interrupted while upgrading this process.
         if self.process is not None:
             if self.report.get("prepared"):
@@ -413,7 +419,7 @@ class SupervisedProcess(ABC):
             raise
         stopped = self._clock.monotonic()
         try:
-            await old.call("stop", timeout=_STOP_TIMEOUT_WITHOUT_RESEND if self._lacks_resend else STOP_TIMEOUT)
+            await old.call("stop", timeout=self._graceful_stop_timeout)
         except CurveError as error:
             self._log.warning(
                 "old data process did not stop cleanly during an upgrade; killing it", pid=old.pid, reason=str(error)

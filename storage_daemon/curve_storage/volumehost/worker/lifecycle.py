@@ -177,10 +177,14 @@ class Worker(ABC):
         self._session = session = FuseSession(
             self._arguments.descriptor, ops, clock=self._clock, parameters=self._facts,
             on_negotiated=self._on_negotiated,
-            on_end=on_end, slabs=slabs,
+            on_end=on_end, on_long_running=self._save_long_running, slabs=slabs,
         )  # fmt: skip
         # A new connection also takes the saved requests, so that those of an earlier one are discarded.
-        session.start(takeover=self._arguments.takeover, inherited=self._take_saved_requests())
+        session.start(
+            takeover=self._arguments.takeover,
+            inherited=self._take_saved_requests(),
+            long_running=self._load_long_running(),
+        )
         if self._facts is not None:
             self._on_negotiated(self._facts)
         return session
@@ -191,6 +195,21 @@ class Worker(ABC):
         except OSError as error:
             _log.error("cannot read the requests that the previous data process saved; they fail", reason=str(error))
             return []
+
+    def _load_long_running(self) -> list[int]:
+        try:
+            return saved_requests.load_long_running(self._arguments.control.parent)
+        except OSError as error:
+            _log.error("cannot read the IDs of long-running requests; their callers may hang", reason=str(error))
+            return []
+
+    def _save_long_running(self, request_ids: list[int]) -> None:
+        try:
+            saved_requests.save_long_running(self._arguments.control.parent, request_ids)
+        except OSError as error:
+            _log.error(
+                "cannot save the IDs of long-running requests; a crash would leave them hanging", reason=str(error)
+            )
 
     def _save_requests(self, session: FuseSession) -> None:
         """Save the unanswered requests for the successor, if the kernel cannot resend them."""

@@ -1,17 +1,25 @@
 """Pass unanswered FUSE requests from one data process to the next, on kernels that cannot resend them.
 
 The exiting process writes them to a file next to its control socket, exactly as the kernel sent them. The file is not
-synced, because the requests do not outlive the kernel. Each starts with its own length, so no framing is needed.
+synced, because the requests do not outlive the kernel. Each starts with its own length and is followed by a
+checksum, because a write with corrupt data would be acknowledged.
+
+A process that crashes saves nothing, and its successor can only fail the requests. A second file gives it the IDs that
+are too old to guess. That file needs no checksum, because the kernel ignores a reply to an ID that it does not know.
 """
 
 from __future__ import annotations
 
 import os
+import struct
+import zlib
 from pathlib import Path
 
 from curve_storage.fuse import abi
 
 FILE_NAME = "unanswered"
+LONG_RUNNING_FILE_NAME = "long-running"
+_CHECKSUM = struct.Struct("<I")
 
 
 def save(directory: Path, requests: list[bytes]) -> None:
@@ -20,10 +28,11 @@ def save(directory: Path, requests: list[bytes]) -> None:
         # Write the small ones first, so that a nearly full disk loses as few as possible.
         for request in sorted(requests, key=len):
             file.write(request)
+            file.write(_CHECKSUM.pack(zlib.crc32(request)))
 
 
 def take(directory: Path) -> list[bytes]:
-    """Return the complete requests that the previous data process saved, and delete them. Raises OSError."""
+    """Return the intact requests that the previous data process saved, and delete them. Raises OSError."""
     path = directory / FILE_NAME
     try:
         data = path.read_bytes()
@@ -35,6 +44,25 @@ def take(directory: Path) -> list[bytes]:
         length = abi.IN_HEADER_START.unpack_from(data, start)[0]
         if length < abi.IN_HEADER.size or start + length > len(data):
             break
-        requests.append(data[start : start + length])
-        start += length
+        request, end = data[start : start + length], start + length + _CHECKSUM.size
+        if data[start + length : end] != _CHECKSUM.pack(zlib.crc32(request)):
+            # The length may be wrong too, so the next request cannot be found.
+            break
+        requests.append(request)
+        start = end
     return requests
+
+
+def save_long_running(directory: Path, request_ids: list[int]) -> None:
+    """Replace the saved IDs of long-running requests. Raises OSError."""
+    temporary = directory / f"{LONG_RUNNING_FILE_NAME}.new"
+    temporary.write_text(" ".join(map(str, request_ids)))
+    temporary.replace(directory / LONG_RUNNING_FILE_NAME)
+
+
+def load_long_running(directory: Path) -> list[int]:
+    """Return the IDs that `save_long_running` saved last. Raises OSError."""
+    try:
+        return [int(word) for word in (directory / LONG_RUNNING_FILE_NAME).read_bytes().split() if word.isdigit()]
+    except FileNotFoundError:
+        return []
