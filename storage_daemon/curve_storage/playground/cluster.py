@@ -46,10 +46,9 @@ from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.units import GiB, MiB, format_size
+from curve_storage.units import GiB, format_size
 
 POOL = "default"
-MIN_POOL_SIZE = 512 * MiB
 POLL_INTERVAL = 0.1
 WRITE_BACK_TIMEOUT = 60.0
 METASERVERS = 3
@@ -66,6 +65,7 @@ class PlaygroundOptions:
 
     Attributes:
         sparse: Whether a new playground allocates disk space only when it is written, instead of in advance.
+            The commands set it to save space. Tests and benchmarks do not, so that they run as production does.
         volumehost: Whether to run a volume host, as a new playground does by default. Without root it serves only NBD.
         files: Add metaservers for shared file systems. They remain part of the playground.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
@@ -228,7 +228,7 @@ class Playground:
         if known is None:
             count = 3 if options.chunkservers is None else options.chunkservers
             size = DEFAULT_POOL_SIZE if options.pool_size is None else options.pool_size
-            _check_size(count, size)
+            _check_count(count)
             places = dict(options.places or {})
             known = state.PlaygroundState(
                 mark=state.new_mark(),
@@ -515,14 +515,10 @@ def _online(reply: mds_pb2.ListChunkServersReply, kind: int) -> int:
     return sum(1 for c in reply.chunkservers if c.kind == kind and c.online == mds_pb2.ONLINE_STATE_ONLINE)
 
 
-def _check_size(chunkservers: int, pool_size: int) -> None:
+def _check_count(chunkservers: int) -> None:
     if not 1 <= chunkservers <= 32:
         raise InvalidArgument(
             f"a playground cannot have {chunkservers} chunkservers", todo="Choose 1 to 32; 3 replicas need at least 3"
-        )
-    if pool_size < MIN_POOL_SIZE:
-        raise InvalidArgument(
-            f"a pool of {format_size(pool_size)} is too small", todo=f"Use at least {format_size(MIN_POOL_SIZE)}"
         )
 
 
