@@ -134,6 +134,31 @@ parameters: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
+{{- /* Fails if the daemons' PVCs would use a StorageClass of this release. Such a cluster could never start again. */}}
+{{- define "curve-cluster.checkNotStoredInItself" -}}
+{{- $own := include "curve-cluster.storageClassNames" . | splitList " " | compact }}
+{{- $claims := list (.Values.spec.etcd).volumeClaim }}
+{{- range list .Values.spec.storage .Values.spec.metaserver }}
+{{- $claims = concat $claims ((. | default dict).volumeClaimSets | default list) }}
+{{- end }}
+{{- range compact $claims }}
+{{- if has .storageClassName $own }}
+{{- fail (printf "the cluster cannot store its data on its own StorageClass %s. Choose a StorageClass of another provider (see docs/how-to/cloud-nodes.md)" .storageClassName) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* The names of the release's StorageClasses, separated by spaces. */}}
+{{- define "curve-cluster.storageClassNames" -}}
+{{- $names := list }}
+{{- range .Values.storageClasses }}{{ $names = append $names .name }}{{ end }}
+{{- with include "curve-cluster.xfsClass" . | fromYaml }}{{ $names = append $names .name }}{{ end }}
+{{- with include "curve-cluster.filesystem" . | fromYaml }}
+{{- if and .enabled .storageClass.enabled }}{{ $names = append $names .storageClass.name }}{{ end }}
+{{- end }}
+{{- join " " $names }}
+{{- end }}
+
 {{- /* The spec of the CurveCluster as YAML, with the chart's defaults. */}}
 {{- define "curve-cluster.spec" -}}
 {{- $spec := deepCopy .Values.spec }}

@@ -1,3 +1,4 @@
+{{- include "curve-cluster.checkNotStoredInItself" . -}}
 apiVersion: operator.curve.io/v1
 kind: CurveCluster
 metadata:

@@ -13,6 +13,8 @@ metadata:
   annotations:
     # Only the hook deletes this object. Otherwise the policy would also refuse a rollback to a chart without it.
     helm.sh/resource-policy: keep
+{{- /* `lookup` finds nothing under `helm template`. Kustomize would reject its output if an object appeared twice. */}}
+{{- if lookup "v1" "Namespace" "" "kube-system" }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -24,6 +26,7 @@ metadata:
     helm.sh/hook-weight: "-100"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     argocd.argoproj.io/hook: Skip
+{{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy

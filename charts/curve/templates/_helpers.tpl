@@ -13,7 +13,8 @@ labels: {{- include "curve.labels" .root | nindent 2 }}
 annotations:
   helm.sh/hook: {{ .event }}
   helm.sh/hook-weight: {{ .weight | quote }}
-  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- /* The PVCs of a failed test pod would block the uninstall. */}}
+  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded{{ if eq .event "test" }},hook-failed{{ end }}
   helm.sh/hook-output-log-policy: hook-failed
   argocd.argoproj.io/hook: Skip
 {{- end }}
@@ -88,16 +89,4 @@ spec:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
-{{- end }}
-
-{{- /* The names of the release's StorageClasses, separated by spaces. */}}
-{{- define "curve.storageClasses" -}}
-{{- $cluster := .Subcharts.cluster }}
-{{- $names := list }}
-{{- range $cluster.Values.storageClasses }}{{ $names = append $names .name }}{{ end }}
-{{- with include "curve-cluster.xfsClass" $cluster | fromYaml }}{{ $names = append $names .name }}{{ end }}
-{{- with include "curve-cluster.filesystem" $cluster | fromYaml }}
-{{- if and .enabled .storageClass.enabled }}{{ $names = append $names .storageClass.name }}{{ end }}
-{{- end }}
-{{- join " " $names }}
 {{- end }}

@@ -23,6 +23,7 @@ from tests.support.control_plane import program
 UMBRELLA = CHARTS / "curve"
 REGISTRY = {"global": {"curveImage": {"registry": "r.example"}}}
 DIGEST = "sha256:" + "0123456789abcdef" * 4
+OWN_CLAIMS = {"volumeClaimSets": [{"name": "a", "storageClassName": "curve-block-xfs", "size": "9Gi"}]}
 Objects = list[dict[str, Any]]
 
 
@@ -72,6 +73,8 @@ def test_platform_values_give_resources_that_the_operator_accepts(path: Path) ->
         ({**REGISTRY, "csi": {"driverName": "block.other.example"}}, "but csi.driverName is block.other.example"),
         ({**REGISTRY, "operator": {"crds": {"enabled": True}}}, "installs the CRDs itself"),
         ({**REGISTRY, "spec": {}}, "spec"),
+        ({**REGISTRY, "cluster": {"spec": {"storage": OWN_CLAIMS}}}, "its own StorageClass curve-block-xfs"),
+        ({**REGISTRY, "cluster": {"spec": {"metaserver": OWN_CLAIMS}}}, "its own StorageClass curve-block-xfs"),
     ],
 )
 def test_values_that_cannot_work_are_refused(values: Any, message: str) -> None:
@@ -174,7 +177,12 @@ def test_values_of_gitops_examples_render(name: str, path: tuple[str, ...]) -> N
         values = values[key]
     objects = [(item["kind"], item["metadata"]["name"]) for item in rendered("curve", "curve", values)]
     assert ("CurveCluster", "curve") in objects
-    assert name != "argo-cd.yaml" or len(objects) == len(set(objects)), "Argo CD warns about repeated objects"
+
+
+def test_kustomize_accepts_the_rendered_chart(default: Objects, tmp_path: Path) -> None:
+    (tmp_path / "all.yaml").write_text("\n---\n".join(map(json.dumps, default)))
+    (tmp_path / "kustomization.yaml").write_text("resources: [all.yaml]")
+    assert "kind: CurveCluster" in subprocess.check_output([program("kubectl"), "kustomize", tmp_path], text=True)
 
 
 def test_helm_test_checks_a_claim_of_every_class(default: Objects, tmp_path: Path) -> None:

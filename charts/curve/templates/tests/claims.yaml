@@ -1,5 +1,5 @@
 {{- if and .Subcharts.cluster .Subcharts.csi }}
-{{- with include "curve.storageClasses" . | splitList " " | compact }}
+{{- with include "curve-cluster.storageClassNames" .Subcharts.cluster | splitList " " | compact }}
 # `helm test` runs this pod. Its PVCs are ephemeral, so they are deleted with it.
 apiVersion: v1
 kind: Pod
