@@ -1,4 +1,4 @@
-# Chunkservers and etcd on cloud disks, for nodes that are replaced. See docs/how-to/cloud-nodes.md.
+# Chunkservers, metaservers and etcd on cloud disks, for nodes that are replaced. See docs/how-to/cloud-nodes.md.
 apiVersion: operator.curve.io/v1
 kind: CurveCluster
 metadata:
@@ -13,4 +13,11 @@ spec:
       count: 3
       storageClassName: gp3
       size: 500Gi
+      zones: [eu-west-1a, eu-west-1b, eu-west-1c]
+  metaserver:
+    volumeClaimSets:
+    - name: ssd
+      count: 3
+      storageClassName: gp3
+      size: 20Gi
       zones: [eu-west-1a, eu-west-1b, eu-west-1c]

@@ -102,6 +102,11 @@ def claim_chunkserver_name(cluster: str, claim_set: str, zone: str, index: int) 
     return _disk_name(cluster, "cs", f"{claim_set}/{zone}", str(index))
 
 
+def claim_metaserver_name(cluster: str, claim_set: str, zone: str, index: int) -> str:
+    """Return the name of a metaserver of a volume claim set. `index` counts the set's metaservers in `zone`."""
+    return metaserver_name(cluster, f"{claim_set}/{zone}", str(index))
+
+
 def data_claim(workload: str) -> str:
     """Return the name of the PVC that Kubernetes creates from a StatefulSet's volume claim template."""
     return f"data-{workload}-0"

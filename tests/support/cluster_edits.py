@@ -40,6 +40,8 @@ class Edit:
         """The spec before the edit."""
         if self.field.startswith("storage.volumeClaimSets"):
             return {"nodes": ["n0", "n1", "n2"], "storage": {"volumeClaimSets": [CLAIM_SET]}}
+        if self.field.startswith("metaserver.volumeClaimSets"):
+            return {**BASE, "metaserver": {"volumeClaimSets": [CLAIM_SET]}}
         return {**BASE, "metaserver": {}} if self.field.startswith("metaserver.") else BASE
 
     def applied(self) -> dict[str, Any]:
@@ -151,7 +153,8 @@ EDITS = (
         )
     ),
     *(
-        Edit(f"storage.volumeClaimSets[].{key}", [{**CLAIM_SET, key: value}], refused, why)
+        Edit(f"{section}.volumeClaimSets[].{key}", [{**CLAIM_SET, key: value}], refused, why)
+        for section in ("storage", "metaserver")
         for key, value, refused, why in (
             ("name", "other", "", MORE),
             ("count", 4, "", MORE),
@@ -160,6 +163,7 @@ EDITS = (
             ("size", "1Ti", "of a volume claim set cannot change", ""),
             ("storageClassName", "slow", "of a volume claim set cannot change", ""),
         )
+        if (section, key) != ("metaserver", "percentage")
     ),
     *_safe("a disk with this cluster's own label is never cleared", storage__wipeDevices=True),
     *_safe(ONCE, storage__copySets=50, storage__copysets=50, copysets=50, storage__pool__scatterWidth=5),

@@ -728,6 +728,57 @@ spec:
                     description: Host directory in which new metaservers create meta0, meta1 and so on. Defaults
                       to a directory named after the cluster in dataDir, or in /var/lib/curve-meta if dataDir is
                       a chunkserver's disk
+                  volumeClaimSets:
+                    items:
+                      description: A group of daemons that each store their data on a PersistentVolumeClaim and
+                        can move between nodes.
+                      properties:
+                        name:
+                          description: Name of the set
+                          maxLength: 63
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                        count:
+                          default: 3
+                          description: Number of daemons
+                          maximum: 1000
+                          minimum: 1
+                          type: integer
+                        storageClassName:
+                          description: StorageClass of the claims. It must not be served by this cluster, and should
+                            have the volumeBindingMode WaitForFirstConsumer
+                          maxLength: 253
+                          minLength: 1
+                          type: string
+                        size:
+                          description: Size of each claim
+                          maxLength: 32
+                          pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
+                          type: string
+                        zones:
+                          items:
+                            maxLength: 63
+                            pattern: ^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$
+                            type: string
+                          maxItems: 32
+                          type: array
+                          description: Values of the node label topology.kubernetes.io/zone over which the daemons
+                            are spread evenly. Without them, each daemon is its own zone and needs its own node
+                      required:
+                      - name
+                      - storageClassName
+                      - size
+                      type: object
+                      x-kubernetes-validations:
+                      - message: size and storageClassName of a volume claim set cannot change. Add a set with another
+                          name, and remove this one
+                        rule: self.size == oldSelf.size && self.storageClassName == oldSelf.storageClassName
+                    maxItems: 16
+                    type: array
+                    description: Metaservers on PersistentVolumeClaims, instead of count, nodes and directory
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
                   port:
                     default: 6800
                     maximum: 65535

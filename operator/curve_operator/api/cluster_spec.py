@@ -250,7 +250,7 @@ class SelectedNode(ApiModel):
 
 
 class VolumeClaimSet(ApiModel):
-    """A group of chunkservers that each store their data on a PersistentVolumeClaim and can move between nodes."""
+    """A group of daemons that each store their data on a PersistentVolumeClaim and can move between nodes."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -262,7 +262,7 @@ class VolumeClaimSet(ApiModel):
         )
     )
     name: str = Field(max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$", description="Name of the set")
-    count: int = Field(default=3, ge=1, le=1000, description="Number of chunkservers")
+    count: int = Field(default=3, ge=1, le=1000, description="Number of daemons")
     storage_class_name: str = Field(
         min_length=1,
         max_length=253,
@@ -270,14 +270,19 @@ class VolumeClaimSet(ApiModel):
         "volumeBindingMode WaitForFirstConsumer",
     )
     size: QUANTITY = Field(description="Size of each claim")
-    percentage: int = Field(
-        default=90, ge=1, le=100, description="Percentage of the free space to preallocate as chunk files"
-    )
     zones: list[ZONE] | None = Field(
         default=None,
         max_length=32,
-        description="Values of the node label topology.kubernetes.io/zone over which the chunkservers are spread "
-        "evenly. Without them, each chunkserver is its own zone and needs its own node",
+        description="Values of the node label topology.kubernetes.io/zone over which the daemons are spread "
+        "evenly. Without them, each daemon is its own zone and needs its own node",
+    )
+
+
+class ChunkserverClaimSet(VolumeClaimSet):
+    """A group of chunkservers that each store their data on a PersistentVolumeClaim and can move between nodes."""
+
+    percentage: int = Field(
+        default=90, ge=1, le=100, description="Percentage of the free space to preallocate as chunk files"
     )
 
 
@@ -328,7 +333,7 @@ class Storage(Daemon):
     selected_nodes: list[SelectedNode] | None = Field(default=None, max_length=1000)
     devices: list[Device] | None = Field(default=None, max_length=64)
     directories: list[Directory] | None = Field(default=None, max_length=64)
-    volume_claim_sets: list[VolumeClaimSet] | None = Field(
+    volume_claim_sets: list[ChunkserverClaimSet] | None = Field(
         default=None,
         max_length=16,
         description="Chunkservers on PersistentVolumeClaims, instead of on the disks of storage nodes",
@@ -385,6 +390,12 @@ class Metaserver(Daemon):
         default=None,
         description="Host directory in which new metaservers create meta0, meta1 and so on. Defaults to a directory "
         "named after the cluster in dataDir, or in /var/lib/curve-meta if dataDir is a chunkserver's disk",
+    )
+    volume_claim_sets: list[VolumeClaimSet] | None = Field(
+        default=None,
+        max_length=16,
+        description="Metaservers on PersistentVolumeClaims, instead of count, nodes and directory",
+        json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]},
     )
     port: PORT = 6800
     http_port: PORT = 6801

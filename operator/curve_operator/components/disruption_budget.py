@@ -7,7 +7,7 @@ and no other daemon may be evicted meanwhile.
 Chunkservers, metaservers and etcd share one budget, so that it changes atomically and the first eviction decides which
 node goes first. With one budget each, two drains could each take one and wait for each other forever.
 
-Chunkservers on PVCs can move, but may find no other node. They share the budget and count towards their pod's node.
+Daemons on PVCs can move, but may find no other node. They share the budget and count towards their pod's node.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The metaserver component: the daemons of `spec.metaserver`, each in a host directory, and their pool."""
+"""The metaserver component: the daemons of `spec.metaserver`, each in a host directory or on a PVC, and their pool."""
 
 from __future__ import annotations
 
@@ -34,16 +34,32 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
     if given is None:
         return None
     nodes = tuple(dict.fromkeys(given.nodes or (() if storage.has_nodes else spec.nodes) or ()))
-    if not nodes and not storage.has_nodes:
-        reader.problems.append("no nodes for metaservers: list them in spec.nodes or metaserver.nodes")
+    claim_sets = tuple(given.volume_claim_sets or ())
+    if claim_sets:
+        nodes = ()
+    elif not nodes and not storage.has_nodes:
+        reader.problems.append(
+            "no nodes for metaservers: list them in spec.nodes or metaserver.nodes, or set metaserver.volumeClaimSets"
+        )
     replicas = given.pool.replicas or storage.pool.replicas
     zones = given.pool.zones or (replicas if given.pool.replicas else storage.pool.zones or replicas)
-    count = given.count or max(replicas, len(nodes))
+    count = sum(each.count for each in claim_sets) or given.count or max(replicas, len(nodes))
+    if claim_sets and (given.count or given.nodes or given.directory):
+        reader.problems.append(
+            "metaserver.volumeClaimSets cannot be combined with host directories: remove metaserver.count, "
+            "metaserver.nodes and metaserver.directory"
+        )
+    if zones < replicas and any(each.zones for each in claim_sets):
+        reader.problems.append(
+            f"metaserver.pool.zones {zones} would let two replicas in one zone share a node: set it to {replicas}, or "
+            "remove the zones of metaserver.volumeClaimSets"
+        )
     if zones > replicas:
         reader.problems.append(f"metaserver.pool.zones {zones} exceeds replicas {replicas}: give at most replicas")
     if count < replicas:
+        field = "metaserver.volumeClaimSets: the total count" if claim_sets else "metaserver.count"
         reader.problems.append(
-            f"metaserver.count {count} is less than the pool's {replicas} replicas: set it to at least {replicas}"
+            f"{field} {count} is less than the pool's {replicas} replicas: set it to at least {replicas}"
         )
     if given.port == given.http_port:
         reader.problems.append(f"metaserver.port and metaserver.httpPort are both {given.port}: give two ports")
@@ -84,6 +100,7 @@ def parse_spec(reader: SpecReader, storage: StorageSettings) -> MetaserverSettin
         zones=zones,
         copysets=given.pool.copysets or 0,
         pods=options_of(given, fallback, reader.config(NAME, given.config)),
+        claim_sets=claim_sets,
     )
 
 
@@ -203,4 +220,4 @@ def count(context: PlanContext) -> DaemonCount:
 
 
 def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
-    return [(slot.node, slot.disk.path) for slot in layout.metaservers]
+    return [(slot.node, slot.disk.path) for slot in layout.metaservers if slot.node]

@@ -183,7 +183,8 @@ class ObservedCluster(ObservedResource):
         readiness_errors: The reply of /readyz for each unready MDS pod.
         path_conflicts: A message for each requested (node, path) that belongs to another cluster.
         backup_claim_error: Why the backup PVC is unusable, if it is.
-        claims: The PVCs of chunkservers and of current and former etcd members, except those being deleted.
+        claims: The PVCs of the daemons, including former etcd members, except those being deleted.
+        self_hosted_claims: The cluster's PVCs whose volumes are stored in the cluster itself.
     """
 
     objects: Mapping[tuple[str, str], Manifest]
@@ -195,6 +196,7 @@ class ObservedCluster(ObservedResource):
     path_conflicts: Mapping[tuple[str, str], str] = field(default_factory=dict)
     backup_claim_error: str = ""
     claims: tuple[str, ...] = ()
+    self_hosted_claims: frozenset[str] = frozenset()
     filesystems: tuple[FilesystemView, ...] = ()
     stores: tuple[StoreView, ...] = ()
     etcd: EtcdView = NO_ETCD

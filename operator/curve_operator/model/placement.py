@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, NamedTuple
 
 from curve_operator import names
+from curve_operator.api.cluster_spec import ChunkserverClaimSet, VolumeClaimSet
 from curve_operator.model.settings import ClusterSettings, DiskRequest, NodeRequest
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
@@ -161,7 +162,7 @@ def compute_layout(
         position += 1
         slot = Slot(name, request.node, disk, *on_node[name])
         slots.append(replace(slot, target_zone=target_zones.get(slot.node, "")) if slot.has_simulated_zone else slot)
-    slots += _claim_slots(settings)
+    slots += claim_slots(settings.name, settings.storage.claim_sets, names.claim_chunkserver_name)
     kept = {slot.name for slot in slots}
     removed = tuple(item for item in existing if item.name not in kept)
     if settings.nodes:
@@ -184,14 +185,17 @@ def compute_layout(
     )
 
 
-def _claim_slots(settings: ClusterSettings) -> list[Slot]:
-    """Return the chunkservers of the volume claim sets.
+def claim_slots(
+    cluster: str, claim_sets: Sequence[VolumeClaimSet], name_of: Callable[[str, str, str, int], str]
+) -> list[Slot]:
+    """Return the chunkservers or metaservers of volume claim sets.
 
     Each registers as a server of its own, so that it keeps its failure domain when it moves to another node. The zone
     is part of its name, because a PVC cannot move to another zone.
     """
     slots = []
-    for claim_set in settings.storage.claim_sets:
+    for claim_set in claim_sets:
+        percent = claim_set.percentage if isinstance(claim_set, ChunkserverClaimSet) else 0
         zones = list(dict.fromkeys(claim_set.zones or [""]))
         claim = {
             "accessModes": ["ReadWriteOnce"],
@@ -200,8 +204,8 @@ def _claim_slots(settings: ClusterSettings) -> list[Slot]:
         }
         for number in range(claim_set.count):
             index, position = divmod(number, len(zones))
-            name = names.claim_chunkserver_name(settings.name, claim_set.name, zones[position], index)
-            disk = DiskRequest(names.data_claim(name), device=False, percent=claim_set.percentage, claim=claim)
+            name = name_of(cluster, claim_set.name, zones[position], index)
+            disk = DiskRequest(names.data_claim(name), device=False, percent=percent, claim=claim)
             slots.append(Slot(name, "", disk, zones[position] or name, name))
     return slots
 

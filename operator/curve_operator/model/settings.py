@@ -116,7 +116,7 @@ class MetaserverSettings:
     """The resolved settings of the metaservers.
 
     Attributes:
-        nodes: Their nodes. If empty, they run on the storage nodes.
+        nodes: Their nodes. If empty, they run on the storage nodes, or anywhere if they have `claim_sets`.
         copysets: The total number of copysets, or 0 to let the MDS choose.
     """
 
@@ -129,6 +129,7 @@ class MetaserverSettings:
     zones: int
     copysets: int
     pods: PodOptions
+    claim_sets: tuple[VolumeClaimSet, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Place metaservers on the chunkservers' nodes, or on the nodes that the spec lists.
+"""Place metaservers on the chunkservers' nodes, on the nodes that the spec lists, or on PVCs.
 
 An existing metaserver stays where it is, unless there are too many, or it shares a node although there are enough
 nodes.
@@ -15,7 +15,7 @@ from typing import NamedTuple
 from curve_operator import names
 from curve_operator.model.daemon_ids import status_entries
 from curve_operator.model.observed import ObservedCluster
-from curve_operator.model.placement import ClusterLayout, Node, Slot, zones_of
+from curve_operator.model.placement import ClusterLayout, Node, Slot, claim_slots, zones_of
 from curve_operator.model.settings import ClusterSettings, DiskRequest, MetaserverSettings, NodeRequest
 
 
@@ -32,6 +32,12 @@ def with_metaservers(layout: ClusterLayout, settings: ClusterSettings, observed:
     desired, existing, known = settings.metaserver, observed.existing("metaserver"), observed.nodes_by_name
     if desired is None:
         return replace(layout, metaservers_removed=tuple(existing))
+    if desired.claim_sets:
+        on_claims = {
+            slot.name: slot for slot in claim_slots(settings.name, desired.claim_sets, names.claim_metaserver_name)
+        }
+        removed = tuple(item for item in existing if item.name not in on_claims)
+        return replace(layout, metaservers=tuple(on_claims.values()), metaservers_removed=removed)
     locations = _listed_locations(desired, known) if desired.nodes else _chunkserver_locations(layout)
     allowed = set(desired.nodes) or {location.node for location in locations}
     own = {location.node: location.zone for location in locations if location.server == location.node}

@@ -120,7 +120,7 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
     """Each edit also reverts the previous one.
 
     test_validation.py covers edits that the API server rejects. test_etcd.py covers `etcd.count`, which needs running
-    members, and test_volume_claims.py covers `storage.volumeClaimSets`, which needs a cluster without storage nodes.
+    members, and test_volume_claims.py covers `volumeClaimSets`, whose pods the fake kubelet cannot run.
     """
     monkeypatch.setattr(scale_in, "GRACE_PERIOD", timedelta(0))
     async with connect() as kube, fake_cluster(plane, kube, tmp_path) as cluster:
@@ -148,7 +148,7 @@ async def test_cluster_becomes_healthy_after_every_accepted_spec_edit(
         try:
             await cluster.apply({**BASE, "metaserver": {}})
             await cluster.until(lambda status: settled(status) and status["metaPoolCreated"], round_)
-            elsewhere = ("etcd.count", "storage.volumeClaimSets")
+            elsewhere = ("etcd.count", "storage.volumeClaimSets", "metaserver.volumeClaimSets")
             accepted = [edit for edit in EDITS if not edit.refused and not edit.field.startswith(elsewhere)]
             size = -(-len(accepted) // PARTS)
             for edit in accepted[part * size : (part + 1) * size]:

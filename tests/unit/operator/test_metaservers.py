@@ -34,7 +34,11 @@ def serving(world: Any, **more: Any) -> None:
 @pytest.fixture
 def files(make_world: Any) -> Any:
     """Provide a running cluster that has both a block pool and a metaserver pool."""
-    world = make_world(SPEC)
+    return start(make_world(SPEC))
+
+
+def start(world: Any) -> Any:
+    """Start all daemons of a new cluster, and create both pools."""
     world.settle()
     world.register(pool=True, level=2)
     world.step()

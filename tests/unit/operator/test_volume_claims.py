@@ -1,4 +1,4 @@
-"""Tests for chunkservers that store their data on PersistentVolumeClaims."""
+"""Tests for chunkservers and metaservers that store their data on PersistentVolumeClaims."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import yaml
 
 from curve_operator import names
 from curve_operator.controllers.cluster.path_conflicts import path_claims
+from curve_operator.controllers.cluster.plan import make_plan
 from curve_operator.model.observed import NO_MDS
 from curve_operator.model.placement import ZONE_LABEL
+from tests.unit.operator import test_metaservers
 from tests.unit.operator.plan_view import applied
 from tests.unit.operator.test_budgets import budget, cordon
 from tests.unit.operator.test_scale_in import ALL, join, rounds, said, serving
@@ -19,6 +21,8 @@ from tests.unit.operator.test_scale_in import spec as on_nodes
 
 ZONES = ["a", "b", "c"]
 SET = {"name": "ssd", "storageClassName": "fast", "size": "100Gi"}
+IN_ZONES = {"volumeClaimSets": [{**SET, "zones": ZONES}]}
+METASERVERS = [names.claim_metaserver_name("demo", "ssd", zone, 0) for zone in ZONES]
 
 
 def spec(**changes: Any) -> dict[str, Any]:
@@ -161,8 +165,44 @@ def test_no_other_zone_may_be_evicted_while_a_chunkserver_moves(four: Any) -> No
         ({"storage": spec()["storage"], "etcd": {"volumeClaim": {}}, "metaserver": {}}, "no nodes for metaservers"),
         ({**spec(), "storage": {**spec()["storage"], "useAllNodes": True}}, "cannot be combined with storage nodes"),
         ({**spec(), "storage": {**spec()["storage"], "pool": {"zones": 2}}}, "two replicas in one zone share a node"),
+        ({**spec(), "metaserver": {**IN_ZONES, "nodes": ["n0"]}}, "cannot be combined with host directories"),
+        ({**spec(), "metaserver": {**IN_ZONES, "pool": {"zones": 2}}}, "two replicas in one zone share a node"),
+        ({**spec(), "metaserver": {"volumeClaimSets": [{**SET, "count": 2}]}}, "the total count 2 is less"),
     ],
 )
 def test_unsafe_combination_is_reported(make_world: Any, given: Any, words: str) -> None:
     (problem,) = make_world(given).settings.problems
     assert words in problem
+
+
+def test_claim_in_the_cluster_itself_stops_all_changes_until_it_is_removed_from_the_spec(four: Any) -> None:
+    observed = replace(four.observed(), self_hosted_claims=frozenset({names.data_claim(name("a", 1))}))
+    refused = ["the errors in spec to be corrected"]
+    assert make_plan(four.settings, observed, four.now)[0].waiting == refused
+    four.resource["spec"] = spec(count=3)
+    assert make_plan(four.settings, observed, four.now)[0].waiting != refused
+
+
+def test_cluster_with_metaservers_on_claims_uses_no_host_directory(make_world: Any) -> None:
+    world = test_metaservers.start(
+        make_world({"etcd": {"volumeClaim": {}}, "storage": IN_ZONES, "metaserver": IN_ZONES})
+    )
+    assert world.metaservers() == METASERVERS
+    for daemon, zone in zip(METASERVERS, ZONES, strict=True):
+        assert world.objects["StatefulSet", daemon]["spec"]["volumeClaimTemplates"]
+        assert pod_spec(world, daemon)["nodeSelector"] == {ZONE_LABEL: zone}
+        config = yaml.safe_load(world.objects["ConfigMap", daemon]["data"]["metaserver.yaml"])
+        assert (config["zone"], config["server"]) == (zone, daemon) and "pool" not in config
+    assert world.step().actions == [] and world.status().phase == "Ready"
+    assert path_claims(world.settings, world.observed()) == []
+
+
+def test_metaservers_on_nodes_are_drained_once_those_on_claims_can_take_their_data(make_world: Any) -> None:
+    world = test_metaservers.start(make_world(test_metaservers.SPEC))
+    old = [each.id for each in world.status().metaservers]
+    world.resource["spec"] = {**test_metaservers.SPEC, "metaserver": IN_ZONES}
+    assert rounds(world) == []
+    for number, daemon in enumerate(METASERVERS, 20):
+        join(world, daemon, number)
+        world.change(number, meta=True)
+    assert rounds(world) == [(number, "draining") for number in old] != []

@@ -40,6 +40,7 @@ async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed:
             if item["spec"].get("clusterName") == settings.name
             and names.FILESYSTEM_FINALIZER in (item["metadata"].get("finalizers") or ())
         ]
+    if settings.metaserver is not None or settings.storage.claim_sets:
         selector = f"{names.LABEL_CLUSTER}={settings.name}"
         claims = [*await kube.list("v1", "PersistentVolumeClaim", settings.namespace, selector)]
     if observed.deleting and observed.cluster_id:
@@ -63,8 +64,13 @@ async def with_dependents(kube: KubeClient, settings: ClusterSettings, observed:
             stores.append(StoreView(name, leaving=True, stranded=driver is None))
         else:
             others.append(name)
+    self_hosted = frozenset(claim["metadata"]["name"] for claim in claims if claim["spec"].get("volumeName") in others)
     return replace(
-        observed, filesystems=tuple(filesystems), stores=tuple(stores), persistent_volumes=tuple(sorted(others))
+        observed,
+        self_hosted_claims=self_hosted,
+        filesystems=tuple(filesystems),
+        stores=tuple(stores),
+        persistent_volumes=tuple(sorted(others)),
     )
 
 

@@ -58,7 +58,8 @@ async def observe(
         readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),
     )
     claims: tuple[str, ...] = ()
-    if settings.etcd.claim is not None or settings.storage.claim_sets or any(map(claim_spec, objects.values())):
+    claim_sets = settings.storage.claim_sets or (settings.metaserver and settings.metaserver.claim_sets)
+    if settings.etcd.claim is not None or claim_sets or any(map(claim_spec, objects.values())):
         found = await kube.list("v1", "PersistentVolumeClaim", settings.namespace, selector)
         claims = tuple(item["metadata"]["name"] for item in found if not item["metadata"].get("deletionTimestamp"))
     observed = ObservedCluster(

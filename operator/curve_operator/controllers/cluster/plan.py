@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import datetime
 
 from curve_operator import names
@@ -41,6 +42,7 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
         elif settings.confirm_deletion:
             # The teardown may have started, so nothing must be recreated.
             return plan, layout
+    settings = replace(settings, problems=(*settings.problems, *_self_hosting_problems(layout, observed)))
     context = PlanContext(settings, observed, layout, now)
     hosts = [settings.etcd_host(name) for name in context.membership.names]
     if settings.problems or settings.paused:
@@ -91,3 +93,14 @@ def make_plan(settings: ClusterSettings, observed: ObservedCluster, now: datetim
     zone_spread.report_spread(layout, plan)
     plan_etcd_cleanup(settings, observed, context.membership, plan)
     return plan, layout
+
+
+def _self_hosting_problems(layout: ClusterLayout, observed: ObservedCluster) -> list[str]:
+    """Refuse daemons whose PVCs are stored in this cluster, so that no real disk is drained in favour of them."""
+    claims = sorted(observed.self_hosted_claims & {slot.disk.path for slot in (*layout.slots, *layout.metaservers)})
+    if not claims:
+        return []
+    return [
+        f"the PersistentVolumeClaims {names.abbreviate(claims)} are stored in this cluster, which cannot hold its own "
+        "data: replace their entry in volumeClaimSets with one that uses another provider's StorageClass"
+    ]
