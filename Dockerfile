@@ -21,14 +21,16 @@ RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 CMD ["sleep", "infinity"]
 
-# Install the locked dependencies into a virtual environment. pip is removed afterwards.
+# Install the locked dependencies into a virtual environment. pip is removed afterwards. The generated classes of the
+# Kubernetes client are most of the code but are hardly used, so they get no bytecode.
 FROM runtime AS environment
 COPY requirements.runtime.lock /opt/curve/
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=ca,target=/run/build-ca.crt \
     python3 -m venv /tmp/pip \
     && python3 -m venv --without-pip /opt/curve \
-    && /tmp/pip/bin/pip --python /opt/curve/bin/python install --no-cache-dir --require-hashes --no-deps \
+    && /tmp/pip/bin/pip --python /opt/curve/bin/python install --no-cache-dir --no-compile --require-hashes --no-deps \
        -r /opt/curve/requirements.runtime.lock \
+    && python3 -m compileall -q -x '/kubernetes/(aio/)?client/(api|models)/[a-z]' /opt/curve/lib \
     && rm -rf /tmp/pip
 
 # Build tools for compiling the data path: a C compiler and the locked development dependencies.

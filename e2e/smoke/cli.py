@@ -33,9 +33,10 @@ def up(progress: Progress, disk: int, compiled: bool) -> None:
         box.up(extra_space=CHUNKSERVERS * disk, compiled=compiled or cached)
         installation = Installation(box, progress, disk)
         installation.install()
-        result = block_volume.run(box, progress)
         installation.await_filesystem()
-        files = shared_volume.run(box, progress)
+        result, files = tools.concurrently(
+            progress, lambda: block_volume.run(box, progress), lambda: shared_volume.run(box, progress)
+        )
     code = "compiled" if compiled or cached else "pure Python; use `make up COMPILED=1` before you measure performance"
     processes = box.processes()
     status = installation.cluster().get("status", {})
@@ -53,6 +54,7 @@ Next:
   export KUBECONFIG={box.kubeconfig}
   {box.command("kubectl", "get", "curvecluster,pods", "-n", NAMESPACE)[0]} get curvecluster,pods -n {NAMESPACE}
   {box.command("kubectl")[0]} exec deploy/{shared_volume.NAME} -- ls -l /data
+  . .venv/bin/activate
   python -m e2e.testcluster node partition 1      # then watch what happens; heal 1
   make down
 """

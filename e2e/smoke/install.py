@@ -28,8 +28,8 @@ REQUIRED_DISK_SPACE = 4 * DISK
 """Bytes of host disk space that a three-node installation needs."""
 OVER_PROVISIONING = "20"
 """The factor that allows a hundred 1 GiB PVCs on disks of `DISK` bytes. Smaller disks get a larger factor."""
-POLL_INTERVAL = 1.0
-"""Seconds between checks while pods start. Each check runs kubectl, which competes with them for the CPU."""
+POLL_INTERVAL = 0.5
+"""Seconds between checks while pods start."""
 
 
 def split_image_reference(reference: str) -> dict[str, str]:
@@ -108,9 +108,9 @@ class Installation:
         self.install_operator()
         with self._progress.step("helm upgrade --install curve-cluster"):
             self.release("curve-cluster")
-        self._box.wait("CurveCluster healthy", self.healthy, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
         with self._progress.step("helm upgrade --install curve-csi"):
             self.release("curve-csi")
+        self._box.wait("CurveCluster healthy", self.healthy, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
         self._box.wait("CSI driver on every node", self.driver_ready, HEALTHY_TIMEOUT, POLL_INTERVAL, extend=True)
 
     def await_filesystem(self) -> None:

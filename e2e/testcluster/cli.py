@@ -134,6 +134,12 @@ def images(
         print(f"{short:24} {name}")
 
 
+@app.command("build-images")
+def build_images() -> None:
+    """Build the container images into the cache, without starting the test cluster."""
+    KubeCluster().build_images()
+
+
 @app.command("load-image")
 def load_image(archive: Annotated[Path, typer.Argument(help="An OCI archive.", exists=True)]) -> None:
     """Load a container image into every running node."""

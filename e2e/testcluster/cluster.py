@@ -23,7 +23,7 @@ from e2e.testcluster.host.teardown import tear_down
 from e2e.testcluster.images import catalog, dockerfile
 from e2e.testcluster.images.catalog import Archive
 from e2e.testcluster.images.preload import SeedImageStore
-from e2e.testcluster.kubernetes import control_plane, pki
+from e2e.testcluster.kubernetes import api_reader, control_plane, pki
 from e2e.testcluster.kubernetes.node import Node
 from e2e.testcluster.node_operations import ClusterNode
 from e2e.testcluster.paths import MANIFESTS, ClusterPaths
@@ -125,7 +125,10 @@ class KubeCluster:
         return run(self.command("kubectl", *arguments), stdin=stdin, timeout=timeout, env=self.environment())
 
     def get(self, *arguments: Argument) -> Any:
-        """Run `kubectl get -o json` and return the parsed output."""
+        """Return the parsed result of `kubectl get`, or raise CommandFailed. The items of a list may lack `kind`."""
+        state, path = self._file.load(), api_reader.path_for([str(each) for each in arguments])
+        if state and state.api_port and path:
+            return api_reader.read(state.api_port, state.places.cluster_dir / "credentials", path)
         return json.loads(self.kubectl("get", *arguments, "-o", "json"))
 
     def apply(self, *documents: Mapping[str, Any], server_side: bool = True) -> None:
@@ -155,6 +158,10 @@ class KubeCluster:
         for node in self.nodes():
             if node.running():
                 node.load_image(archive)
+
+    def build_images(self) -> None:
+        """Build all programs and images into the cache, without starting or changing a cluster."""
+        self._images(product=True, compiled=True)
 
     def refresh_images(self) -> list[str]:
         """Rebuild the images whose sources changed, load them into the nodes, and return their names."""
@@ -227,7 +234,7 @@ class KubeCluster:
                     raise DeadlineExceeded(
                         f"{'no progress for' if extend else 'not within'} {timeout:.0f} s{last}",
                         where=what,
-                        todo="Check `python -m e2e.testcluster logs`.",
+                        todo="Check `.venv/bin/python -m e2e.testcluster logs`.",
                     )
                 time.sleep(every)
 
@@ -242,9 +249,13 @@ class KubeCluster:
         def build_dockerfile() -> None:
             packages.ensure(progress, packages.FOR_CLUSTER | (packages.FOR_COMPILING if product and compiled else {}))
             archives.extend(dockerfile.archives(places, progress, targets, compiled=compiled))
+            # These are the largest images, so import them while the Go programs are still being compiled.
+            tools.ensure(places, progress, packages.CONTAINERD_PROGRAMS)
+            SeedImageStore(places, progress).ensure(archives)
 
+        others = [name for name in tools.FOR_CLUSTER if name not in packages.CONTAINERD_PROGRAMS]
         with image_cache_lock(places):
-            tools.concurrently(progress, build_dockerfile, lambda: tools.ensure(places, progress, tools.FOR_CLUSTER))
+            tools.concurrently(progress, build_dockerfile, lambda: tools.ensure(places, progress, others))
             archives += catalog.go_archives(places, progress)
             return archives, SeedImageStore(places, progress).ensure(archives)
 
@@ -278,6 +289,7 @@ class KubeCluster:
             self._file.update(supervisor=(supervisor, start_time(supervisor)))
             credentials = places.cluster_dir / "credentials"
             authority, admin = control_plane.write_credentials(credentials)
+            admin.save(credentials, api_reader.ADMIN)
             control = SupervisorClient(places.control)
             inside = network.control_plane_namespace()
             port = control.forward(inside, network.CONTROL_PLANE, control_plane.API_PORT, API_PORT)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from queue import SimpleQueue
 from threading import Thread
+from typing import Any
 
 from curve_storage.errors import InvalidArgument
 from e2e.testcluster import packages
@@ -37,13 +38,17 @@ def must_compile(places: ClusterPaths, names: Collection[str] = FOR_CLUSTER) -> 
     return bool(gobuild.GoBuilder(places, Progress()).stale(built))
 
 
-def concurrently(progress: Progress, *tasks: Callable[[], object]) -> None:
-    """Run tasks in threads, and raise the first error once all have ended, so that their results reach the cache."""
+def concurrently(progress: Progress, *tasks: Callable[[], object]) -> list[Any]:
+    """Run tasks in threads, and return their results in order.
+
+    The first error is raised once all tasks have ended, so that what the others have built reaches the cache.
+    """
+    results: dict[Callable[[], object], object] = {}
     ended: SimpleQueue[BaseException | None] = SimpleQueue()
 
     def perform(task: Callable[[], object]) -> None:
         try:
-            task()
+            results[task] = task()
         except BaseException as error:
             ended.put(error)
         else:
@@ -60,3 +65,4 @@ def concurrently(progress: Progress, *tasks: Callable[[], object]) -> None:
                 progress.log(f"a step has failed, and the others are left to finish: {error}")
     if errors:
         raise errors[0]
+    return [results[task] for task in tasks]

@@ -17,7 +17,7 @@ from e2e.testcluster.kubernetes.node import PAUSE_IMAGE
 from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
-RECIPE = "1"
+RECIPE = "2"
 PRODUCT = "localhost/curve:dev"
 WORKLOAD = "localhost/curve-workload:dev"
 

@@ -5,7 +5,6 @@ The layout and media types follow the OCI image specification 1.0.
 
 from __future__ import annotations
 
-import gzip
 import hashlib
 import io
 import json
@@ -65,7 +64,8 @@ def write_archive(target: Path, reference: str, content: bytes, config: ImageCon
         blobs[digest] = data
         return {"mediaType": f"{MEDIA}.{kind}", "digest": f"sha256:{digest}", "size": len(data)}
 
-    packed = put("layer.v1.tar+gzip", gzip.compress(content, compresslevel=1, mtime=0))
+    # The archive stays on this machine, so compression would only cost time.
+    packed = put("layer.v1.tar", content)
     settings: dict[str, object] = {"Env": list(config.environment)}
     if config.entrypoint:
         settings["Entrypoint"] = list(config.entrypoint)
@@ -75,7 +75,7 @@ def write_archive(target: Path, reference: str, content: bytes, config: ImageCon
         "architecture": ARCHITECTURES[platform.machine()],
         "os": "linux",
         "config": settings,
-        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(content).hexdigest()}"]},
+        "rootfs": {"type": "layers", "diff_ids": [packed["digest"]]},
     }
     manifest = {
         "schemaVersion": 2,

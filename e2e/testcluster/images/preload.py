@@ -77,6 +77,7 @@ class SeedImageStore:
                 # A crash may have corrupted the store. Recreating it is simpler than repairing it.
                 shutil.rmtree(self._places.seed, ignore_errors=True)
                 self._list.unlink(missing_ok=True)
+                present = {}
                 self._import(list(archives))
         self._list.write_text(json.dumps({**present, **wanted}, indent=1))
         return self._places.seed

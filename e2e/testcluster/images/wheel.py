@@ -94,7 +94,9 @@ def build(places: ClusterPaths, directory: Path, *, compiled: bool, repository: 
         copy = source / file.relative_to(repository)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, copy)
-    command = [sys.executable, "-m", "pip", "wheel", "-q", "--disable-pip-version-check", "--no-deps"]
+    # ccache compares the paths of mypyc's headers. Through this link, they are the same in every checkout.
+    (directory / "venv").symlink_to(sys.prefix)
+    command = [str(directory / "venv/bin/python3"), "-m", "pip", "wheel", "-q", "--disable-pip-version-check", "--no-deps"]
     command += ["--no-index", "--no-build-isolation", "--wheel-dir", str(made), str(source)]
     environment = {"CURVE_COMPILE": str(int(compiled)), **_compiler(places, directory)}
     run(command, env=environment, timeout=3600, todo="Is a C compiler installed? See `setup.py`." if compiled else "")
