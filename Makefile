@@ -8,7 +8,10 @@ unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
 export PATH := $(BIN):$(PATH)
 # ALL=1 runs all slow tests instead of one shard. It applies to test-long, sim, integration and e2e.
-SUITE := python -m tests.runner.suite $(if $(ALL),--all)
+SUITE = python -m tests.runner.suite $(if $(ALL),--all) $(if $(BUILD_AHEAD),$(NEEDED_NEXT:%=--build-ahead=%))
+# BUILD_AHEAD=1 uses the idle CPU time of each suite to build what the next one needs.
+test: NEEDED_NEXT := tools compiled
+test-long: NEEDED_NEXT := images
 
 .PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools-packaged tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
 
@@ -45,7 +48,8 @@ site: setup ## Build the documentation site in build/site; fails on broken links
 check: setup ## Check formatting, lint, types and import layers
 	ruff format --check .
 	ruff check .
-	mypy
+	@mkdir -p "$(CURVE_CACHE)/mypy"
+	flock "$(CURVE_CACHE)/mypy" mypy --cache-dir "$(CURVE_CACHE)/mypy"
 	lint-imports
 
 unit: setup ## Run the unit tests
@@ -60,6 +64,10 @@ tools-packaged: setup ## Install the packaged programs that the tests need: Debi
 
 tools: setup packages ## Install all programs for the tests, and compile those that no package provides
 	python -m e2e.testcluster tools
+
+.PHONY: images
+images: setup ## Build the container images of the test cluster, with the compiled data path
+	python -m e2e.testcluster build-images
 
 compiled: build/compiled/ready ## Compile the data path with mypyc into build/compiled (for PYTHONPATH)
 

@@ -7,8 +7,8 @@ that run its module.
 `suite.Stage.shards` multiplies n, and shards unmarked modules. `shard(1)` exempts a test from sharding.
 
 The shard is derived from a hash of the code, so the same code always runs the same tests, and each change selects
-again. Tests that the change affects always run. The mark can list additional files and directories after n whose
-changes force the test to run.
+again. `SHARD` in the environment overrides the hash. A limited number of the tests that the change affects run in
+addition. After n, the mark can list further files and directories whose changes affect the test.
 
 Only `tests.runner.suite` enables sharding. Running `pytest` directly runs every selected test.
 """
@@ -16,7 +16,9 @@ Only `tests.runner.suite` enables sharding. Running `pytest` directly runs every
 from __future__ import annotations
 
 import json
+import math
 import os
+import random
 import subprocess
 from collections import defaultdict
 from collections.abc import Sequence
@@ -30,6 +32,10 @@ from tests.runner import seeds
 
 VARIABLE = "CURVE_TEST_SHARD"
 """The environment variable with the path of the file that `Shard.save` wrote for this pytest run."""
+NUMBER_VARIABLE = "SHARD"
+"""The environment variable that chooses the shard, as in `make test-long SHARD=7`."""
+MAX_ADDED = 0.25
+"""How many files and marked cases a change may add to a stage, as a fraction of those in its shard, rounded up."""
 CODE = ("storage_daemon", "operator", "csi")
 """The code that selects the shard. Tests are left out, so that the fix for a failed test runs that test again."""
 TESTS = ("tests", "e2e/tests")
@@ -64,7 +70,7 @@ class Shard:
         return Shard(found["number"], tuple(found["changed"]), found["every"])
 
     def affects(self, test: str, named: Sequence[str] = ()) -> bool:
-        """Return whether the change affects a test file, which must then run regardless of its shard.
+        """Return whether the change affects a test file, which may then run outside its shard.
 
         A test is affected by changes to itself, to helpers in its directory, to the product package with the same name
         as its directory (`curve_storage/fuse` for `tests/integration/fuse`), and to the paths in `named`. A change of
@@ -94,7 +100,14 @@ def deselected_file(path: Path) -> Path:
 
 
 def current_shard(root: Path) -> Shard | None:
-    """Return the shard for a checkout, or None if its changes are unknown and all tests must run."""
+    """Return the shard for a checkout, or None if its changes are unknown and all tests must run.
+
+    A shard that the environment chooses gets no additional tests.
+    """
+    if chosen := os.environ.get(NUMBER_VARIABLE):
+        if not chosen.isdecimal():
+            raise SystemExit(f"{NUMBER_VARIABLE} is {chosen!r}, but must be a shard's number, such as 0")
+        return Shard(int(chosen), ())
     files = changed_files(root)
     return None if files is None else Shard(seeds.base(root, CODE), tuple(files))
 
@@ -150,7 +163,7 @@ def select_tests(tests: Sequence[Case], shard: Shard) -> list[bool]:
     """Return, for each test, whether it runs in this shard.
 
     Units with the same n are assigned round-robin, so that each shard samples neighboring tests evenly and n shards
-    cover everything.
+    cover everything. Affected units are added up to `MAX_ADDED`, starting with those in changed files.
     """
     places: dict[int, dict[str, int]] = defaultdict(dict)
 
@@ -159,7 +172,7 @@ def select_tests(tests: Sequence[Case], shard: Shard) -> list[bool]:
 
     def is_due(test: Case, every: int, number: int) -> bool:
         place = places[every].setdefault(test.unit, len(places[every]))
-        return place % every == number % every or shard.affects(test.file, test.named)
+        return place % every == number % every
 
     def is_selected(test: Case) -> bool:
         if test.module is None:
@@ -168,7 +181,15 @@ def select_tests(tests: Sequence[Case], shard: Shard) -> list[bool]:
         due = is_due(test, test.every or 1, shard.number // count(test.module))
         return is_selected(test.module) and due
 
-    return [is_selected(test) for test in tests]
+    selected = {test.unit for test in tests if is_selected(test)}
+    candidates = [
+        test for test in dict.fromkeys(tests) if test.unit not in selected and shard.affects(test.file, test.named)
+    ]
+    # Each shard takes another sample, but all xdist workers must take the same one.
+    random.Random(shard.number).shuffle(candidates)
+    candidates.sort(key=lambda test: test.file not in shard.changed)
+    selected.update(test.unit for test in candidates[: math.ceil(MAX_ADDED * len(selected)) or 1])
+    return [test.unit in selected for test in tests]
 
 
 def _case(item: pytest.Item) -> Case:

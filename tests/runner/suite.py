@@ -14,8 +14,8 @@ import subprocess
 import sys
 import time
 import xml.etree.ElementTree as ET
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
@@ -28,6 +28,7 @@ from tests.runner.sharding import Shard
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build"
 CLEANUP_TIMEOUT = 120.0
+BUILD_TIMEOUT = 3600.0
 RETRY_TIMEOUT = 1800.0
 """Seconds allowed for retrying a stage's failed tests, in addition to the stage's own limit."""
 BACKGROUND_TEST_TIMEOUT = 1200
@@ -316,6 +317,25 @@ def run_all(stages: Sequence[Stage], shard: Shard | None) -> list[Outcome]:
     return [outcomes[stage.name] for stage in stages]
 
 
+@contextmanager
+def building_ahead(targets: Sequence[str]) -> Iterator[None]:
+    """Make the targets at the lowest priority while the block runs, and wait for them afterwards.
+
+    A failure is only printed, because the suite that needs a target makes it again.
+    """
+    if not targets:
+        yield
+        return
+
+    def build() -> int:
+        print(f"\n==== built in the background: {' '.join(targets)}", flush=True)
+        return finish(start(["make", *targets]), "make", BUILD_TIMEOUT)
+
+    with Background(build, BUILD / "build-ahead.log") as running:
+        yield
+        running.result()
+
+
 def format_counts(outcomes: Sequence[Outcome]) -> str:
     passed, failed, skipped, late = (
         sum(getattr(outcome, key) for outcome in outcomes) for key in ("passed", "failed", "skipped", "late")
@@ -335,7 +355,7 @@ def announce_shard() -> Shard | None:
     if shard is None:
         print("cannot determine the changed files from git; running all tests without sharding", flush=True)
     else:
-        touched = f"those affected by the {len(shard.changed)} changed files"
+        touched = f"some of those affected by the {len(shard.changed)} changed files"
         print(f"shard {shard.number}: a subset of the slow tests, plus {touched}", flush=True)
     return shard
 
@@ -344,6 +364,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.runner.suite", description=__doc__)
     parser.add_argument("stages", nargs="*", default=[stage.name for stage in STAGES])
     parser.add_argument("--all", action="store_true", help="run all slow tests instead of one shard")
+    parser.add_argument(
+        "--build-ahead", action="append", default=[], metavar="TARGET", help="make this target in the background"
+    )
     arguments = parser.parse_args()
     wanted = arguments.stages
     known = {stage.name: stage for stage in STAGES}
@@ -354,7 +377,8 @@ def main() -> None:
     shard = None if arguments.all else announce_shard()
     began = time.monotonic()
     longer = 4 if arguments.all else 1
-    outcomes = run_all([replace(known[name], limit=known[name].limit * longer) for name in wanted], shard)
+    with building_ahead(arguments.build_ahead):
+        outcomes = run_all([replace(known[name], limit=known[name].limit * longer) for name in wanted], shard)
     print("\n==== summary")
     for outcome in outcomes:
         verdict = "ok" if outcome.code == 0 else "FAILED"

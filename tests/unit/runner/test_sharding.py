@@ -1,4 +1,4 @@
-"""Tests for rotating slow tests across runs while always running those affected by a change."""
+"""Tests for rotating slow tests across runs, and for adding those affected by a change."""
 
 from __future__ import annotations
 
@@ -14,6 +14,11 @@ from tests.runner.sharding import RECENT_COMMITS, Shard
 
 pytest_plugins = ["pytester"]
 FILE = "tests/integration/fuse/test_a.py"
+
+
+@pytest.fixture(autouse=True)
+def no_chosen_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(sharding.NUMBER_VARIABLE, raising=False)
 
 
 @pytest.mark.parametrize("every", [2, 3, 4, 7])
@@ -258,3 +263,18 @@ def test_large_change_selects_no_tests_outside_shard() -> None:
     large = sharding.Shard(0, (*product, changed))
     assert not large.affects(changed)
     assert not large.affects(unchanged, ["storage_daemon"])
+
+
+def test_change_adds_a_bounded_number_of_tests_and_prefers_changed_files() -> None:
+    files = [f"tests/integration/operator/test_{number}.py" for number in range(24)]
+    shard = Shard(0, ("operator/curve_operator/names.py", files[22]), every=3)
+    selected = sharding.select_tests([sharding.Case(file, file) for file in files], shard)
+    assert all(selected[::3]) and selected[22] and sum(selected) == 8 + 2
+
+
+def test_environment_chooses_the_shard(repository: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHARD", "7")
+    assert sharding.current_shard(repository) == Shard(7, ())
+    monkeypatch.setenv("SHARD", "all")
+    with pytest.raises(SystemExit, match="must be a shard's number"):
+        sharding.current_shard(repository)
