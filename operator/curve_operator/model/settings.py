@@ -116,7 +116,7 @@ class MetaserverSettings:
     """The resolved settings of the metaservers.
 
     Attributes:
-        nodes: Their nodes. If empty, they run on the storage nodes.
+        nodes: Their nodes. If empty, they run on the storage nodes, or anywhere if they have `claim_sets`.
         copysets: The total number of copysets, or 0 to let the MDS choose.
         worker: The options of the file system worker.
         worker_account: The worker's ServiceAccount.
@@ -133,6 +133,7 @@ class MetaserverSettings:
     pods: PodOptions
     worker: PodOptions
     worker_account: str
+    claim_sets: tuple[VolumeClaimSet, ...] = ()
 
 
 @dataclass(frozen=True)
