@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import itertools
 import random
 import stat
@@ -24,6 +25,10 @@ from tests.simulation.fs.quotas import MAX_BYTES, MAX_FILES, TREE
 from tests.simulation.fs.world import FILESYSTEM, FilesWorld
 
 _TIMEOUT = 3.0
+_MAINTENANCE_REQUESTS = (
+    r.RenewMaintenance(), r.ReportStore(1, 0, 1), r.CollectGarbage(early=True), r.Compact(ROOT_INO, 0, 0, 0, [1], []),
+    r.ForgetChangedChunks([]), r.RecordOrphanScan(), r.ExportPage(1, b""),
+)  # fmt: skip
 
 
 class HostileClient:
@@ -44,6 +49,9 @@ class HostileClient:
         await self._retry(lambda: quotas.create(cluster, FILESYSTEM, TREE, max_bytes=MAX_BYTES, max_files=MAX_FILES))
         request = pb.MountRequest(name=FILESYSTEM, mount=pb.Mount(id=mount, node="hostile", path="/mnt"))
         access = await self._retry(lambda: cluster.mds.filesystems.OpenMount(request, timeout=10))
+        for forbidden in _MAINTENANCE_REQUESTS:
+            if await self._is_served(cluster, access, mount, forbidden):
+                world.fail(f"{forbidden} of a mount was served")
         await self._retry(lambda: eviction.release(cluster, FILESYSTEM, mount))
         foreign = pb.Access()
         foreign.CopyFrom(access)
@@ -59,11 +67,17 @@ class HostileClient:
         for (who, credentials, session), change in itertools.cycle(itertools.product(attacks, (False, True))):
             if world.calm:
                 return
-            if await self._is_served(cluster, credentials, session, change):
+            attack = self._choose_command(session) if change else r.GetUsage()
+            if await self._is_served(cluster, credentials, session, attack):
                 world.fail(f"a {'command' if change else 'query'} of {who} was served")
             await asyncio.sleep(self._rng.uniform(0.1, 1.5))
 
-    async def _is_served(self, cluster: Cluster, access: pb.Access, session: int, change: bool) -> bool:
+    def _choose_command(self, session: int) -> r.Command:
+        if not session:
+            return self._rng.choice((r.SetQuota(0, 0, TREE.encode()), r.HoldGarbage(3600)))
+        return self._rng.choice((r.CreateInode(ROOT_INO, b"hostile", stat.S_IFREG, 0, 0, 0, 1), r.RenewMaintenance()))
+
+    async def _is_served(self, cluster: Cluster, access: pb.Access, session: int, request: Any) -> bool:
         async def keep_token() -> pb.Access:
             return access
 
@@ -71,12 +85,8 @@ class HostileClient:
         monitor = StallMonitor(cluster.clock, grant.where)
         partitions = RemoteMetadataClient(cluster, grant, monitor, session=session, timeout=_TIMEOUT)
         try:
-            if not change:
-                await partitions.query(ROOT_INO, r.GetUsage())
-            elif session:
-                await partitions.execute(ROOT_INO, r.CreateInode(ROOT_INO, b"hostile", stat.S_IFREG, 0, 0, 0, 1))
-            else:
-                await partitions.execute(ROOT_INO, r.SetQuota(0, 0, TREE.encode()))
+            send = partitions.query if isinstance(request, r.BaseQuery) else partitions.execute
+            await send(ROOT_INO, request, expected=errno.errorcode)
         except CurveError as error:
             self._world.counts["hostile requests refused"] += isinstance(error, (Fenced, PermissionDenied))
             return False

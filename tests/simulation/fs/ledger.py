@@ -8,19 +8,23 @@ from typing import Any
 
 import msgspec
 
-from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata import consistency, keys, sessions
 from curve_storage.fs.metadata.ops import slices
 from curve_storage.fs.metadata.partition import Partition, decode_inode
 from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, ROOT_INO, DirEntry, Inode, Slice
 from curve_storage.fs.protocol.requests import (
     REQUEST_HEADER,
+    CollectGarbage,
+    Compact,
     LateWrite,
     ReplayJournal,
+    ReportStore,
     RequestHeader,
     Write,
     decode_command,
     decode_reply,
 )
+from tests.simulation.fs import space
 from tests.simulation.fs.history import FileHistory, Silence
 
 _NOTED = 5.0
@@ -50,7 +54,8 @@ class Ledger:
     def applied(self, machine: Any, index: int, header: bytes, payload: memoryview, result: Any) -> None:
         """Check a command that a replica has just applied.
 
-        All replicas must return the same result, and every object that a slice references must exist.
+        All replicas must return the same result, and every object that a slice references must exist. A
+        compaction must preserve the content, and the space counters must be exact.
         """
         if not header:
             return
@@ -64,21 +69,37 @@ class Ledger:
         head = RequestHeader._make(REQUEST_HEADER.unpack_from(header, _STAMP))
         self.filesystem = head.filesystem
         partition = self.partition(machine)
+        command = None
         if head.session and isinstance(result, bytes):
-            self._hear(head.session, partition.state.clock)
+            if not sessions.load(partition, head.session).is_maintenance:
+                self._hear(head.session, partition.state.clock)
             if isinstance(command := decode_command(payload), ReplayJournal):
                 self.world.counts["changes behind"] += len(command.changes)
                 written = [one for each in command.changes if isinstance(each, Write) for one in each.slices]
-                self.world.counts["cargo kept"] += sum(bool(one.data) and one.end > INLINE_LIMIT for one in written)
+                self.world.counts["cargo kept"] += sum(len(one.data) > INLINE_LIMIT for one in written)
                 self.world.counts["journals refused"] += bool(decode_reply(command, result).errno)
             elif isinstance(command, LateWrite):
                 self.world.counts["late writes refused" if decode_reply(command, result).errno else "late writes"] += 1
+            elif isinstance(command, Compact):
+                self.world.counts["compactions refused" if decode_reply(command, result).errno else "compactions"] += 1
+            elif isinstance(command, CollectGarbage):
+                self.world.counts["early collections"] += command.early
+            elif isinstance(command, ReportStore):
+                self.world.counts["store reports"] += 1
         self.after_command(partition)
         if (records := partition.scan_prefix(keys.SLICE)) != self._records:
-            self._records = records
+            before, self._records = self._records, records
             self.named = {name for key, value in records for name in _objects(key, slices.decode_slice(value))}
             if missing := self.named - self.world.store.objects.keys():
                 self.world.fail(f"after command {index} a record names {min(missing)}, which the store does not have")
+            elif isinstance(command, Compact) and (
+                error := space.compaction_error(command, before, records, self.world.store.objects)
+            ):
+                self.world.fail(f"the compaction in command {index} {error}")
+        elif not isinstance(command, CollectGarbage):
+            return
+        if error := space.counter_error(partition):
+            self.world.fail(f"after command {index} {error}")
 
     def partition(self, machine: Any) -> Partition:
         return Partition(machine.kv_store, self.filesystem, 0)
@@ -140,7 +161,7 @@ def inconsistency(partition: Partition) -> str | None:
     files = sum(inode.charged_files for inode in charged)
     if (usage.files, usage.bytes) != (files, used):
         return f"{usage}, but there are {files} files with {used} bytes"
-    return None
+    return space.counter_error(partition) or next(map(str, consistency.find_problems(partition)), None)
 
 
 def _links(partition: Partition, inode: Inode, inodes: dict[int, Inode], names: int) -> int:

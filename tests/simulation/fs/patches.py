@@ -29,6 +29,7 @@ from curve_storage.fs.mount import mount  # noqa: F401
 from tests.simulation.fs import database
 from tests.simulation.fs.object_servers import patch_servers
 from tests.simulation.fs.store import RecordedRemoteStore
+from tests.simulation.fs.workers import patch_maintenance
 from tests.simulation.runtime.disk import MOUNTS, PAGE, Directory, File, SimPath, close
 from tests.simulation.runtime.loop import RUNNING, OneThread
 from tests.simulation.runtime.operating_system import SimOs
@@ -157,6 +158,7 @@ def simulated_files(world: Any) -> Iterator[None]:
         patch.setattr(access_grant, "open_store", lambda *_: world.store)
         patch.setattr(access_grant, "ObjectServerClient", lambda *given: RecordedRemoteStore(world.store, *given))
         patch_servers(patch)
+        patch_maintenance(patch, world)
         unknown = world.lease_settings.keys() - {*vars(client), *vars(lease), *vars(lease_policy)}
         assert not unknown, f"these lease settings do not exist in the product: {unknown}"
         for module in (client, lease, lease_policy):

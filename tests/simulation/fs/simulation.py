@@ -13,9 +13,10 @@ from typing import Any
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle
-from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata import keys, sessions
 from curve_storage.fuse.abi import Opcode
 from curve_storage.proto import mds_pb2 as pb
+from curve_storage.units import KiB, MiB
 from tests.simulation.cluster import simulation
 from tests.simulation.cluster.checker import History, LinearizabilityError
 from tests.simulation.cluster.faults import Faults
@@ -25,10 +26,13 @@ from tests.simulation.cluster.world import StorageMachine
 from tests.simulation.fs import store as files_store
 from tests.simulation.fs.hostile import HostileClient
 from tests.simulation.fs.ledger import everything, inconsistency
+from tests.simulation.fs.maintenance_races import MaintenanceRaceWorkload
 from tests.simulation.fs.object_servers import SERVICE, ObjectServers
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.quotas import QuotaWorkload
+from tests.simulation.fs.space import orphaned_objects
 from tests.simulation.fs.stale_lease import StaleLeaseWorkload
+from tests.simulation.fs.workers import WorkerMachine
 from tests.simulation.fs.workload import KEEP, Workload
 from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld, MetaMachine
 from tests.simulation.runtime.loop import Process
@@ -46,6 +50,7 @@ _OF_CLUSTERS = {
     "slow disk": 1, "wall clock": 1, "hang": 1, "lose a disk": 1,
 }  # fmt: skip
 """The weights of the faults that are shared with the block storage simulation."""
+_WORKLOADS = {"quotas": QuotaWorkload, "stale lease": StaleLeaseWorkload, "maintenance races": MaintenanceRaceWorkload}
 _OF_NODES = ("takeover", "node lost", "node cut off")
 _CHANGES = frozenset(
     {Opcode.CREATE, Opcode.MKDIR, Opcode.LINK, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2}
@@ -85,7 +90,7 @@ class Administrator(Director):
 
 
 class FileFaults(Faults):
-    """Injects the cluster's faults, and also faults of mounts, client nodes and the object store."""
+    """Injects the cluster's faults, and also faults of mounts, client nodes, workers and the object store."""
 
     world: FilesWorld
 
@@ -95,10 +100,11 @@ class FileFaults(Faults):
         self.actions |= {
             "takeover": self.takeover, "hand-over": self.hand_over, "node lost": self.lose_node,
             "node cut off": self.cut_off, "store away": self.store_away, "MDS away": self.mds_away,
-            OBJECT_SERVERS: self.fail_object_server,
+            OBJECT_SERVERS: self.fail_object_server, "worker": self.fail_worker, "store full": self.fill_store,
         }  # fmt: skip
         weights: dict[str, float] = {**_OF_CLUSTERS, "takeover": 8, "hand-over": 2, "store away": 2, "MDS away": 1}
         weights |= {"node lost": self.rng.choice((0, 1)), "node cut off": self.rng.choice((0, 1))}
+        weights |= {"worker": 2, "store full": 2 if world.store.headroom else 0}
         if busy:
             weights = {name: weight / 6 if name in _OF_CLUSTERS else weight for name, weight in weights.items()}
             weights |= {"heal": 3, "store away": 0.3, "MDS away": 0.2}
@@ -107,13 +113,16 @@ class FileFaults(Faults):
         self.names, self.weights = list(weights), list(weights.values())
         self._cut_off: set[tuple[str, str]] = set()
         self._flaky = self.rng.choice((0.0, 0.0, 0.2))
+        self._chosen_victim: Process | None = None
+        self._store_was_full = False
 
     def start(self) -> None:
         self.world.store.flaky = self._flaky if self.world.storm else 0.0
+        self.world.store.on_upload = self._interrupt_compaction
         super().start()
 
     def processes(self) -> list[Process]:
-        return [*super().processes(), *(node.process for node in self.world.nodes)]
+        return [*super().processes(), *(each.process for each in (*self.world.nodes, *self.world.workers))]
 
     def _names(self) -> list[str]:
         return [*super()._names(), files_store.NAME]
@@ -123,6 +132,8 @@ class FileFaults(Faults):
 
     def _victim(self) -> Process:
         """Choose a process other than a client node, whose power loss is a separate fault."""
+        if self._chosen_victim is not None:
+            return self._chosen_victim
         if self.rng.random() < 0.7:
             return self.rng.choice(self.world.metaservers).process
         return self.rng.choice(super().processes())
@@ -230,6 +241,30 @@ class FileFaults(Faults):
         store.away = True
         self.world.scheduler.later(seconds, lambda: setattr(store, "away", False))
 
+    def fill_store(self) -> None:
+        """Make the store refuse objects until it has grown.
+
+        Uploads must wait for that. They do so only if a worker has reported that the store can grow, and only for a
+        limited time, so this happens once in a run.
+        """
+        store = self.world.store
+        if self.world.counts["store reports"] and not self._store_was_full:
+            self.world.note("fault", "the store is full")
+            store.full = self._store_was_full = True
+            self.world.scheduler.later(3.0, lambda: setattr(store, "full", False))
+
+    def fail_worker(self, process: Process | None = None) -> None:
+        """Crash or pause a worker, break some of its links or change its clock."""
+        self._chosen_victim = process or self.rng.choice(self.world.workers).process
+        self.rng.choice((self.crash, self.crash_in_the_middle, super().pause, self.one_way, self.wall_clock))()
+        self._chosen_victim = None
+
+    def _interrupt_compaction(self, uploader: Process) -> None:
+        """Sometimes inject a fault between a worker's upload and the reply to its commit, which is a short time."""
+        world = self.world
+        if any(uploader is each.process for each in world.workers) and self.rng.random() < 0.2:
+            world.scheduler.later(0.005 * self.rng.random(), lambda: world.storm and self.fail_worker(uploader))
+
     def fail_object_server(self) -> None:
         assert self.world.object_servers is not None
         process, seconds = self.world.object_servers.holder(), self.rng.choice((0.5, 3.0, 16.0))
@@ -259,8 +294,9 @@ class FilesLife(ClusterRun):
         rng = random.Random(f"files {seed}")
         patient = focus == "open files" or (seed % 3 == 2 and not focus)
         quotas = focus == "quotas"
-        workload = {"quotas": QuotaWorkload, "stale lease": StaleLeaseWorkload}.get(focus, Workload)
-        focus = "" if patient or workload is not Workload else focus
+        workload = _WORKLOADS.get(focus, Workload)
+        scarce = focus == "scarce space" or (seed % 7 in (3, 6) and focus != OBJECT_SERVERS)
+        focus = "" if patient or focus == "scarce space" or workload is not Workload else focus
         # In a busy run the mounts hold leases, which requires a cluster that works most of the time.
         busy = rng.random() < 0.5 or workload is not Workload or focus in _OF_NODES
         volumes, nodes = rng.random() < 0.3 and not busy, rng.choice((2, 3))
@@ -291,6 +327,11 @@ class FilesLife(ClusterRun):
             world.object_servers, volumes = ObjectServers(world), False
         self.load = workload(world, nodes, patient=patient, busy=busy)
         world.nodes += [FileNode(world, f"host{number}", self.load.work) for number in range(nodes)]
+        # The scripted scenarios need a mount that takes leases.
+        world.nodes[0].write_behind |= workload in (StaleLeaseWorkload, MaintenanceRaceWorkload)
+        world.workers += [WorkerMachine(world, f"worker{number}") for number in range(2)]
+        if scarce:
+            world.store.headroom, world.store.foreign_bytes = 400 * KiB, rng.choice((0, 100 * MiB))
         self.history = History(world)
         self.director = Administrator(world, self.history, volumes)
         if quotas:
@@ -302,7 +343,7 @@ class FilesLife(ClusterRun):
     def clients(self) -> list[Process]:
         servers = self.world.object_servers.machines.values() if self.world.object_servers else ()
         nodes = (each for node in self.world.nodes for each in (node.process, node.programs))
-        return [*super().clients(), *nodes, *servers]
+        return [*super().clients(), *nodes, *servers, *(each.process for each in self.world.workers)]
 
     def live(self) -> None:
         world, director = self.world, self.director
@@ -312,6 +353,8 @@ class FilesLife(ClusterRun):
         for node in world.nodes:
             node.boot()
         self._until(lambda: director.ready and self.load.ready, _WITHIN, "the file system is not mounted")
+        for worker in world.workers:
+            worker.process.start()
         self.faults.start()
         self._watch_logs()
         self._watch_replicas()
@@ -346,10 +389,15 @@ class FilesLife(ClusterRun):
         world.counts["verify"] = 1
         self._until(lambda: director.verified and self._all_mounts(load.verified), _WITHIN, "not all can be looked at")
         if load.patient:
-            self._until(self._swept, _WITHIN, "what has no name stays")
+            # A complete compaction may need more room than the store has offered so far.
+            world.store.headroom = world.store.headroom and 4 * MiB
+            self._until(self._swept, _WITHIN, "maintenance does not finish")
         for node in world.nodes:
             node.kernel.device.end()
         self._until(lambda: all(node.unmounted for node in world.nodes), _WITHIN, "a mount does not end")
+        self._until(self._has_no_orphans, _WITHIN, "orphaned objects stay")
+        for worker in world.workers:
+            world.kill(worker.process, power=False)
         self._until(self._healthy, _WITHIN, "the copysets do not become healthy")
         self._until(self._equal, _WITHIN, "the replicas do not become equal")
         if wrong := inconsistency(self._partition()):
@@ -369,8 +417,18 @@ class FilesLife(ClusterRun):
     def _swept(self) -> Any:
         if (partition := self._partition()) is None:
             return "no replica serves"
-        left = partition.scan_prefix(keys.UNLINKED) + partition.scan_prefix(keys.GARBAGE)
-        return f"{len(left)} files and records" if left else True
+        queues = {"unlinked files": keys.UNLINKED, "removed slices": keys.GARBAGE, "changed chunks": keys.CHANGED_CHUNK}
+        if left := [name for name, kind in queues.items() if partition.scan_prefix(kind, 1)]:
+            return f"there are {' and '.join(left)}"
+        if inline := partition.space().inline:
+            return f"{inline} bytes are still inline"
+        count = sum(sessions.load(partition, each).is_maintenance for each in sessions.list_open(partition))
+        return count == len(self.world.workers) or f"{count} maintenance sessions are open"
+
+    def _has_no_orphans(self) -> Any:
+        if (partition := self._partition()) is None:
+            return "no replica serves"
+        return ", ".join(orphaned_objects(partition, self.world.store.objects)) or True
 
     def _replica(self, machine: StorageMachine, group: int) -> tuple[Any, ...] | str:
         if not isinstance(machine, MetaMachine):
@@ -389,7 +447,8 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "locks": the mounts compete for locks on a few files.
     - "open files": some unlinked files are held open for a long time.
     - "quotas": a quota directory is kept full while a hostile client attacks.
-    - "stale lease": the scenario in `stale_lease` runs first.
+    - "scarce space": the store has so little free space that garbage is collected early and writes have to wait.
+    - "stale lease", "maintenance races": the scenario in the module of that name runs first.
 
     Raises:
         Violation: A check failed. The error includes the seed and the last 100 events.

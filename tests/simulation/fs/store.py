@@ -13,6 +13,7 @@ from tests.simulation.runtime.loop import RUNNING
 
 NAME = "store"
 _TIMEOUT = 4.0
+_NAMES_PER_PAGE = 40
 
 
 class Store:
@@ -20,9 +21,13 @@ class Store:
 
     Attributes:
         away: Whether it refuses all requests.
-        capacity: Its size in bytes, or None for a store without a known capacity.
+        headroom: The free bytes that it reports, or None for a store of unknown size. It grows with its contents, so
+            space is always short, but live data never fills it.
+        foreign_bytes: The bytes that other file systems occupy in it.
+        full: Whether it refuses new objects because it has yet to grow.
         flaky: The share of requests that fail, before or after taking effect.
         on_delete: Called with an object's name before it is deleted.
+        on_upload: Called with the process that starts an upload.
     """
 
     where = "/store"
@@ -31,20 +36,25 @@ class Store:
         self.world = world
         self.objects: dict[str, bytes] = {}
         self.away = False
-        self.capacity: int | None = None
+        self.headroom: int | None = None
+        self.foreign_bytes = 0
+        self.full = False
         self.flaky = 0.0
         self.on_delete: Callable[[str], None] = lambda name: None
+        self.on_upload: Callable[[Any], None] = lambda process: None
 
     async def prepare(self) -> None:
         await self._ask(lambda: None)
 
     async def put(self, name: str, data: bytes) -> None:
         def put(data: bytes = bytes(data)) -> None:
-            if name not in self.objects and (space := self._space()) and len(data) > space.free:
+            if name not in self.objects and self.full:
+                self.world.counts["uploads refused"] += 1
                 raise NoSpace("the store is full", where=self.where)
             if self.objects.setdefault(name, data) != data:
                 self.world.fail(f"the object {name} is written again with other data")
 
+        self.on_upload(RUNNING.process)
         await self._ask(put)
 
     async def get(self, name: str, offset: int, length: int) -> bytes:
@@ -63,13 +73,21 @@ class Store:
 
         await self._ask(delete)
 
+    async def listing(self, after: str) -> list[tuple[str, int]]:
+        def listing() -> list[tuple[str, int]]:
+            return sorted((name, len(data)) for name, data in self.objects.items() if name > after)[:_NAMES_PER_PAGE]
+
+        return await self._ask(listing)
+
     async def space(self) -> StoreSpace | None:
         return await self._ask(self._space)
 
     def _space(self) -> StoreSpace | None:
-        if self.capacity is None:
+        if self.headroom is None:
             return None
-        return StoreSpace(self.capacity, max(0, self.capacity - sum(map(len, self.objects.values()))), self.capacity)
+        free = 0 if self.full else self.headroom
+        capacity = self.foreign_bytes + sum(map(len, self.objects.values())) + free
+        return StoreSpace(capacity, free, capacity + self.headroom)
 
     async def clear(self) -> None:
         await self.delete(list(self.objects))

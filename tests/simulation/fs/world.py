@@ -27,6 +27,7 @@ from tests.simulation.fs.kernel import Device, Kernel
 from tests.simulation.fs.ledger import Ledger
 from tests.simulation.fs.object_servers import ObjectServers
 from tests.simulation.fs.store import Store
+from tests.simulation.fs.workers import WorkerMachine
 from tests.simulation.runtime.disk import FIRST_HANDLE, Disk, SimPath
 from tests.simulation.runtime.loop import Process
 
@@ -48,12 +49,19 @@ class FilesWorld(World):
         self.ledger = Ledger(self, self.history)
         self.devices: dict[int, Device] = {}
         self.nodes: list[FileNode] = []
+        self.workers: list[WorkerMachine] = []
         self.mounts = itertools.count(1)
         self.checkpoint_seconds = 60.0
         self.lease_settings: dict[str, float] = {}
         """Overrides for write-behind constants, by name, because a run is too short to reach the real limits."""
         self.unasked_flushes = 0.0
         """The share of writes after which a database flushes spontaneously."""
+
+    def note(self, who: str, what: str, level: str = "info") -> None:
+        super().note(who, what, level)
+        # A worker survives unexpected exceptions and unreadable data, and only logs them.
+        if level in ("error", "exception") and what.startswith("fs-worker:"):
+            self.fail(f"{who} logs an error: {what}")
 
     @property
     def metaservers(self) -> list[MetaMachine]:
@@ -94,7 +102,7 @@ class FileNode:
         self.unsaved: dict[int, int] = {}
         self._work = work
         self._cache = CacheLimits(world.rng.choice((0, 300 * KiB, 256 * MiB)), 0.1)
-        self._write_behind = world.rng.random() >= 0.1
+        self.write_behind = world.rng.random() >= 0.1
 
     def boot(self) -> None:
         """Start the node with a new mount."""
@@ -169,7 +177,7 @@ class FileNode:
         self._served = mount = await self._open(cluster, self.mount, self._generation, again=self._facts is not None)
         directory = self._folder(self.mount)
         requests = await mount.take_over(
-            directory, caches, self._descriptor, self._cache, "never", write_behind=self._write_behind
+            directory, caches, self._descriptor, self._cache, "never", write_behind=self.write_behind
         )
         ended = asyncio.Event()
 

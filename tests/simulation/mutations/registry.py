@@ -99,9 +99,9 @@ def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: WriteAdmission) -> N
 
 
 def all_mutations() -> list[Mutation]:
-    from tests.simulation.mutations import clusters, consensus, object_servers, storage
+    from tests.simulation.mutations import clusters, consensus, maintenance, object_servers, storage
     from tests.simulation.mutations import files as mutations_of_files
 
     assert clusters and consensus and mutations_of_files and storage
-    assert object_servers
+    assert maintenance and object_servers
     return MUTATIONS

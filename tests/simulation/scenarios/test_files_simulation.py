@@ -27,7 +27,8 @@ from tests.simulation.runtime.loop import RUNNING, Process
 KINDS = (
     "crash", "crash in the middle", "power", "partition", "reset", "duplicates", "disks lost", "MDS away", "store away",
     "requests repeated", "hand-over", "node lost", "node cut off", "objects deleted", "reads of pages",
-    "dumps installed", "changes behind", "mounts saved",
+    "dumps installed", "changes behind", "mounts saved", "worker", "compactions", "compactions refused",
+    "orphans deleted",
 )  # fmt: skip
 TOP = 1
 
@@ -51,6 +52,21 @@ def test_simulation_exercises_a_full_quota_and_a_hostile_client() -> None:
         if all(total[kind] for kind in kinds):
             break
     assert all(total[kind] for kind in kinds), total
+
+
+@pytest.mark.timeout(900)
+def test_simulation_exercises_a_store_that_is_short_of_space() -> None:
+    kinds = ("early collections", "writes throttled", "uploads refused")
+    total: Counter[str] = Counter()
+    for seed in range(1, 16):
+        total += simulation.run(seed, focus="scarce space").world.counts
+        if all(total[kind] for kind in kinds):
+            break
+    assert all(total[kind] for kind in kinds), total
+
+
+def test_maintenance_that_races_with_mounts_loses_nothing() -> None:
+    simulation.run(1, 0, focus="maintenance races")
 
 
 @pytest.mark.timeout(900)

@@ -1,0 +1,81 @@
+"""The maintenance workers of a simulated file system, and the settings that give them work in a short run."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.fs.admin import dump, fsck
+from curve_storage.fs.maintenance import orphans, policy
+from curve_storage.fs.metadata.ops import space
+from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
+from curve_storage.fs.worker import chunk_scanner, maintainer
+from curve_storage.fs.worker.config import WorkerConfig
+from curve_storage.fs.worker.daemon import Worker
+from curve_storage.units import KiB, MiB
+from tests.simulation.cluster.world import MDS, ClientMachine, World
+from tests.simulation.runtime.disk import Disk, SimPath
+from tests.simulation.runtime.loop import RUNNING
+
+_ORPHAN_INTERVAL = 5.0
+
+
+class WorkerMachine(ClientMachine):
+    """A maintenance worker, with a disk for its temporary databases."""
+
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        self.disk = Disk(self.process)
+        self._config = WorkerConfig(
+            mds=list(MDS),
+            bandwidth=world.rng.choice((0, 100 * KiB)),
+            compaction_threshold=world.rng.choice((1, 2, 4)),
+            idle_seconds=world.rng.choice((1.0, 8.0)),
+            orphan_interval_seconds=_ORPHAN_INTERVAL / 2,
+        )
+
+    async def work(self, cluster: Cluster) -> None:
+        await Worker(cluster, self._config).run()
+
+
+@contextmanager
+def _temporary_store() -> Iterator[KvStore]:
+    process = RUNNING.process
+    assert process is not None
+    path = SimPath(f"/{process.name}/export-{process.rng.getrandbits(64)}")
+    yield KvStore(path, shared_cache(MiB), create=True)  # type: ignore[arg-type]
+
+
+def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
+    """Scale the limits of maintenance down to the small files of a run, and fail it if a worker finds a problem."""
+    rng = random.Random(f"maintenance {world.seed}")
+    inline_limit = rng.choice((0, 200 * KiB, space.MAX_DIRECTORY_INLINE_BYTES))
+    for module in (space, chunk_scanner):
+        patch.setattr(module, "MAX_DIRECTORY_INLINE_BYTES", inline_limit)
+    patch.setattr(space, "_MIN_ALLOWANCE", 32 * KiB)
+    patch.setattr(policy, "_USUAL_WINDOW", rng.choice((4, policy._USUAL_WINDOW)))
+    patch.setattr(policy, "_BYTES_PER_REMOVED_SLICE", rng.choice((8 * KiB, policy._BYTES_PER_REMOVED_SLICE)))
+    patch.setattr(maintainer, "SESSION_TTL", _ORPHAN_INTERVAL)
+    patch.setattr(dump, "temporary_store", _temporary_store)
+    patch.setattr(
+        fsck.FilesystemCheck, "_add_problem", lambda _, problem: world.fail(f"the file system check finds {problem}")
+    )
+    write_budget, collect = space.write_budget, orphans.collect
+
+    async def count_orphans(*arguments: Any) -> orphans.OrphanReport:
+        report = await collect(*arguments)
+        world.counts["orphans deleted"] += report.objects
+        return report
+
+    def count_throttling(*arguments: Any) -> Any:
+        reply = write_budget(*arguments)
+        world.counts["writes throttled"] += not reply.bytes
+        return reply
+
+    patch.setattr(orphans, "collect", count_orphans)
+    patch.setattr(space, "write_budget", count_throttling)
