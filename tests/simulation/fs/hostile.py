@@ -27,7 +27,8 @@ from tests.simulation.fs.world import FILESYSTEM, FilesWorld
 _TIMEOUT = 3.0
 _MAINTENANCE_REQUESTS = (
     r.RenewMaintenance(), r.ReportStore(1, 0, 1), r.CollectGarbage(early=True), r.Compact(ROOT_INO, 0, 0, 0, [1], []),
-    r.ForgetChangedChunks([]), r.RecordOrphanScan(), r.ExportPage(1, b""),
+    r.ForgetChangedChunks([]), r.RecordOrphanScan(), r.ExpireTrash(), r.RestoreTrash(1, ROOT_INO, b"hostile", 0),
+    r.ExportPage(1, b""),
 )  # fmt: skip
 
 
@@ -74,7 +75,7 @@ class HostileClient:
 
     def _choose_command(self, session: int) -> r.Command:
         if not session:
-            return self._rng.choice((r.SetQuota(0, 0, TREE.encode()), r.HoldGarbage(3600)))
+            return self._rng.choice((r.SetQuota(0, 0, TREE.encode()), r.HoldGarbage(3600), r.PurgeTrash([1])))
         return self._rng.choice((r.CreateInode(ROOT_INO, b"hostile", stat.S_IFREG, 0, 0, 0, 1), r.RenewMaintenance()))
 
     async def _is_served(self, cluster: Cluster, access: pb.Access, session: int, request: Any) -> bool:

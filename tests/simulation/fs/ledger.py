@@ -16,6 +16,7 @@ from curve_storage.fs.protocol.requests import (
     REQUEST_HEADER,
     CollectGarbage,
     Compact,
+    ExpireTrash,
     LateWrite,
     ReplayJournal,
     ReportStore,
@@ -84,6 +85,8 @@ class Ledger:
                 self.world.counts["compactions refused" if decode_reply(command, result).errno else "compactions"] += 1
             elif isinstance(command, CollectGarbage):
                 self.world.counts["early collections"] += command.early
+            elif isinstance(command, ExpireTrash):
+                self.world.counts["trash purged"] += decode_reply(command, result).purged
             elif isinstance(command, ReportStore):
                 self.world.counts["store reports"] += 1
         self.after_command(partition)
@@ -153,7 +156,9 @@ def inconsistency(partition: Partition) -> str | None:
         return f"records of {sorted(stored.keys() - inodes.keys())}, which have no inodes"
     nameless = {keys.unpack(key, 2)[1] for key, _ in partition.scan_prefix(keys.UNLINKED)}
     for node, inode in inodes.items():
-        counted = (_links(partition, inode, inodes, names[node]), stored[node], not names[node])
+        # An inode in the trash may have left the queue, which it joins again when it is purged.
+        queued = not names[node] and (node in nameless or not inode.trash_links)
+        counted = (_links(partition, inode, inodes, names[node]), stored[node], queued)
         if (inode.links, inode.stored_bytes, node in nameless) != counted:
             return f"{inode} has (links, stored, to be removed) {counted}"
     charged = [inode for node, inode in inodes.items() if node in reached or inode.open_unlinked]

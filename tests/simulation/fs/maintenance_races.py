@@ -180,7 +180,7 @@ class _Script:
         await kernel.sync_directory(directory)
         links = {(world.nodes[0].process.name, machine.process.name) for machine in world.metaservers}
         world.network.set_cut(links | {(target, source) for source, target in links})
-        await kernel.truncate(leased.node, 4 * _BLOCK)
+        await kernel.chmod(await kernel.stat(leased.node), 0o600)
         syncing = asyncio.create_task(kernel.sync(uncommitted))
         await asyncio.sleep(LEASE_TTL / 2)
         await self._other.remove(ROOT_INO, b"deleted", directory=False)

@@ -14,6 +14,8 @@ from typing import Any
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.requests import SetTrashRetention
 from curve_storage.fuse.abi import Opcode
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.units import KiB, MiB
@@ -65,6 +67,7 @@ class Administrator(Director):
     def __init__(self, world: FilesWorld, history: History, volumes: bool) -> None:
         super().__init__(world, history, floods=0.0)
         self.made = False
+        self.trash_seconds = 0
         self._object_servers = world.object_servers
         self.also: Callable[[Cluster], Awaitable[None]] | None = None
         """An additional task that the administrator performs in a run without block volumes."""
@@ -80,6 +83,8 @@ class Administrator(Director):
             await self._object_servers.create(cluster)
             store = f"curve://{SERVICE}"
         await self.persist(lambda: lifecycle.create(cluster, FILESYSTEM, store=store, options={}, retention=KEEP))
+        if self.trash_seconds:
+            await self.persist(lambda: self._enable_trash(cluster))
         self.made = True
         if self.nodes:
             await super().work(cluster)
@@ -87,6 +92,10 @@ class Administrator(Director):
             self.ready = self.idle = self.verified = True
             if self.also is not None:
                 await self.also(cluster)
+
+    async def _enable_trash(self, cluster: Cluster) -> None:
+        async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+            await metadata.execute(ROOT_INO, SetTrashRetention(self.trash_seconds))
 
 
 class FileFaults(Faults):
@@ -334,6 +343,7 @@ class FilesLife(ClusterRun):
             world.store.headroom, world.store.foreign_bytes = 400 * KiB, rng.choice((0, 100 * MiB))
         self.history = History(world)
         self.director = Administrator(world, self.history, volumes)
+        self.director.trash_seconds = rng.choice((3, 10)) if seed % 11 in (4, 7, 9) else 0
         if quotas:
             self.director.also = HostileClient(world, self.director.persist).run
         if focus == "locks":
@@ -420,6 +430,8 @@ class FilesLife(ClusterRun):
         queues = {"unlinked files": keys.UNLINKED, "removed slices": keys.GARBAGE, "changed chunks": keys.CHANGED_CHUNK}
         if left := [name for name, kind in queues.items() if partition.scan_prefix(kind, 1)]:
             return f"there are {' and '.join(left)}"
+        if entries := partition.space().trash_entries:
+            return f"{entries} entries are in the trash"
         if inline := partition.space().inline:
             return f"{inline} bytes are still inline"
         count = sum(sessions.load(partition, each).is_maintenance for each in sessions.list_open(partition))

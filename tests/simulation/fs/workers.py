@@ -61,6 +61,7 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
     patch.setattr(policy, "_USUAL_WINDOW", rng.choice((4, policy._USUAL_WINDOW)))
     patch.setattr(policy, "_BYTES_PER_REMOVED_SLICE", rng.choice((8 * KiB, policy._BYTES_PER_REMOVED_SLICE)))
     patch.setattr(maintainer, "SESSION_TTL", _ORPHAN_INTERVAL)
+    patch.setattr(chunk_scanner, "_RECHECK_SECONDS", 15.0)
     patch.setattr(dump, "temporary_store", _temporary_store)
     patch.setattr(
         fsck.FilesystemCheck, "_add_problem", lambda _, problem: world.fail(f"the file system check finds {problem}")
