@@ -99,6 +99,22 @@ class Fenced(FailedPrecondition):
     code = "fenced"
 
 
+class OldSequence(FailedPrecondition):
+    """A snapshot was taken, so the write must be repeated with the volume's new sequence number, `sn`."""
+
+    code = "old_sequence"
+
+    def __init__(self, what: str, *, sn: int = 0, where: str = "", todo: str = "") -> None:
+        super().__init__(what, where=where, todo=todo)
+        self.sn = sn
+
+
+class SnapshotGone(FailedPrecondition):
+    """A copyset does not have the snapshot that a request refers to, usually because it was deleted."""
+
+    code = "snapshot_gone"
+
+
 class Unauthenticated(CurveError):
     """The caller's certificate or token is missing, invalid or expired."""
 

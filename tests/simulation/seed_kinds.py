@@ -8,6 +8,10 @@ from pathlib import Path
 FAILED = Path(__file__).parent / "failed_seeds.txt"
 
 
+def _has_snapshots(seed: int) -> bool:
+    return seed % 4 == 3
+
+
 def _consensus(seed: int) -> None:
     from tests.simulation.raft import cluster
 
@@ -15,9 +19,12 @@ def _consensus(seed: int) -> None:
 
 
 def _cluster(seed: int) -> None:
-    from tests.simulation.cluster import simulation
+    from tests.simulation.cluster import simulation, snapshots
 
-    simulation.run(seed, 300)
+    if _has_snapshots(seed):
+        snapshots.run(seed)
+    else:
+        simulation.run(seed, 300)
 
 
 def _files(seed: int) -> None:
@@ -34,9 +41,12 @@ def _log(seed: int) -> None:
 
 
 def _copyset(seed: int) -> None:
-    from tests.simulation.crash import crash_sweep
+    from tests.simulation.crash import crash_sweep, snapshots
 
-    crash_sweep.sweep(seed, 40, 7)
+    if _has_snapshots(seed):
+        snapshots.sweep(seed)
+    else:
+        crash_sweep.sweep(seed, 40, 7)
 
 
 KINDS: dict[str, Callable[[int], None]] = {

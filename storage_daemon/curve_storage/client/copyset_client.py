@@ -353,6 +353,8 @@ class CopysetClient:
         match decision:
             case _ if isinstance(error, _LeaderChanged):
                 return
+            case RetryDecision.REPEAT:
+                return
             case RetryDecision.FAIL:
                 raise error
             case RetryDecision.FENCED:

@@ -18,6 +18,8 @@ class RetryDecision(Enum):
     SEARCH = "search"
     # The server is out of space or overloaded: back off and retry.
     WAIT = "wait"
+    # A snapshot was taken: resend the request at once with the new snapshot sequence number.
+    REPEAT = "repeat"
     # The token was rejected: renew it and retry.
     AUTHENTICATE = "authenticate"
     # Another writer has taken over: stop all I/O.
@@ -36,13 +38,15 @@ def classify_error(error: CurveError) -> RetryDecision:
             return RetryDecision.REDIRECT
         case errors.StoreReadOnly():
             return RetryDecision.WAIT
+        case errors.OldSequence():
+            return RetryDecision.REPEAT
         case errors.Fenced():
             return RetryDecision.FENCED
         case errors.Unauthenticated():
             return RetryDecision.AUTHENTICATE
         case errors.ChunkNotExist() | errors.InvalidArgument() | errors.PermissionDenied():
             return RetryDecision.FAIL
-        case errors.Corruption() | errors.Unimplemented() | errors.Cancelled():
+        case errors.Corruption() | errors.Unimplemented() | errors.Cancelled() | errors.SnapshotGone():
             return RetryDecision.FAIL
         case errors.Unavailable() | errors.DeadlineExceeded() | errors.NotFound() | errors.DiskFailed():
             return RetryDecision.SEARCH

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from curve_storage.errors import CurveError, NoSpace, NotLeader, Overloaded, StoreReadOnly
+from curve_storage.errors import CurveError, NoSpace, NotLeader, OldSequence, Overloaded, StoreReadOnly
 
 _NO_SPACE: Final = (NoSpace, StoreReadOnly)
-_NOT_PROPOSED: Final = (NotLeader, Overloaded)
-"""Errors that guarantee that a write was not applied, because they are returned before it is proposed to Raft.
+_NOT_APPLIED: Final = (NotLeader, OldSequence, Overloaded)
+"""Errors that guarantee that an attempt at a write was not applied and never will be.
 
 The same holds for a lack of space. After any other error, the write may still be applied.
 """
@@ -43,7 +43,7 @@ class RetryNumbering:
         if isinstance(error, _NO_SPACE):
             if not self._may_be_applied:
                 self._seq = self._sequence.renumber(self._first)
-        elif not isinstance(error, _NOT_PROPOSED):
+        elif not isinstance(error, _NOT_APPLIED):
             self._may_be_applied = True
         return self._seq
 

@@ -20,6 +20,7 @@ _SERVICES = (
     *(f"/curve.mds.v1.{name}/" for name in ("Namespace", "Topology", "Heartbeat", "Schedule", "Admin")),
     "/curve.filesystems.v1.Filesystems/",
     "/curve.metadata.v1.Metadata/",
+    "/curve.snapshots.v1.Snapshots/",
 )
 
 

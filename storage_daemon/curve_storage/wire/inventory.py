@@ -56,6 +56,30 @@ class Allocations(msgspec.Struct):
     complete: bool
 
 
+class VolumeCut(msgspec.Struct, array_like=True):
+    """A volume's sequence number in a copyset, and the version and snapshots of its latest cut there.
+
+    `version` is 0 if the copyset knows the number only from a write or a clone.
+    """
+
+    volume: int
+    version: int
+    sn: int
+    live: list[int]
+
+
+class CloneRange(msgspec.Struct, array_like=True):
+    """Consecutive chunks that were cloned at the sequence number `sn` and still depend on their source."""
+
+    first_chunk: int
+    count: int
+    volume: int
+    sn: int
+    source_chunk: int
+    source_volume: int
+    snapshot: int
+
+
 class Inventory(msgspec.Struct):
     """What a copyset contains, as its leader reports it to an MDS that was restored from a backup.
 
@@ -72,3 +96,5 @@ class Inventory(msgspec.Struct):
     partitions: list[PartitionInventory] = []
     level: int = 0
     allocations: Allocations | None = None
+    cuts: list[VolumeCut] = []
+    clones: list[CloneRange] = []

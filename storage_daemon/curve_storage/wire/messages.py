@@ -58,6 +58,14 @@ class MessageType(IntEnum):
     INVENTORY = 37
     # msgpack {group, chunks: [[chunk, volume]], complete}; needs a cluster token. Replicated.
     ALLOCATE = 38
+    # See `wire.snapshots`. CHANGED_BLOCKS needs the snapshot's token, and the others need a cluster token.
+    CUT = 39
+    RELEASE = 40
+    CLONE = 41
+    CHANGED_BLOCKS = 42
+    FLATTEN = 43
+    RETIRE = 44
+    LAYER_STATUS = 45
     # One-way; see `consensus.host.codec`. This and the snapshot requests need a cluster token.
     RAFT_BATCH = 48
     SNAPSHOT_BEGIN = 49
@@ -71,6 +79,8 @@ ONE_WAY: frozenset[int] = frozenset({MessageType.RAFT_BATCH})
 MAX_META: dict[int, int] = {
     MessageType.RAFT_BATCH: 4 * MiB,
     MessageType.DELETE_VOLUME: 4 * MiB,
+    MessageType.CLONE: 4 * MiB,
+    MessageType.RETIRE: 4 * MiB,
 }
 DEFAULT_MAX_META: Final = 64 * 1024
 MAX_PAYLOAD: dict[int, int] = {
@@ -83,6 +93,9 @@ MAX_PAYLOAD: dict[int, int] = {
     MessageType.RAFT_BATCH: 64 * MiB,
     MessageType.SNAPSHOT_PIECE: 4 * MiB,
     MessageType.INVENTORY: 64 * MiB,
+    MessageType.CHANGED_BLOCKS: MiB,
+    MessageType.FLATTEN: MiB,
+    MessageType.LAYER_STATUS: MiB,
 }
 """The maximum payload in bytes for requests and replies of each type. Types not listed have no payload."""
 
@@ -95,7 +108,8 @@ class ChunkMeta(NamedTuple):
         volume: The volume ID, which together with `epoch` and `generation` identifies the writer.
         offset: The start of the range in the chunk, in bytes; a multiple of 4096.
         length: The length of the range in bytes; a multiple of 4096.
-        sn: The volume's snapshot sequence number, or 0 if it has no snapshots.
+        sn: In a mutation, the volume's snapshot sequence number (see `wire.snapshots`). In a read, 0 for the present
+            contents, or s + 1 for snapshot s.
         seq: The number of this request among the writer's mutations, starting at 1.
         low: The lowest `seq` for which the writer has not yet received an acknowledgement.
     """

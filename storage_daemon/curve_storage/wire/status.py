@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from curve_storage.errors import CurveError, Internal, NotLeader, all_errors
+from curve_storage.errors import CurveError, Internal, NotLeader, OldSequence, all_errors
 
 OK = 0
 STATUS: dict[str, int] = {
@@ -36,6 +36,7 @@ STATUS: dict[str, int] = {
     "unimplemented": 22,
     "corruption": 23,
     "disk_failed": 24,
+    "old_sequence": 25,
 }
 _CODE = {number: code for code, number in STATUS.items()}
 _MAX_TEXT = 4096
@@ -49,6 +50,7 @@ class ErrorBody(msgspec.Struct, omit_defaults=True):
     where: str = ""
     todo: str = ""
     leader: str = ""
+    sn: int = 0
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -66,8 +68,9 @@ def status_of(error: CurveError) -> int:
 
 def encode_error(error: CurveError) -> bytes:
     leader = error.leader if isinstance(error, NotLeader) else ""
+    sn = error.sn if isinstance(error, OldSequence) else 0
     return _encode(
-        ErrorBody(error.code, error.what[:_MAX_TEXT], error.where[:_MAX_TEXT], error.todo[:_MAX_TEXT], str(leader))
+        ErrorBody(error.code, error.what[:_MAX_TEXT], error.where[:_MAX_TEXT], error.todo[:_MAX_TEXT], str(leader), sn)
     )
 
 
@@ -79,6 +82,8 @@ def build_error(body: ErrorBody, fallback: str = "internal") -> CurveError:
         cls = _classes.get(body.code) or _classes.get(fallback, Internal)
     if issubclass(cls, NotLeader):
         return cls(body.what, leader=body.leader, where=body.where, todo=body.todo)
+    if issubclass(cls, OldSequence):
+        return cls(body.what, sn=body.sn, where=body.where, todo=body.todo)
     return cls(body.what, where=body.where, todo=body.todo)
 
 

@@ -27,6 +27,7 @@ from curve_storage.errors import ConfigError, PermissionDenied, Unauthenticated
 CLUSTER_SCOPE = "cluster"
 """The scope of the daemons' tokens, which grants everything. All other scopes have the form `<kind>:<id>`."""
 VOLUME = "volume"
+SNAPSHOT = "snapshot"
 _MAC_SIZE = 32
 _MAX_TOKEN = 1024
 _REREAD_INTERVAL = 1.0
@@ -44,6 +45,11 @@ def scope(kind: str, number: int) -> str:
 
 def volume_scope(volume_id: int) -> str:
     return scope(VOLUME, volume_id)
+
+
+def snapshot_scope(volume_id: int) -> str:
+    """Return the scope for reading one snapshot of a volume. The token's epoch is the number of that snapshot."""
+    return scope(SNAPSHOT, volume_id)
 
 
 class _Body(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -90,6 +96,15 @@ class TokenClaims:
             raise PermissionDenied(
                 f"the token is for epoch {self.epoch}, but the request has epoch {epoch}",
                 todo="Use the token returned with this epoch",
+            )
+
+    def check_snapshot(self, volume: int, snapshot: int) -> None:
+        """Raise PermissionDenied unless the token allows reading this snapshot of the volume."""
+        self.check(SNAPSHOT, volume, write=False)
+        if not self.cluster and snapshot != self.epoch:
+            raise PermissionDenied(
+                f"the token is for snapshot {self.epoch}, but the request is for snapshot {snapshot}",
+                todo="Open the snapshot at the MDS and use the token it returns",
             )
 
 

@@ -42,7 +42,7 @@ class Faults:
         self.lull_until = 0.0
         self._backup: Any = None
         self._backup_stamp = 0
-        self._restores = focus == "restores" or (focus != "older metadata" and world.seed % 2 == 0)
+        self._restores = focus == "restores" or (focus not in ("older metadata", "snapshots") and world.seed % 2 == 0)
         """Whether this run performs proper restores, rather than only rolling etcd back without notifying the MDS."""
         focus = "older metadata" if focus == "restores" else focus
         self.gentle = rng.random() < 0.15
@@ -330,7 +330,9 @@ class Faults:
         """Flip one bit of a chunk file, usually in its data and sometimes in its header or checksum table."""
         machine = self.rotten
         files = [(name, file) for name, file in machine.disk.files(machine.disk.root) if "/copysets/" in f"/{name}"]
-        chunks = sorted(name for name, _ in files if "/chunk_" in name and ".incoming" not in name)
+        chunks = sorted(
+            name for name, _ in files if ("/chunk_" in name or "/layer_" in name) and ".incoming" not in name
+        )
         if not chunks:
             return
         name = self.rng.choice(chunks)

@@ -61,11 +61,14 @@ class RunParameters:
         self.releases = RELEASES if mixed else ()
         self.newest_level = not mixed and rng.random() < 0.7
         """Whether the feature level is raised early, so that the newest formats are written."""
+        if focus == "snapshots":
+            self.releases, self.pool_files = (), self.pool_files + 10
 
     def apply(self, world: Any) -> None:
         world.pool_files, world.spare_files = self.pool_files, self.spare_files
         world.log_segments, world.releases = self.log_segments, self.releases
         world.bulk = self.bulk
+        world.is_new_cluster = self.focus == "snapshots"
         if self.newest_level:
             world.feature_level_delay = 1.0
         if self.lasting:

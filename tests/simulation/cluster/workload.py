@@ -449,8 +449,8 @@ class Director(ClientMachine):
         assert RUNNING.process is not None
         return made.volume.id, WriterSession(self.world, self.history, RUNNING.process, volume, handle)
 
-    async def remove(self, cluster: Cluster, identity: int) -> None:
-        delete = pb.DeleteVolumeRequest(volume=pb.VolumeRef(id=identity), force=True)
+    async def remove(self, cluster: Cluster, identity: int, keep_snapshots: bool = False) -> None:
+        delete = pb.DeleteVolumeRequest(volume=pb.VolumeRef(id=identity), force=True, keep_snapshots=keep_snapshots)
 
         async def remove() -> None:
             try:

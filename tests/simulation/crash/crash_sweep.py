@@ -29,7 +29,7 @@ from curve_storage.consensus.raft.messages import APPEND, Message
 from curve_storage.errors import Fenced, NoSpace
 from curve_storage.units import BLOCK_SIZE
 from tests.simulation.crash.member import GROUP, MEMBERS, NODE, Loss, Machine, Member, SweepOs, mounted
-from tests.simulation.crash.model import SPAN, Clients, State, content
+from tests.simulation.crash.model import SPAN, Clients, Command, State, content
 from tests.simulation.runtime.disk import MOUNTS, Disk, File
 from tests.simulation.runtime.loop import RUNNING
 
@@ -91,30 +91,54 @@ class Workload:
             self.member.judge = self._judge
             self.os.before = self._copy  # type: ignore[method-assign]
             for _ in range(steps):
-                action = self.rng.random()
-                if action < 0.66:
-                    self.append()
-                elif action < 0.82:
-                    await self.checkpoint()
-                elif action < 0.9:
-                    self.member.pool.step()
-                elif action < 0.95:
-                    self.another_leader()
-                else:
-                    await self.install()
+                await self.step()
             self._copy()
             self.os.before = lambda: None  # type: ignore[method-assign]
+
+    async def step(self) -> None:
+        action = self.rng.random()
+        if action < 0.66:
+            self.append()
+        elif action < 0.82:
+            await self.checkpoint()
+        elif action < 0.9:
+            self.member.pool.step()
+        elif action < 0.95:
+            self.another_leader()
+        else:
+            await self.install()
+
+    def before_replay(self, member: Member, rng: random.Random) -> None:
+        """Prepare a recovered replica before it replays its log."""
+
+    async def verify(self, member: Member, disk: Disk, state: State, rng: random.Random) -> None:
+        """Compare a recovered replica with the model, before and after a checkpoint."""
+        compare(member.machine, state)
+        await member.machine.checkpoint()
+        compare(member.machine, state)
+        check_corruption_is_detected(disk, member.machine, state, rng)
 
     def _judge(self, index: int, term: int, result: Any) -> None:
         expect(self.verdicts.get((index, term), "apply"), result, index)
 
     # --- the leader ------------------------------
 
+    def command(self, before: State) -> Command:
+        return self.clients.command()
+
+    def committed_source(self) -> Copyset:
+        """Return the peer's replica after it has applied all committed entries. Call this on the peer's machine."""
+        source = self.source.machine
+        for entry in self.entries[source.applied : self.commit]:
+            source.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
+            source.flush_applied()
+        return source
+
     def more(self, count: int) -> None:
         for _ in range(count):
             index = len(self.entries) + 1
             before = self.states[self.position(index - 1)]
-            command = self.clients.command()
+            command = self.command(before)
             state, verdict = before.after(command)
             self.entries.append(LogEntry(index, self.term, COMMAND, command.header, command.payload))
             self.states[index, self.term], self.verdicts[index, self.term] = state, verdict
@@ -178,11 +202,7 @@ class Workload:
             pass
         sink = await member.machine.restore()
         with self.at(self.peer):
-            source = self.source.machine
-            for entry in self.entries[source.applied :]:
-                source.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
-                source.flush_applied()
-            snapshot_ = await source.snapshot()
+            snapshot_ = await self.committed_source().snapshot()
             # In one case of four, send everything, as a sender of an earlier release would.
             if len(self.entries) % 4:
                 snapshot_.exclude_existing(sink.held)
@@ -233,17 +253,14 @@ async def recover(point: Point, workload: Workload, rng: random.Random, all_kept
         if log.last_index < index or (index > log.base_index and log.term_at(index) != term):
             raise Loss(f"entry {index}@{term} was reported durable; the log ends at {log.last_index}@{log.last_term}")
         copyset_ = member.machine
+        workload.before_replay(member, rng)
         first = copyset_.applied + 1
         if first <= log.last_index:
             for entry in log.read(first, log.last_index, 1 << 40):
                 result = copyset_.apply(entry.index, entry.term, entry.header, memoryview(entry.payload))
                 copyset_.flush_applied()
                 expect(workload.verdicts[entry.index, entry.term], result, entry.index)
-        state = workload.states[log.last_index, log.last_term]
-        compare(copyset_, state)
-        await copyset_.checkpoint()
-        compare(copyset_, state)
-        check_corruption_is_detected(disk, copyset_, state, rng)
+        await workload.verify(member, disk, workload.states[log.last_index, log.last_term], rng)
 
 
 def compare(copyset_: Copyset, state: State) -> None:
@@ -253,6 +270,10 @@ def compare(copyset_: Copyset, state: State) -> None:
         bad = differing(copyset_, state, chunk)
         if bad:
             raise Loss(f"chunk {chunk}: {bad}")
+    compare_writers(copyset_, state)
+
+
+def compare_writers(copyset_: Copyset, state: State) -> None:
     table = copyset_.writers.dump()
     for number, volume in state.volumes.items():
         epoch, generation, low, applied = table["writers"].get(number, [0, 0, 0, []])
@@ -313,7 +334,7 @@ def on_simulated_disks(os: SweepOs) -> Iterator[None]:
             MOUNTS.pop("peer", None)
 
 
-def sweep(seed: int, steps: int = 60, every: int = 1) -> int:
+def sweep(seed: int, steps: int = 60, every: int = 1, kind: type[Workload] = Workload) -> int:
     """Simulate several crashes at every `every`-th disk operation, and return the number of recoveries.
 
     Raises:
@@ -325,7 +346,7 @@ def sweep(seed: int, steps: int = 60, every: int = 1) -> int:
 
     async def main() -> None:
         nonlocal done
-        workload = Workload(rng, os)
+        workload = kind(rng, os)
         await workload.run(steps)
         for number, point in itertools.islice(enumerate(workload.points), seed % every, None, every):
             for fate in range(CRASH_VARIANTS):

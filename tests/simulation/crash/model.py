@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from curve_storage.block.chunkserver.copyset import commands
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
@@ -48,7 +48,7 @@ class State:
 
     def after(self, command: Command) -> tuple[State, str]:
         """Return the state after the command, and the expected decision: "apply", "again", "fenced" or "stale"."""
-        state = State(dict(self.blocks), dict(self.volumes))
+        state = replace(self, blocks=dict(self.blocks), volumes=dict(self.volumes))
         if command.parts:
             refusal = "apply"
             for part in command.parts:
@@ -101,6 +101,8 @@ class Clients:
         self.number = 0
         self.seq = {5: 0, 6: 0}
         self.writer = {5: (1, 1), 6: (1, 1)}
+        self.sn = {5: 0, 6: 0}
+        self.chunks = {volume: [volume * 16 + each for each in range(CHUNKS)] for volume in (5, 6)}
         self.past: list[Command] = []
 
     def command(self) -> Command:
@@ -121,13 +123,12 @@ class Clients:
         self.seq[volume] += 1
         seq = self.seq[volume]
         epoch, generation = self.writer[volume]
-        chunk = volume * 16 + rng.randrange(CHUNKS)
+        chunk = rng.choice(self.chunks[volume])
         first = rng.randrange(SPAN)
 
         def meta(offset: int, length: int) -> ChunkMeta:
-            return ChunkMeta(
-                self.group, chunk, volume, epoch, generation, offset, length, 0, seq, max(1, seq - rng.randrange(4))
-            )
+            low = max(1, seq - rng.randrange(4))
+            return ChunkMeta(self.group, chunk, volume, epoch, generation, offset, length, self.sn[volume], seq, low)
 
         if kind < 0.8:
             count = min(rng.choice((1, 1, 3, 6)), SPAN - first)
@@ -157,7 +158,7 @@ class Clients:
         for _ in range(self.rng.randint(1, 4)):
             self.seq[meta.volume] += 1
             more = meta._replace(
-                chunk=meta.volume * 16 + self.rng.randrange(CHUNKS), offset=self.rng.randrange(SPAN) * BLOCK_SIZE,
+                chunk=self.rng.choice(self.chunks[meta.volume]), offset=self.rng.randrange(SPAN) * BLOCK_SIZE,
                 length=BLOCK_SIZE, seq=self.seq[meta.volume],
             )  # fmt: skip
             parts.append(self._write(more))

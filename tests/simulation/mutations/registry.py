@@ -23,9 +23,12 @@ GROUPS = "simulated groups"
 LOG = "crash sweep of the log"
 COPYSET = "crash sweep of a chunkserver"
 CLUSTERS = "simulated clusters"
+LAYERS = "crash sweep with snapshots"
+SNAPSHOTS = "simulated clusters with snapshots"
 LASTING = "steady writes beside a lasting fault"
 FULL = "loss of power on a full file system"
 HOSTILE = "hostile client"
+SNAPSHOT_OPERATIONS = "snapshot operations"
 FILES = "simulated file systems"
 OBJECTS = "simulated object servers"
 ROOT = Path(__file__).resolve().parents[3]
@@ -99,9 +102,9 @@ def apply_in_spite_of(patch: pytest.MonkeyPatch, *verdicts: WriteAdmission) -> N
 
 
 def all_mutations() -> list[Mutation]:
-    from tests.simulation.mutations import clusters, consensus, object_servers, storage
+    from tests.simulation.mutations import clusters, consensus, layers, object_servers, snapshot_operations, storage
     from tests.simulation.mutations import files as mutations_of_files
 
     assert clusters and consensus and mutations_of_files and storage
-    assert object_servers
+    assert layers and object_servers and snapshot_operations
     return MUTATIONS

@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 
 from tests.simulation.cluster import simulation
+from tests.simulation.cluster import snapshots as snapshot_simulation
 from tests.simulation.crash import crash_sweep
+from tests.simulation.crash import snapshots as snapshot_sweep
 from tests.simulation.fs import simulation as files_simulation
 from tests.simulation.mutations.registry import (
     CLUSTERS,
@@ -17,8 +19,11 @@ from tests.simulation.mutations.registry import (
     GROUPS,
     HOSTILE,
     LASTING,
+    LAYERS,
     LOG,
     OBJECTS,
+    SNAPSHOT_OPERATIONS,
+    SNAPSHOTS,
     Mutation,
     all_mutations,
 )
@@ -29,12 +34,14 @@ from tests.simulation.scenarios import (
     test_log_crash_sweep,
     test_object_servers,
     test_persistent_faults,
+    test_snapshot_operations,
 )
 
 RUNS = 600
 CLUSTER_RUNS = 16
 CLUSTER_EVENTS = 300
 FILE_RUNS = 16
+SNAPSHOT_RUNS = 6
 MUTATION_RUNS = 48
 """The number of seeds that the cluster and file system simulations get to detect a mutation.
 
@@ -59,6 +66,12 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
     elif kind == CLUSTERS:
         for seed in range(1, 1 + (lives or CLUSTER_RUNS)):
             simulation.run(seed, CLUSTER_EVENTS, focus)
+    elif kind == LAYERS:
+        for seed in range(1, 1 + (lives or SNAPSHOT_RUNS)):
+            snapshot_sweep.sweep(seed)
+    elif kind == SNAPSHOTS:
+        for seed in range(1, 1 + (lives or SNAPSHOT_RUNS)):
+            snapshot_simulation.run(seed)
     elif kind == FILES:
         for seed in range(1, 1 + (lives or FILE_RUNS)):
             files_simulation.run(seed, focus=focus)
@@ -69,6 +82,8 @@ def check(kind: str, focus: str = "", lives: int = 0) -> None:
         test_object_servers.check(focus)
     elif kind == HOSTILE:
         test_hostile_client.CHECKS[focus]()
+    elif kind == SNAPSHOT_OPERATIONS:
+        test_snapshot_operations.CHECKS[focus]()
     elif kind == FULL:
         test_full_file_system.test_wal_retains_entries_while_a_full_file_system_prevents_checkpoints()
     else:
@@ -105,7 +120,7 @@ def test_mutation_is_detected(planted: Mutation, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.shard(4)
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, CLUSTERS, FILES])
+@pytest.mark.parametrize("kind", [GROUPS, LOG, COPYSET, LAYERS, CLUSTERS, SNAPSHOTS, FILES])
 def test_checks_pass_without_a_mutation(kind: str) -> None:
     check(kind)
 

@@ -7,9 +7,10 @@ files durable. Every 4 KiB block has a checksum, and a block that fails verifica
 - `disk`: the chunk file format and the pool of preallocated files.
 - `copyset`: the replicated state machine, its checkpoints and its Raft snapshots.
 - `integrity`: verified reads, repair and scrubbing.
-- `space`: what happens when this disk or a peer's disk is full.
-- `service`, `messages`: the data-plane request handlers.
+- `space`: what happens when this disk or a peer's disk is full, and how the space of snapshots is reclaimed.
+- `service`, `snapshot_service`, `messages`: the data-plane request handlers.
 - `store`, `statistics`, `metrics`, `inventory`: what the chunkserver reports to the MDS and to Prometheus.
+- `file_report`: decodes a file for `curve chunk show`.
 - `config`, `daemon`, `main`: the process.
 
 Registration, heartbeats and the lifecycle of replicas are in `curve_storage.replica_server`, which the metaserver

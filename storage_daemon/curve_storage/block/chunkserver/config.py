@@ -63,6 +63,12 @@ class ChunkServerConfig(DaemonConfig):
 
     pool: PoolConfig = PoolConfig()
     scrub: ScrubConfig = ScrubConfig()
+    compaction_bandwidth: Size = Field(
+        default=64 * MiB,
+        gt=0,
+        description="Bandwidth limit for merging the layers of deleted snapshots and flattening clones, in bytes per "
+        "second",
+    )
     open_chunks: int = Field(
         default=4096, ge=16, description="Maximum number of open chunk files; each uses 18 KiB of memory"
     )

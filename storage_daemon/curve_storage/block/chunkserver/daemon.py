@@ -25,6 +25,8 @@ from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher,
 from curve_storage.block.chunkserver.integrity.scrub import Scrubber
 from curve_storage.block.chunkserver.metrics import ChunkServerGauges
 from curve_storage.block.chunkserver.service import ChunkService
+from curve_storage.block.chunkserver.snapshot_service import SnapshotService
+from curve_storage.block.chunkserver.space.compaction import Compactor
 from curve_storage.block.chunkserver.space.deferred_drain import DeferredWriteDrainer
 from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.block.chunkserver.store import ChunkStore
@@ -102,6 +104,7 @@ class ChunkServer:
             host, self.copysets, self.pool, self.disk, self.repairer, self.statistics, daemon.level
         )
         self.service.register(daemon.server)
+        SnapshotService(host, self.service).register(daemon.server)
         InventoryService(daemon, self.copysets.by_group, inventory.build_inventory).register()
         daemon.closing.push_async_callback(self.service.stop)
         daemon.serve()
@@ -125,6 +128,11 @@ class ChunkServer:
         )
         self._context.on_deferred = drainer.on_deferred
         daemon.start(drainer.run())
+        compactor = Compactor(
+            host, self.copysets.by_group, self.repairer, self.service.space.check_move, daemon.clock,
+            config.compaction_bandwidth,
+        )  # fmt: skip
+        daemon.start(compactor.run())
         daemon.started(self.copysets)
 
     def _failed_in_thread(self, error: CurveError) -> None:

@@ -29,6 +29,9 @@ class ChunkServerGauges(Collector):
         pool = self._pool.status()
         statuses = self._host.statuses()
         missing_chunks = sum(len(one.chunks.missing_chunks) for one in self._copysets.by_group.values())
+        tables = [one.layers for one in self._copysets.by_group.values()]
+        files = sum(len(one.chunks) for one in self._copysets.by_group.values())
+        layers = sum(table.file_count for table in tables)
         values: dict[str, tuple[str, float]] = {
             "pool_free": ("Free chunk files in the pool", pool.free),
             "pool_total": ("Chunk files, used and free", pool.total),
@@ -48,7 +51,13 @@ class ChunkServerGauges(Collector):
                 sum(one.hibernating for one in statuses),
             ),
             "apply_lag": ("Committed entries not yet applied", sum(one.commit - one.applied for one in statuses)),
-            "chunks": ("Chunks on this disk", sum(len(one.chunks) for one in self._copysets.by_group.values())),
+            "chunks": ("Chunks on this disk", files - layers),
+            "layers": ("Layer files, which hold the writes that follow a snapshot or a clone", layers),
+            "layer_bytes": ("Bytes in layer files", sum(table.size for table in tables)),
+            "cloned_chunks": (
+                "Cloned chunks that still read from their source",
+                sum(table.dependent_chunks for table in tables),
+            ),
             "chunks_hollow": (
                 "Chunks that have no file on this disk and must be fetched from another replica",
                 missing_chunks,

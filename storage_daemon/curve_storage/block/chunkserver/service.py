@@ -17,13 +17,18 @@ import msgspec
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset.holds import HeldResult
+from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER, PRESENT, is_layer
 from curve_storage.block.chunkserver.copyset.pending_owners import PendingOwners
 from curve_storage.block.chunkserver.copyset.registry import BlockCopysets
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset, fenced_error, not_allocated_error
+from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts, old_sequence_error
 from curve_storage.block.chunkserver.copyset.writer_table import MAX_WINDOW
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, mask_of
 from curve_storage.block.chunkserver.disk.chunk_file import read_buffer
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.monitor import DiskMonitor
+from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, locate, read_view, read_view_into
 from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.integrity.verified_read import (
     ensure_durable,
@@ -79,6 +84,8 @@ from curve_storage.wire.token import VOLUME
 _MAX_READ_LENGTH: Final = MAX_PAYLOAD[MessageType.CHUNK_READ]
 _MASK: Final = BLOCK_SIZE - 1
 _TABLE_ENTRIES: Final = CHUNK_SIZE // BLOCK_SIZE
+_MAX_PROVISIONAL_SNAPSHOTS: Final = 16
+"""How often a writer may raise its volume's sequence number before the MDS must confirm it."""
 
 log: Final = logs.get("service")
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -108,8 +115,8 @@ class ChunkService:
         self._with_deferred_writes = copysets.with_deferred_writes
         self._peer_chunks = PeerChunkCache(repairer.has_file)
         absent = OfflineMembers(host.last_notices, copysets.by_group)
-        self._space = SpaceNotices(pool, host.notices, copysets.with_deferred_writes, self._peer_chunks, absent)
-        host.notice = self._space.local_notice
+        self.space = SpaceNotices(pool, host.notices, copysets.with_deferred_writes, self._peer_chunks, absent)
+        host.notice = self.space.local_notice
         self._disk = disk
         self._repairer = repairer
         self._statistics = statistics
@@ -120,9 +127,9 @@ class ChunkService:
         """Register the handlers, each with the token scope that it requires."""
         kind = MessageType
         server.handle(kind.CHUNK_WRITE, self.write, scope="volume")
-        server.handle(kind.CHUNK_READ, self.read, scope="volume")
+        server.handle(kind.CHUNK_READ, self.read, scope="any")
         server.handle(kind.CHUNK_WRITEV, self.write_vector, scope="volume")
-        server.handle(kind.CHUNK_READV, self.read_vector, scope="volume")
+        server.handle(kind.CHUNK_READV, self.read_vector, scope="any")
         server.handle(kind.CHUNK_DISCARD, self.discard, scope="volume")
         server.handle(kind.CHUNK_DELETE, self.delete, scope="volume")
         server.handle(kind.CHUNK_INFO, self.info, scope="any")
@@ -147,17 +154,22 @@ class ChunkService:
             raise InvalidArgument(f"the payload has {length} bytes, but the request header specifies {meta.length}")
         copyset = self._check_mutation(request, meta)
         if copyset.applied_term != copyset.term:
-            self._start(request, self._after_election(request, copyset, self.write))
+            self.spawn(request, self._after_election(request, copyset, self.write))
             return
-        self._check_chunk(copyset, meta.chunk, meta.volume)
+        self.check_chunk(copyset, meta.chunk, meta.volume)
+        file = meta.chunk
+        if meta.sn or meta.volume in copyset.layers.volumes:
+            if not self._admit_sn(request, copyset, meta):
+                return
+            file = _destination(copyset, meta, meta.chunk, meta.offset, length)
         if self._notices or self._with_deferred_writes:
-            self._space.check(copyset, (meta.chunk,))
+            self.space.check(copyset, (file,))
         header = commands.WRITE_PREFIX + request.meta
         on_done = partial(self._on_written, request, started, 1)
-        if copyset.chunks.exists(meta.chunk):
+        if copyset.chunks.exists(file):
             self._submit(meta.group, meta.volume, (meta.chunk,), header, request.payload, on_done)
         else:
-            self._submit_new({meta.chunk}, copyset, meta.volume, (meta.chunk,), header, request.payload, on_done)
+            self._submit_new({file}, copyset, meta.volume, (meta.chunk,), header, request.payload, on_done)
 
     def write_vector(self, request: Request) -> None:
         """Propose a batch of writes as one command, so that they share a WAL record, a sync and the Raft messages."""
@@ -165,18 +177,13 @@ class ChunkService:
         meta, extents = unpack_vector(request.meta)
         copyset = self._check_writer(request, meta)
         if copyset.applied_term != copyset.term:
-            self._start(request, self._after_election(request, copyset, self.write_vector))
+            self.spawn(request, self._after_election(request, copyset, self.write_vector))
             return
-        if self._notices or self._with_deferred_writes:
-            self._space.check(copyset, (extent[0] for extent in extents))
-        exists, total = copyset.chunks.exists, 0
-        new: set[int] = set()
+        total = 0
         for chunk, seq, offset, length in extents:
             _check_extent(offset, length, CHUNK_SIZE)
             _check_sequence(meta.volume, seq, meta.low)
-            self._check_chunk(copyset, chunk, meta.volume)
-            if not exists(chunk):
-                new.add(chunk)
+            self.check_chunk(copyset, chunk, meta.volume)
             total += length
         if len(request.payload) != total:
             raise InvalidArgument(
@@ -184,11 +191,39 @@ class ChunkService:
             )
         on_done = partial(self._on_written, request, started, len(extents))
         header = commands.WRITEV_PREFIX + request.meta
-        touched = [extent[0] for extent in extents]
+        files = touched = [extent[0] for extent in extents]
+        if meta.sn or meta.volume in copyset.layers.volumes:
+            if not self._admit_sn(request, copyset, meta):
+                return
+            files = [_destination(copyset, meta, extent[0], extent[2], extent[3]) for extent in extents]
+        if self._notices or self._with_deferred_writes:
+            self.space.check(copyset, files)
+        new = {file for file in files if not copyset.chunks.exists(file)}
         if new:
             self._submit_new(new, copyset, meta.volume, touched, header, request.payload, on_done)
         else:
             self._submit(meta.group, meta.volume, touched, header, request.payload, on_done)
+
+    def _admit_sn(self, request: Request, copyset: Copyset, meta: ChunkMeta | VectorMeta) -> bool:
+        """Return whether a mutation's snapshot sequence number is current. If it is too old, answer the request.
+
+        A higher number freezes the volume's chunks. Raises Aborted if that must wait for the MDS.
+        """
+        cuts = copyset.layers.volumes.get(meta.volume) or VolumeCuts()
+        if meta.sn < cuts.sn:
+            refusal = old_sequence_error(meta.volume, cuts.sn)
+            self._reply_to_mutation(request, copyset.holds.wrap(meta.volume, refusal), None)
+            return False
+        if meta.sn > cuts.sn and not (
+            self._level.allows(Feature.SNAPSHOTS)
+            and len(cuts.live) - len(cuts.confirmed()) < _MAX_PROVISIONAL_SNAPSHOTS
+        ):
+            raise Aborted(
+                f"cannot write with the snapshot sequence number {meta.sn}: the MDS has not announced it yet",
+                where=f"volume {meta.volume}",
+                todo="Retry",
+            )
+        return True
 
     async def _after_election(self, request: Request, copyset: Copyset, handler: Callable[[Request], None]) -> None:
         """Run `handler` once this new leader has applied all earlier commands, which can change chunk owners."""
@@ -243,12 +278,13 @@ class ChunkService:
     ) -> None:
         """Propose a write that creates `chunks`, or raise NoSpace if any replica lacks free files for them.
 
-        `touched` lists all chunks that the write changes, both new and existing.
+        `touched` lists all chunks that the write changes, both new and existing. NEW_LAYER among `chunks` stands for
+        any growth of layers, which is admitted as long as a new chunk would be.
         """
         group = copyset.group
-        if not self._admission.admit(group, chunks, self._space.peer_capacity(copyset)):
+        if not self._admission.admit(group, chunks, self.space.peer_capacity(copyset)):
             if self._pool.accepts_new_chunk(len(self._admission) + len(chunks)):
-                raise self._space.peer_full_error(copyset)
+                raise self.space.peer_full_error(copyset)
             raise self._disk.no_space_error()
         try:
             self._submit(group, volume, touched, header, payload, partial(self._on_created, chunks, group, on_done))
@@ -278,10 +314,12 @@ class ChunkService:
             meta = meta._replace(offset=0, length=CHUNK_SIZE)
         copyset = self._check_mutation(request, meta)
         if copyset.applied_term != copyset.term:
-            self._start(request, self._after_election(request, copyset, partial(self._chunk_mutation, prefix=prefix)))
+            self.spawn(request, self._after_election(request, copyset, partial(self._chunk_mutation, prefix=prefix)))
             return
-        if not self._check_chunk(copyset, meta.chunk, meta.volume, wait):
-            self._start(request, self._mutate_after_prefetch(request, prefix, copyset, meta.chunk))
+        if not self.check_chunk(copyset, meta.chunk, meta.volume, wait):
+            self.spawn(request, self._mutate_after_prefetch(request, prefix, copyset, meta.chunk))
+            return
+        if not self._admit_sn(request, copyset, meta):
             return
         header = commands.chunk_command(prefix, meta.pack())
         self._submit(meta.group, meta.volume, (meta.chunk,), header, b"", partial(self._reply_to_mutation, request))
@@ -309,16 +347,14 @@ class ChunkService:
         self._host.submit(meta.group, header, payload, partial(self._reply_to_mutation, request))
 
     def delete_volume(self, request: Request) -> None:
-        self._start(request, self._delete_volume(request, decode(DeleteVolumeMeta, request.meta)))
+        self.spawn(request, self._delete_volume(request, decode(DeleteVolumeMeta, request.meta)))
 
     async def _delete_volume(self, request: Request, meta: DeleteVolumeMeta) -> None:
         """Delete a volume's chunks from a copyset, skipping any listed chunk that belongs to another volume.
 
         The list cannot be trusted, because after a restore of the MDS it may have come from a client.
         """
-        copyset = self._group(meta.group)
-        if not copyset.leader:
-            raise self._not_leader(meta.group)
+        copyset = self.leading_copyset(meta.group)
         await self._host.read_barrier(meta.group)
         for chunk in meta.chunks:
             if copyset.chunks.exists(chunk):
@@ -333,8 +369,13 @@ class ChunkService:
         header, payload = commands.delete_volume(meta.volume, own, expired)
         self._submit(meta.group, meta.volume, own, header, payload, partial(self._reply_to_mutation, request))
 
-    def _reply_to_mutation(self, request: Request, refusal: CurveError | None, error: CurveError | None) -> None:
+    def _reply_to_mutation(
+        self, request: Request, refusal: HeldResult | CurveError | None, error: CurveError | None
+    ) -> None:
         """Send the reply to a mutation immediately, without waiting for its data to be written to the chunk file."""
+        if isinstance(refusal, HeldResult):
+            refusal.after_hold(partial(self._reply_to_mutation, request, refusal.refusal, error))
+            return
         error = error or refusal
         if error is None:
             request.reply()
@@ -361,14 +402,14 @@ class ChunkService:
             raise self._disk.store_read_only()
         return copyset
 
-    def _check_chunk(self, copyset: Copyset, chunk: int, volume: int, wait: bool = True) -> bool:
+    def check_chunk(self, copyset: Copyset, chunk: int, volume: int, wait: bool = True) -> bool:
         """Raise PermissionDenied if the chunk is allocated to another volume, or another volume has written it.
 
         Return True if the check passed, or False if `wait` is false and the check would have to read the disk. Chunks
         that are allocated to no volume are refused when a command is applied, because this replica may not have applied
         the allocation yet.
         """
-        if copyset.allocations.is_foreign(chunk, volume):
+        if copyset.allocations.is_foreign(chunk, volume) or (chunk >= NEW_LAYER and is_layer(chunk)):
             raise not_allocated_error(chunk, volume)
         try:
             owner = copyset.owner(chunk, wait)
@@ -381,22 +422,33 @@ class ChunkService:
             raise PermissionDenied(f"chunk {chunk} belongs to volume {owner}, but the request is for volume {volume}")
         return True
 
-    async def _read(self, copyset: Copyset, volume: int, chunk: int, offset: int, length: int) -> Buffer:
+    async def _read(
+        self, copyset: Copyset, meta: ChunkMeta | VectorMeta, chunk: int, offset: int, length: int
+    ) -> Buffer:
         """Read a range of one of the volume's chunks, verifying checksums and repairing bad blocks.
 
-        Raises PermissionDenied for another volume's chunk, or any error of `verified_read.read`.
+        Raises PermissionDenied for another volume's chunk, or any error of `layered_read.read_view`.
         """
+        volume = meta.volume
         await copyset.chunks.prefetch(chunk, copyset.context.io)
-        self._check_chunk(copyset, chunk, volume)
-        data = await read(copyset, chunk, offset, length, self._repairer)
-        self._check_chunk(copyset, chunk, volume)  # Another volume may have created the chunk during the read.
+        self.check_chunk(copyset, chunk, volume)
+        data: Buffer
+        if meta.sn or volume in copyset.layers.volumes:
+            blocks = mask_of(offset, length)
+            data = await read_view(copyset, chunk, volume, _view(meta), blocks, self._repairer, self._host.read_barrier)
+        else:
+            data = await read(copyset, chunk, offset, length, self._repairer)
+        self.check_chunk(copyset, chunk, volume)  # Another volume may have created the chunk during the read.
         return data
 
     # ---- Reads
 
     def _check_reader(self, request: Request, meta: ChunkMeta | VectorMeta) -> Copyset:
         if request.identity is not None:
-            request.identity.check(VOLUME, meta.volume, write=False)
+            if meta.sn:
+                request.identity.check_snapshot(meta.volume, _view(meta))
+            else:
+                request.identity.check(VOLUME, meta.volume, write=False)
         copyset = self._group(meta.group)
         _check_epoch(copyset, meta)
         return copyset
@@ -406,11 +458,15 @@ class ChunkService:
         meta = unpack_chunk(request.meta)
         _check_extent(meta.offset, meta.length, _MAX_READ_LENGTH)
         copyset = self._check_reader(request, meta)
-        known = self._check_chunk(copyset, meta.chunk, meta.volume, False)
+        known = self.check_chunk(copyset, meta.chunk, meta.volume, False)
         leased = self._host.lease_valid(meta.group)
         if leased and known:
+            data: Buffer | None
             try:
-                data = read_cached(copyset, meta.chunk, meta.offset, meta.length)
+                if meta.sn or meta.volume in copyset.layers.volumes:
+                    data = _read_view_cached(copyset, meta)
+                else:
+                    data = read_cached(copyset, meta.chunk, meta.offset, meta.length)
             except DiskFailed as error:
                 self._disk.failed(error)
                 raise
@@ -420,7 +476,7 @@ class ChunkService:
                 return
         elif not leased and not copyset.leader:
             raise self._not_leader(meta.group)
-        self._start(request, self._read_slow_path(request, copyset, meta, started, leased))
+        self.spawn(request, self._read_slow_path(request, copyset, meta, started, leased))
 
     async def _read_slow_path(
         self, request: Request, copyset: Copyset, meta: ChunkMeta, started: float, leased: bool
@@ -428,7 +484,7 @@ class ChunkService:
         if not leased:
             await self._host.read_barrier(meta.group)
             _check_epoch(copyset, meta)
-        data = await self._read(copyset, meta.volume, meta.chunk, meta.offset, meta.length)
+        data = await self._read(copyset, meta, meta.chunk, meta.offset, meta.length)
         request.reply(b"", data)
         self._statistics.record_read(meta.length, perf_counter() - started, 1)
 
@@ -453,20 +509,22 @@ class ChunkService:
         start = 0
         for extent in extents:
             chunk, _, offset, length = extent
-            known = self._check_chunk(copyset, chunk, meta.volume, False)
-            if not (leased and known and self._read_into(copyset, chunk, offset, target[start : start + length])):
+            known = self.check_chunk(copyset, chunk, meta.volume, False)
+            if not (leased and known and self._read_into(copyset, meta, chunk, offset, target[start : start + length])):
                 remaining.append((extent, start))
             start += length
         if remaining:
-            self._start(
+            self.spawn(
                 request, self._read_remaining(request, copyset, meta, target, remaining, started, len(extents), leased)
             )
             return
         request.reply(b"", target)
         self._statistics.record_read(total, perf_counter() - started, len(extents))
 
-    def _read_into(self, copyset: Copyset, chunk: int, offset: int, target: memoryview) -> bool:
+    def _read_into(self, copyset: Copyset, meta: VectorMeta, chunk: int, offset: int, target: memoryview) -> bool:
         try:
+            if meta.sn or meta.volume in copyset.layers.volumes:
+                return read_view_into(copyset, chunk, meta.volume, _view(meta), offset, target)
             return read_into(copyset, chunk, offset, target)
         except DiskFailed as error:
             self._disk.failed(error)
@@ -491,7 +549,7 @@ class ChunkService:
         async def fill(extent: Extent, start: int) -> None:
             chunk, _, offset, length = extent
             try:
-                target[start : start + length] = await self._read(copyset, meta.volume, chunk, offset, length)
+                target[start : start + length] = await self._read(copyset, meta, chunk, offset, length)
             except ChunkNotExist:
                 target[start : start + length] = bytes(length)
 
@@ -504,46 +562,53 @@ class ChunkService:
 
     def info(self, request: Request) -> None:
         """Report whether a chunk exists and how many of its blocks are written. This is a linearizable read."""
-        self._start(request, self._info(request, decode(ChunkOfGroup, request.meta)))
+        self.spawn(request, self._info(request, decode(ChunkOfGroup, request.meta)))
 
     async def _info(self, request: Request, meta: ChunkOfGroup) -> None:
-        copyset = self._group(meta.group)
-        if not copyset.leader:
-            raise self._not_leader(meta.group)
+        copyset = self.leading_copyset(meta.group)
         await self._host.read_barrier(meta.group)
-        chunk = copyset.chunks.get(meta.chunk)
-        self._check_owner(request, copyset.allocations.volumes.get(meta.chunk, 0))
-        self._check_owner(request, chunk.volume if chunk is not None else 0)
-        exists = copyset.chunks.exists(meta.chunk) or meta.chunk in copyset.deferred
-        info = {
-            "exists": exists,
-            "sn": chunk.sn if chunk is not None else 0,
-            "length": CHUNK_SIZE if exists else 0,
-            "blocks": chunk.written_blocks if chunk is not None else 0,
-        }
-        request.reply(_encode(info))
+        self._check_owner(request, copyset, meta.chunk)
+        stack = copyset.layers.stacks.get(meta.chunk)
+        if stack is not None:
+            places = copyset.layers.locate(meta.chunk, stack.volume, PRESENT, ALL_BLOCKS)
+            sn, blocks = stack.version(PRESENT), allocated_blocks(copyset, places).bit_count()
+            exists = blocks > 0
+        else:
+            chunk = copyset.chunks.get(meta.chunk)
+            sn, blocks = (chunk.sn, chunk.written_blocks) if chunk is not None else (0, 0)
+            exists = copyset.chunks.exists(meta.chunk) or meta.chunk in copyset.deferred
+        request.reply(_encode({"exists": exists, "sn": sn, "length": CHUNK_SIZE if exists else 0, "blocks": blocks}))
 
     def checksums(self, request: Request) -> None:
         """Return the local replica's checksum table for a chunk, whether or not it leads, to compare replicas."""
         meta = decode(ChunkOfGroup, request.meta)
         copyset = self._group(meta.group)
-        self._check_owner(request, copyset.allocations.volumes.get(meta.chunk, 0))
+        self._check_owner(request, copyset, meta.chunk)
+        if meta.chunk in copyset.layers.stacks and request.identity is not None and not request.identity.cluster:
+            raise PermissionDenied(
+                f"the file of chunk {meta.chunk} may hold data of snapshots, so its checksums need a cluster token"
+            )
         chunk = copyset.chunks.get(meta.chunk)
         if chunk is None:
             raise ChunkNotExist("there is no such chunk on this chunkserver", where=f"chunk {meta.chunk}")
-        self._check_owner(request, chunk.volume)
         request.reply(b"", chunk.entries(0, _TABLE_ENTRIES))
 
-    def _check_owner(self, request: Request, volume: int) -> None:
-        if request.identity is not None and volume:
-            request.identity.check(VOLUME, volume, write=False)
+    def _check_owner(self, request: Request, copyset: Copyset, chunk: int) -> None:
+        identity = request.identity
+        if identity is None or identity.cluster:
+            return
+        if is_layer(chunk):
+            raise not_allocated_error(chunk, identity.number)
+        for volume in (copyset.allocations.volumes.get(chunk, 0), copyset.owner(chunk)):
+            if volume:
+                identity.check(VOLUME, volume, write=False)
 
     def fetch(self, request: Request) -> None:
         """Handle another replica's request for checksum-verified blocks, which it needs for a repair.
 
         See `FetchRequest`.
         """
-        self._start(request, self._fetch(request, decode(FetchRequest, request.meta)))
+        self.spawn(request, self._fetch(request, decode(FetchRequest, request.meta)))
 
     async def _fetch(self, request: Request, meta: FetchRequest) -> None:
         _check_span(meta.offset, meta.length, _MAX_READ_LENGTH)
@@ -595,12 +660,20 @@ class ChunkService:
             )
         return copyset
 
+    def leading_copyset(self, group: int) -> Copyset:
+        """Return a copyset that this chunkserver leads, or raise the error that sends the client elsewhere."""
+        copyset = self._group(group)
+        if not copyset.leader:
+            raise self._not_leader(group)
+        return copyset
+
     def _not_leader(self, group: int) -> NotLeader:
         leader = self._host.status(group).leader
         hint = str(leader) if leader and leader != self._host.member_id else ""
         return NotLeader("another chunkserver leads this copyset", leader=hint, where=f"copyset {group:#x}")
 
-    def _start(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
+        """Serve a request in a task, and answer it with the error if `work` fails."""
         self._tasks.spawn(self._guarded(request, work))
 
     async def _guarded(self, request: Request, work: Coroutine[Any, Any, None]) -> None:
@@ -626,8 +699,30 @@ class ChunkService:
                 request.fail(Internal(f"{type(error).__name__}: {error}", todo="See this chunkserver's log"))
 
 
+def _view(meta: ChunkMeta | VectorMeta) -> int:
+    """Return the snapshot that a read asks for, or PRESENT."""
+    return meta.sn - 1 if meta.sn else PRESENT
+
+
+def _read_view_cached(copyset: Copyset, meta: ChunkMeta) -> Buffer | None:
+    """Do what `read_cached` does for a snapshot, or for a volume that has layers."""
+    if not locate(copyset, meta.chunk, meta.volume, _view(meta), mask_of(meta.offset, meta.length)):
+        raise ChunkNotExist("the range has no data", where=f"chunk {meta.chunk}")
+    target = memoryview(read_buffer(meta.length))
+    return target if read_view_into(copyset, meta.chunk, meta.volume, _view(meta), meta.offset, target) else None
+
+
+def _destination(copyset: Copyset, meta: ChunkMeta | VectorMeta, chunk: int, offset: int, length: int) -> int:
+    """Return the file that a write to a volume with snapshots needs space in (see `LayerTable.destination`)."""
+    cuts = copyset.layers.volumes.get(meta.volume)
+    if cuts is None or meta.sn > cuts.sn:
+        return NEW_LAYER
+    return copyset.layers.destination(chunk, meta.volume, offset, length)
+
+
 def _check_epoch(copyset: Copyset, meta: ChunkMeta | VectorMeta) -> None:
-    if meta.epoch < copyset.writers.epoch(meta.volume):
+    # A snapshot never changes, so a new attachment of its volume does not fence its readers.
+    if meta.epoch < copyset.writers.epoch(meta.volume) and not meta.sn:
         raise fenced_error(meta.volume, copyset.writers.epoch(meta.volume))
 
 

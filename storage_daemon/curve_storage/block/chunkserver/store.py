@@ -31,8 +31,8 @@ class ChunkStore:
         return DiskUsage(
             state=state,
             message=message,
-            capacity=pool.usable * CHUNK_SIZE,
-            used=min(self._pool.used, pool.usable) * CHUNK_SIZE,
+            capacity=(pool.usable + self._pool.layer_share) * CHUNK_SIZE,
+            used=(min(self._pool.used, pool.usable) + self._pool.layer_share) * CHUNK_SIZE,
             format_percent=pool.format_percent,
             read_iops=rates.read_iops,
             write_iops=rates.write_iops,
@@ -42,6 +42,7 @@ class ChunkStore:
 
     async def housekeeping(self) -> None:
         """Recheck the disk's state and recycle expired trash, or all trash if the pool has run out."""
+        self._pool.set_layer_bytes(sum(copyset.layers.size for copyset in self._copysets.by_group.values()))
         self._disk.probe_free_space()
         urgent = not self._pool.accepts_new_chunk() and not self._pool.status().formatting
         self._copysets.empty_trash(self._clock.monotonic(), urgent=urgent)

@@ -146,7 +146,9 @@ class BatchingDataPath(DataPath):
             return
         low = self.sequence(group).low if writes else 0
         batch.generation = session.generation
-        parts = [VECTOR.pack(group, session.volume_id, session.epoch, batch.generation, 0, low)]
+        parts = [
+            VECTOR.pack(group, session.volume_id, session.epoch, batch.generation, session.sn if writes else 0, low)
+        ]
         payload: list[Buffer] = []
         pack = EXTENT.pack
         for request in batch.requests:

@@ -1,6 +1,9 @@
 """Send a volume's chunk requests to the chunkservers.
 
 A retried mutation keeps its sequence number, so it is applied only once, however often it arrives.
+
+Every attempt carries the newest snapshot sequence number that any copyset has reported. A write that follows one which
+missed a snapshot therefore misses it too, which makes the snapshot consistent across copysets.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, Buffer, CopysetClient, FailedAttempt
 from curve_storage.client.sequence import RetryNumbering, SequenceAllocator
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import Cancelled, CurveError, Fenced
+from curve_storage.errors import Cancelled, CurveError, Fenced, OldSequence
 from curve_storage.telemetry import logs
 from curve_storage.wire.channel import Reply
 from curve_storage.wire.messages import CHUNK, MessageType
@@ -96,13 +99,15 @@ class DataPath:
 
         def pack(generation: int, failed: CurveError | None) -> bytes:
             nonlocal attempts, seq
-            low = 0
+            sn = low = 0
             if sequence is not None:
                 if failed is not None:
                     attempts = attempts or RetryNumbering(sequence, seq)
                     seq = attempts.next_after(failed)
-                low = sequence.low
-            return CHUNK.pack(group, chunk, session.volume_id, session.epoch, generation, offset, length, 0, seq, low)
+                    if isinstance(failed, OldSequence):
+                        session.sn = max(session.sn, failed.sn)
+                sn, low = session.sn, sequence.low
+            return CHUNK.pack(group, chunk, session.volume_id, session.epoch, generation, offset, length, sn, seq, low)
 
         expected_length = length if kind == _READ else ANY_LENGTH
         return self.calls.call(kind, group, pack, payload, length=expected_length, failure=failure)

@@ -42,6 +42,7 @@ class VolumeSession:
     Attributes:
         epoch: The attachment epoch. Together with `generation`, it identifies the writer in every request.
         generation: Distinguishes successive sessions within an epoch.
+        sn: The highest snapshot sequence number of the volume that the client knows. Every mutation carries it.
         token: The capability token for chunkservers. It is empty until the session is opened.
         on_volume: Called with the volume's record whenever the MDS sends it.
         on_lost: Called when the MDS refuses to renew or reopen the session.
@@ -76,6 +77,7 @@ class VolumeSession:
         self.volume_id = volume_id
         self.epoch = self._attach_epoch = epoch
         self.generation = 0
+        self.sn = 0
         self.token = b""
         self.on_volume: Callable[[mds_pb2.Volume], None] = lambda _volume: None
         self.on_lost: Callable[[CurveError], None] = lambda _error: None
@@ -112,6 +114,7 @@ class VolumeSession:
         self.volume_id = reply.volume.id
         self.epoch = reply.epoch
         self.generation = reply.generation
+        self.sn = max(self.sn, reply.volume.sn)
         self._id = reply.session
         self._ttl = reply.session_ttl_ms / 1000 or 30.0
         self.token = reply.token
@@ -128,7 +131,7 @@ class VolumeSession:
             NotFound: The MDS no longer has the session.
         """
         reply = await self._mds.namespace.RefreshSession(
-            mds_pb2.RefreshSessionRequest(volume_id=self.volume_id, session=self._id), timeout=timeout
+            mds_pb2.RefreshSessionRequest(volume_id=self.volume_id, session=self._id, level=LEVEL), timeout=timeout
         )
         self._claiming = reply.claim_wanted
         if reply.claim_wanted:

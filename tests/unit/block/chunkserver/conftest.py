@@ -194,8 +194,9 @@ def chunk_meta(
     generation: int = 1,
     low: int = 1,
     volume: int = 5,
+    sn: int = 0,
 ) -> ChunkMeta:
-    return ChunkMeta(GROUP, chunk, volume, epoch, generation, offset, length, 0, seq, low)
+    return ChunkMeta(GROUP, chunk, volume, epoch, generation, offset, length, sn, seq, low)
 
 
 def write_command(chunk: int, offset: int, data: bytes, seq: int, **keys: int) -> tuple[bytes, bytes]:

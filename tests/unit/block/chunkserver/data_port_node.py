@@ -12,6 +12,7 @@ import pytest
 
 from curve_storage.block.chunkserver.integrity.repair import RemoteBlockFetcher, Repairer
 from curve_storage.block.chunkserver.service import ChunkService
+from curve_storage.block.chunkserver.snapshot_service import SnapshotService
 from curve_storage.block.chunkserver.statistics import IoStatistics
 from curve_storage.clock import SystemClock
 from curve_storage.consensus.api import Membership
@@ -44,12 +45,14 @@ class Node:
         book = SimpleNamespace(address=self.addresses.get)
         self.repairer = Repairer(node, RemoteBlockFetcher(self.channels, book))
         self.statistics = IoStatistics()
+        self.level = FeatureLevel()
         self.service = ChunkService(
-            self.host, self.copysets, self.disk.pool, self.disk.monitor, self.repairer, self.statistics, FeatureLevel()
+            self.host, self.copysets, self.disk.pool, self.disk.monitor, self.repairer, self.statistics, self.level
         )
         self.service.loading = False
         self.server = Server(verifier=TokenVerifier(keyring, SystemClock()))
         self.service.register(self.server)
+        SnapshotService(self.host, self.service).register(self.server)
         self.clients: list[ChannelPool] = []
         self.address = ""
         self.seq = 0

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from curve_storage.block.chunkserver.disk.block_bitmap import extents, mask_of
 from curve_storage.errors import Corruption
 from curve_storage.replica_server.disk.errors import NO_SPACE
 from curve_storage.system.atomic_file import seal, unseal
@@ -83,15 +84,8 @@ class ChangedBlocks:
             bits |= blocks.get(chunk, 0)
             if since <= after:
                 break
-        found, bits = [], bits >> first & (1 << count) - 1
-        while bits:
-            skipped = (bits & -bits).bit_length() - 1
-            bits >>= skipped
-            changed = (~bits & bits + 1).bit_length() - 1
-            bits >>= changed
-            found.append((first + skipped, changed))
-            first += skipped + changed
-        return found
+        runs = extents(bits & mask_of(first * BLOCK_SIZE, count * BLOCK_SIZE))
+        return [(offset // BLOCK_SIZE, length // BLOCK_SIZE) for offset, length in runs]
 
 
 @dataclass(slots=True)

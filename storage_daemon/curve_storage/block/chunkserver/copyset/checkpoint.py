@@ -25,6 +25,8 @@ VERSION_WITH_DEFERRED = 2
 
 An older chunkserver then rejects the file instead of silently ignoring those deferred writes.
 """
+VERSION_WITH_LAYERS = 3
+"""The checkpoint format version of a copyset that has had a snapshot or a clone."""
 
 
 @dataclass(slots=True)
@@ -43,6 +45,7 @@ class CopysetMeta:
         deferred: The result of `DeferredWrites.dump`.
         writers: The result of `WriterTable.dump`.
         allocations: The result of `AllocationTable.dump`.
+        layers: The result of `LayerTable.dump`.
     """
 
     group: int
@@ -56,6 +59,7 @@ class CopysetMeta:
     deferred: list[tuple[int, ChunkChange]] = field(default_factory=list)
     writers: dict[str, Any] = field(default_factory=lambda: {"fences": {}, "writers": {}})
     allocations: dict[str, Any] = field(default_factory=dict)
+    layers: dict[str, Any] = field(default_factory=dict)
 
 
 def encode(meta: CopysetMeta) -> bytes:
@@ -74,6 +78,8 @@ def encode(meta: CopysetMeta) -> bytes:
     }
     if meta.allocations:
         body["allocations"] = meta.allocations
+    if meta.layers:
+        body.update(version=VERSION_WITH_LAYERS, layers=meta.layers)
     return seal(MAGIC, msgspec.msgpack.encode(body))
 
 
@@ -82,7 +88,7 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
     body = unseal(MAGIC, data, where=where)
     try:
         state = msgspec.msgpack.decode(body, strict=False)
-        if state["version"] not in (VERSION, VERSION_WITH_DEFERRED):
+        if state["version"] not in (VERSION, VERSION_WITH_DEFERRED, VERSION_WITH_LAYERS):
             raise NewerVersion(
                 f"checkpoint format {state['version']} is not known to this version",
                 where=where,
@@ -102,6 +108,7 @@ def decode(data: bytes, *, where: str) -> CopysetMeta:
             deferred=[(chunk, ChunkChange(*change)) for chunk, change in state.get("deferred", ())],
             writers=state["writers"],
             allocations=state.get("allocations", {}),
+            layers=state.get("layers", {}),
         )
     except (KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
         raise Corruption(

@@ -6,6 +6,8 @@ another replica as soon as a file is available.
 
 A chunk that has a file can also lack individual blocks. Which blocks those are, and the log index after which they have
 not changed, is kept when the file is closed and is saved in checkpoints.
+
+A layer file (see `layer_table`) is treated like any other chunk here, under an ID of its own.
 """
 
 from __future__ import annotations
@@ -19,16 +21,18 @@ from pathlib import Path
 from typing import Final
 
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
+from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.disk import block_bitmap
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, prefetch_head
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
-from curve_storage.block.chunkserver.disk.released_files import CHUNK_PREFIX
+from curve_storage.block.chunkserver.disk.released_files import CHUNK_PREFIX, LAYER_PREFIX
 from curve_storage.errors import NoSpace, Unavailable
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
 from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE
 
 PREFIX: Final = CHUNK_PREFIX
+PREFIXES: Final = (CHUNK_PREFIX, LAYER_PREFIX)
 _MAX_TRIM_SCAN: Final = 32
 """How many open chunk files one call to `OpenFiles.trim` considers for closing."""
 
@@ -36,14 +40,14 @@ log: Final = logs.get("chunks")
 
 
 def chunk_file_name(chunk: int) -> str:
-    return f"{PREFIX}{chunk:016x}"
+    return f"{LAYER_PREFIX if is_layer(chunk) else PREFIX}{chunk:016x}"
 
 
 _NAME_LENGTH: Final = len(chunk_file_name(0))
 
 
 def parse_chunk_file_name(name: str) -> int | None:
-    """Return the chunk ID in a file name that starts with PREFIX.
+    """Return the chunk ID in a file name that starts with one of PREFIXES.
 
     Return -1 if the name has the right length but is corrupt, as after a bit flip. Return None if the name has a
     different length, which means that a newer version created the file.
@@ -148,7 +152,7 @@ class ChunkDirectory:
         missing_chunks = set(meta.missing_chunks)
         present, newer = set(), []
         for name in os.listdir(self.path):
-            if not name.startswith(PREFIX):
+            if not name.startswith(PREFIXES):
                 continue
             chunk = parse_chunk_file_name(name)
             if chunk is None:
@@ -304,6 +308,14 @@ class ChunkDirectory:
         self._chunks[chunk] = chunk_file
         self._files.add(self, chunk_file)
         return chunk_file
+
+    def has_space(self, chunk: ChunkFile, offset: int, length: int) -> bool:
+        """Return whether a range of a file may be written. Only new blocks of a layer need space."""
+        return (
+            not is_layer(chunk.id)
+            or all(chunk.table[offset // BLOCK_SIZE : (offset + length) // BLOCK_SIZE])
+            or self._pool.reserve_for_layer(length)
+        )
 
     def materialize(self, chunk: int) -> bool:
         """Create a file for a chunk that only other replicas hold, with all blocks still to be fetched from them.

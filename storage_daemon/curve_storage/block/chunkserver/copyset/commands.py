@@ -10,6 +10,8 @@ followed by:
 - DELETE_VOLUME: the volume and, from feature level 2, the deleted volumes whose tombstones expire. The payload lists
   the chunk IDs.
 - ALLOCATE (feature level 2): the flag `complete` as one byte. The payload holds (chunk, volume) pairs.
+
+`layer_commands` describes the commands for snapshots and clones.
 """
 
 from __future__ import annotations
@@ -32,6 +34,13 @@ FENCE: Final = 4
 DELETE_VOLUME: Final = 5
 WRITEV: Final = 6
 ALLOCATE: Final = 7
+CUT: Final = 8
+RELEASE: Final = 9
+SURVEY: Final = 10
+CLONE: Final = 11
+FLATTEN: Final = 12
+RETIRE: Final = 13
+MOVE: Final = 14
 
 PREFIX: Final = Struct("<BB")
 _FENCE: Final = Struct("<QQ")

@@ -36,7 +36,12 @@ from crc32c import crc32c
 
 from curve_storage.block.chunkserver.copyset import change_index, checkpoint, raft_snapshot_delta
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
-from curve_storage.block.chunkserver.copyset.chunk_directory import PREFIX, chunk_file_name, parse_chunk_file_name
+from curve_storage.block.chunkserver.copyset.chunk_directory import (
+    PREFIX,
+    PREFIXES,
+    chunk_file_name,
+    parse_chunk_file_name,
+)
 from curve_storage.block.chunkserver.copyset.deferred_writes import DeferredWrites
 from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import ReceiverState, SnapshotDelta
 from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import ChunkMerger
@@ -314,7 +319,7 @@ class CopysetSink:
                 raise self._unexpected_piece_error(piece)
             text += piece.data
             return
-        if not piece.name.startswith(PREFIX) or "/" in piece.name or piece.offset + len(piece.data) > FILE_SIZE:
+        if not piece.name.startswith(PREFIXES) or "/" in piece.name or piece.offset + len(piece.data) > FILE_SIZE:
             raise self._unexpected_piece_error(piece)
         path = self._path / piece.name
         handle = self._handles.get(piece.name)

@@ -17,14 +17,19 @@ from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from curve_storage.block.chunkserver.copyset import change_index, commands
+from curve_storage.block.chunkserver.copyset import change_index, commands, layer_commands
 from curve_storage.block.chunkserver.copyset import checkpoint as copyset_meta
 from curve_storage.block.chunkserver.copyset.allocations import AllocationTable
 from curve_storage.block.chunkserver.copyset.checkpoint import CopysetMeta
 from curve_storage.block.chunkserver.copyset.chunk_directory import ChunkDirectory, OpenFiles
 from curve_storage.block.chunkserver.copyset.deferred_writes import ChunkChange, DeferredWrites
+from curve_storage.block.chunkserver.copyset.holds import HeldResult, WriteHolds
+from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
+from curve_storage.block.chunkserver.copyset.layer_table import LayerTable
 from curve_storage.block.chunkserver.copyset.raft_snapshot import CopysetSink, CopysetSource
+from curve_storage.block.chunkserver.copyset.volume_cuts import old_sequence_error
 from curve_storage.block.chunkserver.copyset.writer_table import DELETED, WriteAdmission, WriterTable
+from curve_storage.block.chunkserver.disk.block_bitmap import mask_of
 from curve_storage.block.chunkserver.disk.chunk_file import ChunkFile, FileHandle
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.disk.writeback import write_back
@@ -42,6 +47,7 @@ from curve_storage.replica_server.disk.errors import NO_SPACE, data_lost, disk_f
 from curve_storage.system.atomic_file import fsync_directory, write_atomic
 from curve_storage.telemetry import logs
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+from curve_storage.wire.messages import ChunkMeta, Extent, VectorMeta
 
 _FLUSHES_PER_YIELD: Final = 16
 """How many chunk headers a checkpoint writes before it yields to the event loop."""
@@ -102,6 +108,8 @@ class Copyset:
         self.chunks = ChunkDirectory(path, group, context.pool, context.files)
         self.writers = WriterTable()
         self.allocations = AllocationTable()
+        self.layers = LayerTable()
+        self.holds = WriteHolds()
         self.membership = Membership(voters=())
         self.leader = False
         self.term = 0
@@ -115,6 +123,10 @@ class Copyset:
         self.deferred = DeferredWrites()
         self.has_deferred_writes = False
         """Whether this replica has committed writes that wait in memory because the disk has no space for them."""
+        self.fetches = 0
+        """How often blocks were fetched from a peer, which may have applied more of the log than this replica."""
+        self.confirmed_fetches = 0
+        """How many of those fetches a read barrier has followed. See `layered_read.read_view`."""
         self._checkpointing = asyncio.Lock()
         self.load()
 
@@ -135,6 +147,9 @@ class Copyset:
         self._update_deferred_state()
         self.writers.restore(meta.writers)
         self.allocations.restore(meta.allocations)
+        self.layers.restore(meta.layers)
+        for volume, cuts in self.layers.volumes.items():
+            self.holds.set(volume, cuts.hold_ms)
         self.changes = change_index.load(self.path, self.group, meta.index, meta.term)
         self.applied = self._durable = meta.index
         self.applied_term = meta.term
@@ -164,12 +179,17 @@ class Copyset:
             return self._write_or_defer_all(unwritten)
         for_write, applied = self.chunks.for_write, self.applied
         changed, recent = self.changes.last, self.changes.recent
+        has_layers = self.layers.file_count > 0
         for position, (chunk_id, volume, sn, offset, data) in enumerate(unwritten):
             changed[chunk_id] = applied
             if recent is not None:
                 recent.record(chunk_id, offset, len(data))
             chunk = for_write(chunk_id, volume, sn)
-            if chunk is None or not chunk.write(offset, data):
+            if (
+                chunk is None
+                or (has_layers and not self.chunks.has_space(chunk, offset, len(data)))
+                or not chunk.write(offset, data)
+            ):
                 return self._write_or_defer_all(unwritten[position:])
 
     # ---- Deferred writes, when the disk is full
@@ -229,7 +249,9 @@ class Copyset:
         if chunk is None:
             return False
         if change.data is not None:
-            return chunk.write(change.offset, change.data)
+            return self.chunks.has_space(chunk, change.offset, change.length) and chunk.write(
+                change.offset, change.data
+            )
         chunk.discard(change.offset, change.length)
         if chunk.is_blank:
             # The next checkpoint frees the file. If it were freed here and the chunk recreated before that checkpoint,
@@ -265,23 +287,30 @@ class Copyset:
         return self.chunks.unchanged_since(chunk_id, blocks, self.applied)
 
     def owner(self, chunk_id: int, wait: bool = True) -> int:
-        """Return the ID of the volume that first wrote the chunk, or 0 if unknown.
+        """Return the ID of the volume that first wrote or cloned the chunk, or 0 if unknown.
 
         See `ChunkDirectory.get` for errors.
         """
+        if chunk_id in self.layers.stacks:
+            return self.layers.stacks[chunk_id].volume
         owner = self.chunks.owner(chunk_id, wait)
         if not owner and self.has_deferred_writes and chunk_id in self.deferred:
             return self.deferred.changes_of(chunk_id)[0].volume
         return owner
 
-    def _delete_chunks(self, numbers: Sequence[int]) -> None:
-        """Delete the chunks with these IDs, and any writes to them that are still waiting for disk space."""
+    @property
+    def footprint(self) -> int:
+        """The space that a replica of this copyset needs, in chunks."""
+        return len(self.chunks) - self.layers.file_count + self.layers.size // CHUNK_SIZE
+
+    def delete_files(self, files: Sequence[int]) -> None:
+        """Delete the chunk or layer files with these IDs, and any writes to them that are waiting for disk space."""
         if self.has_deferred_writes:
-            for chunk_id in numbers:
+            for chunk_id in files:
                 self.deferred.drop(chunk_id)
             self._update_deferred_state()
-        self.chunks.delete(numbers)
-        self.changes.remove(numbers)
+        self.chunks.delete(files)
+        self.changes.remove(files)
 
     def _update_deferred_state(self) -> None:
         self.has_deferred_writes = len(self.deferred) > 0
@@ -292,15 +321,19 @@ class Copyset:
 
     # ---- Commands
 
-    def _execute(self, header: bytes, payload: memoryview) -> CurveError | None:
+    def _execute(self, header: bytes, payload: memoryview) -> HeldResult | CurveError | None:
         op = commands.operation(header)
-        if op == commands.WRITE:
-            return self._write(header, payload)
         if op == commands.WRITEV:
-            return self._write_vector(header, payload)
+            vector, extents = commands.parse_vector(header)
+            refusal = self._write_vector(vector, extents, payload)
+            return self.holds.wrap(vector.volume, refusal) if self.holds.active else refusal
+        if op == commands.WRITE or op == commands.DISCARD or op == commands.DELETE:
+            meta = commands.parse_chunk_meta(header)
+            refusal = self._mutate(op, meta, payload)
+            return self.holds.wrap(meta.volume, refusal) if self.holds.active else refusal
         self.flush_applied()
-        if op == commands.DISCARD or op == commands.DELETE:
-            return self._discard(header, op)
+        if op in layer_commands.OPERATIONS:
+            return layer_commands.apply(self, op, header, payload)
         if op == commands.FENCE:
             volume, epoch = commands.parse_fence(header)
             known = self.writers.epoch(volume)
@@ -308,7 +341,15 @@ class Copyset:
             return fenced_error(volume, known) if epoch < known else None
         if op == commands.DELETE_VOLUME:
             volume, chunk_ids, expired = commands.parse_delete_volume(header, payload)
-            self._delete_chunks([chunk for chunk in chunk_ids if not self.allocations.is_foreign(chunk, volume)])
+            if self.layers.has_dependents(volume):
+                return FailedPrecondition(
+                    "cannot delete the volume's chunks: clones still read from them",
+                    where=f"volume {volume}",
+                    todo="Flatten or delete its clones",
+                )
+            self.layers.delete_volume(self, volume)
+            is_foreign = self.allocations.is_foreign
+            self.delete_files([chunk for chunk in chunk_ids if not (is_layer(chunk) or is_foreign(chunk, volume))])
             self.writers.delete(volume, expired)
             self.allocations.remove_volume(volume)
             return None
@@ -331,51 +372,84 @@ class Copyset:
             return fenced_error(volume, self.writers.epoch(volume))
         return not_allocated_error(chunk, volume)
 
-    def _write(self, header: bytes, payload: memoryview) -> CurveError | None:
-        meta = commands.parse_chunk_meta(header)
+    def _check_sn(self, meta: ChunkMeta | VectorMeta) -> CurveError | None:
+        """Compare a mutation's snapshot sequence number with the volume's, and return the refusal if it is too old.
+
+        This comes before the writer table notes the request, because the writer repeats it under the same number.
+        """
+        if self.writers.is_fenced(meta.volume, meta.epoch, meta.generation):
+            return fenced_error(meta.volume, self.writers.epoch(meta.volume))
+        cuts = self.layers.track(meta.volume)
+        if meta.sn < cuts.sn:
+            return old_sequence_error(meta.volume, cuts.sn)
+        if meta.sn > cuts.sn:
+            cuts.advance(meta.sn)
+        return None
+
+    def _mutate(self, op: int, meta: ChunkMeta, payload: memoryview) -> CurveError | None:
+        """Apply a WRITE, DISCARD or DELETE command."""
         if not self.allocations.permits(meta.chunk, meta.volume):
             return self._not_allocated(meta.chunk, meta.volume, meta.epoch, meta.generation)
+        layered = meta.sn != 0 or meta.volume in self.layers.volumes
+        if layered and (refusal := self._check_sn(meta)) is not None:
+            return refusal
         admission = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
         if admission is not WriteAdmission.APPLY:
             return self._rejection_error(admission, meta.volume)
-        self._unwritten.append((meta.chunk, meta.volume, meta.sn, meta.offset, payload))
+        if op == commands.WRITE:
+            if layered:
+                self.layers.write(self, meta.chunk, meta.volume, meta.offset, payload)
+            else:
+                self._unwritten.append((meta.chunk, meta.volume, meta.sn, meta.offset, payload))
+            return None
+        self.flush_applied()
+        offset, length = (0, CHUNK_SIZE) if op == commands.DELETE else (meta.offset, meta.length)
+        if layered:
+            self.layers.discard(self, meta.chunk, meta.volume, mask_of(offset, length))
+        else:
+            self.discard_in_file(meta.chunk, meta.volume, meta.sn, offset, length)
         return None
 
-    def _write_vector(self, header: bytes, payload: memoryview) -> CurveError | None:
+    def _write_vector(self, meta: VectorMeta, extents: list[Extent], payload: memoryview) -> CurveError | None:
         """Apply a batch of writes, each as if it had arrived alone.
 
         If any write is rejected, the first error is returned for the whole batch, and the client retries the writes
         individually.
         """
-        meta, extents = commands.parse_vector(header)
         volume, epoch, generation, sn, low = meta.volume, meta.epoch, meta.generation, meta.sn, meta.low
         admit, unwritten = self.writers.admit, self._unwritten
         refusal: CurveError | None = None
+        layered = sn != 0 or volume in self.layers.volumes
+        if layered:
+            # A writer must not be able to leave an entry in a copyset in which its volume has no chunks.
+            if not self.allocations.permits(extents[0][0], volume):
+                return self._not_allocated(extents[0][0], volume, epoch, generation)
+            if (outdated := self._check_sn(meta)) is not None:
+                return outdated
         start = 0
         for chunk_id, seq, offset, length in extents:
             end = start + length
             if not self.allocations.permits(chunk_id, volume):
                 refusal = refusal or self._not_allocated(chunk_id, volume, epoch, generation)
-            elif (admission := admit(volume, epoch, generation, seq, low)) is WriteAdmission.APPLY:
+            elif (admission := admit(volume, epoch, generation, seq, low)) is not WriteAdmission.APPLY:
+                refusal = refusal or self._rejection_error(admission, volume)
+            elif layered:
+                self.layers.write(self, chunk_id, volume, offset, payload[start:end])
+            else:
                 unwritten.append((chunk_id, volume, sn, offset, payload[start:end]))
-            elif refusal is None:
-                refusal = self._rejection_error(admission, volume)
             start = end
         return refusal
 
-    def _discard(self, header: bytes, op: int) -> CurveError | None:
-        meta = commands.parse_chunk_meta(header)
-        if not self.allocations.permits(meta.chunk, meta.volume):
-            return self._not_allocated(meta.chunk, meta.volume, meta.epoch, meta.generation)
-        admission = self.writers.admit(meta.volume, meta.epoch, meta.generation, meta.seq, meta.low)
-        if admission is not WriteAdmission.APPLY:
-            return self._rejection_error(admission, meta.volume)
-        whole = op == commands.DELETE or (meta.offset == 0 and meta.length == CHUNK_SIZE)
-        if whole:
-            self._delete_chunks((meta.chunk,))
-        elif self.chunks.exists(meta.chunk) or meta.chunk in self.deferred:
-            self._write_or_defer(meta.chunk, ChunkChange(meta.volume, meta.sn, meta.offset, meta.length, None))
-        return None
+    def write_file(self, file: int, volume: int, sn: int, offset: int, data: Buffer) -> None:
+        """Queue a write to a chunk file or layer file for `flush_applied`."""
+        self._unwritten.append((file, volume, sn, offset, data))
+
+    def discard_in_file(self, file: int, volume: int, sn: int, offset: int, length: int) -> None:
+        """Make a range of a chunk file read as zeros, or delete the file if the range covers it."""
+        if length == CHUNK_SIZE:
+            self.delete_files((file,))
+        elif self.chunks.exists(file) or file in self.deferred:
+            self._write_or_defer(file, ChunkChange(volume, sn, offset, length, None))
 
     def _still_empty(self) -> set[int]:
         """Return the chunks that were emptied by discards and have not been written since."""
@@ -435,7 +509,10 @@ class Copyset:
         for position, entry in enumerate(entries):
             block = first + position
             if self.is_bad(chunk, block) and not (self.has_deferred_writes and self.deferred.covers(chunk_id, block)):
-                if not chunk.install(block, entry, view[position * BLOCK_SIZE : (position + 1) * BLOCK_SIZE]):
+                has_space = not entry or self.chunks.has_space(chunk, block * BLOCK_SIZE, BLOCK_SIZE)
+                if not has_space or not chunk.install(
+                    block, entry, view[position * BLOCK_SIZE : (position + 1) * BLOCK_SIZE]
+                ):
                     raise StoreReadOnly(
                         "cannot repair a bad block: there is no space for the good copy",
                         where=str(self.path),
@@ -463,6 +540,7 @@ class Copyset:
             deferred=self.deferred.dump(),
             writers=self.writers.dump(),
             allocations=self.allocations.dump(),
+            layers=self.layers.dump(),
         )
 
     def checkpoint_policy(self) -> CheckpointPolicy | None:

@@ -1,7 +1,7 @@
 """Encode a set of a chunk's block numbers as a bitmap.
 
 A bitmap takes 512 bytes, while a Python set takes up to 250 KB. A disk that is being refilled has many such sets, and
-every checkpoint writes them.
+every checkpoint writes them. A *mask* is the same bitmap as an integer, in which bit `b` stands for block `b`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Final
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
 
 _BLOCKS: Final = CHUNK_SIZE // BLOCK_SIZE
+ALL_BLOCKS: Final = (1 << _BLOCKS) - 1
 _ALL: Final = frozenset(range(_BLOCKS))
 
 
@@ -26,3 +27,38 @@ def pack(blocks: Set[int]) -> bytes:
 
 def unpack(bitmap: bytes) -> set[int]:
     return {block for block in range(8 * len(bitmap)) if bitmap[block >> 3] >> (block & 7) & 1}
+
+
+def mask_of(offset: int, length: int) -> int:
+    """Return the mask of the blocks in a block-aligned byte range."""
+    return ((1 << length // BLOCK_SIZE) - 1) << offset // BLOCK_SIZE
+
+
+def extents(mask: int) -> list[tuple[int, int]]:
+    """Return the (offset, length) in bytes of each run of blocks in a mask, in ascending order."""
+    found, first = [], 0
+    while mask:
+        skipped = (mask & -mask).bit_length() - 1
+        mask >>= skipped
+        count = (~mask & mask + 1).bit_length() - 1
+        mask >>= count
+        found.append(((first + skipped) * BLOCK_SIZE, count * BLOCK_SIZE))
+        first += skipped + count
+    return found
+
+
+def lowest(mask: int, count: int) -> int:
+    """Return the mask of the first `count` blocks of a mask."""
+    rest = mask
+    for _ in range(count):
+        rest &= rest - 1
+    return mask ^ rest
+
+
+def to_bitmap(mask: int) -> bytes:
+    """Return a mask in the layout of `pack`, or no bytes if it is empty."""
+    return mask.to_bytes(_BLOCKS // 8, "little") if mask else b""
+
+
+def to_mask(bitmap: bytes) -> int:
+    return int.from_bytes(bitmap, "little")

@@ -25,7 +25,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
@@ -194,8 +194,13 @@ class ChunkFile:
         self._bitmap[block >> 3] |= 1 << (block & 7)
 
     @property
+    def written_mask(self) -> int:
+        """The mask of the blocks that are written or bad."""
+        return int.from_bytes(self._bitmap, "little")
+
+    @property
     def written_blocks(self) -> int:
-        return int.from_bytes(self._bitmap, "little").bit_count()
+        return self.written_mask.bit_count()
 
     @property
     def is_blank(self) -> bool:
@@ -430,6 +435,27 @@ def read_blocking(handle: FileHandle, path: Path, position: int, length: int) ->
     except OSError as error:
         raise disk_failed(error, path) from error
     return buffer
+
+
+class ChunkHeader(NamedTuple):
+    """The fields of a header page. `written` is a mask of blocks, and `is_intact` says whether `checksum` matches."""
+
+    version: int
+    group: int
+    chunk: int
+    volume: int
+    sn: int
+    written: int
+    checksum: int
+    is_intact: bool
+
+
+def decode_header(page: bytes) -> ChunkHeader:
+    """Decode a header page for display, even if it is corrupt."""
+    _, version, _, _, group, chunk, volume, sn = _HEADER.unpack_from(page)
+    (checksum,) = _CRC.unpack_from(page, _CRC_AT)
+    written = int.from_bytes(page[_HEADER.size : _CRC_AT], "little")
+    return ChunkHeader(version, group, chunk, volume, sn, written, checksum, checksum == crc32c(page[:_CRC_AT]))
 
 
 def _is_header_intact(raw: bytes, group: int, chunk: int) -> bool:

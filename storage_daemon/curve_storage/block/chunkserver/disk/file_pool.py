@@ -12,6 +12,9 @@ pages. Files are therefore taken only from `ready`, their move to `ready` is mad
 everything in `ready` and `dirty` is cleaned again. The data area needs no zeroing, because a chunk's checksum table
 shows which blocks were written.
 
+Layer files, which hold what is written after a snapshot, are sparse, so they are created and deleted instead. They
+count against `pool.size` too: the pool gives up one free file for every 16 MiB in layers, and recreates it afterwards.
+
 A worker thread preallocates ("formats") and cleans files, and recycles those that copysets have released. It also
 zero-fills new files as it stages them, so that the first writes do not split extents. Everything else runs on the event
 loop, which never waits for the worker. The worker reports disk errors by calling `on_failed` in its own thread.
@@ -33,13 +36,14 @@ from pathlib import Path
 
 from curve_storage.block.chunkserver.config import PoolConfig
 from curve_storage.block.chunkserver.disk.chunk_file import DATA_START, FILE_SIZE
-from curve_storage.block.chunkserver.disk.released_files import ReleasedFiles
+from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX, ReleasedFiles
 from curve_storage.errors import ConfigError, CurveError, NoSpace
 from curve_storage.replica_server.disk.errors import NO_SPACE, disk_failed
 from curve_storage.system.atomic_file import fsync_directory
 from curve_storage.units import MiB, format_size
 
 _FORMAT_BATCH = 8
+_MAX_SHRINK_BATCH = 32
 _INLINE_STAGE_BATCH = 8
 """How many free chunk files the event loop moves to `ready` itself when the worker has left it empty."""
 # Seconds between attempts to preallocate files while the file system is full.
@@ -94,6 +98,10 @@ class ChunkPool:
         self._root = root
         self._log_size = log_size
         self._target = self._target_files(log_size)
+        self.layer_share = 0
+        """The number of files by which the pool is smaller because layers use their space."""
+        # The bytes that layers may grow by before the file system's free space is checked again.
+        self._layer_credit = 0
         self._reserve = config.reserve if config.reserve is not None else min(16, self._target // 16)
         self._new: deque[str] = deque()
         self._clean: deque[str] = deque()
@@ -204,6 +212,9 @@ class ChunkPool:
 
         The next checkpoint syncs the destination's directory.
         """
+        if destination.name.startswith(LAYER_PREFIX):
+            self._create_layer(destination, FILE_SIZE)
+            return
         if self.released:
             self.released.free_name(destination)
         if not self._ready:
@@ -223,6 +234,9 @@ class ChunkPool:
         Raises:
             NoSpace: Less than 1 / `share` of the margin would remain.
         """
+        if destination.name.startswith(LAYER_PREFIX):
+            self._create_layer(destination, DATA_START)
+            return
         try:
             self.take(destination)
             return
@@ -295,6 +309,9 @@ class ChunkPool:
         Raises:
             OSError: The file cannot be moved or deleted.
         """
+        if path.name.startswith(LAYER_PREFIX):
+            os.unlink(path)
+            return
         if self._total > self._target:
             os.unlink(path)
             self._used -= 1
@@ -324,8 +341,8 @@ class ChunkPool:
             return False
         return True
 
-    def delete_free_file(self) -> None:
-        """Delete one unused chunk file, if there is any, to free disk space.
+    def delete_free_file(self) -> bool:
+        """Delete one unused chunk file to free disk space, and return whether there was one.
 
         It is reallocated later. May raise OSError.
         """
@@ -333,7 +350,63 @@ class ChunkPool:
             with suppress(IndexError):
                 os.unlink(self._directories[name] / queue.pop())
                 self._total -= 1
-                return
+                return True
+        return False
+
+    # ---- Space for layers
+
+    def set_layer_bytes(self, size: int) -> None:
+        """Resize the pool to leave `size` bytes of `pool.size` to layers. Call it regularly. May raise DiskFailed."""
+        files = self._target + self.layer_share
+        before, self.layer_share = self.layer_share, min(size // FILE_SIZE, files - 1)
+        self._target, self._layer_credit = files - self.layer_share, 0
+        if self.layer_share < before:
+            self._retry_at = 0.0
+            self._wake.set()
+        try:
+            for _ in range(min(self._total - self._target, self.layer_share, _MAX_SHRINK_BATCH)):
+                self.delete_free_file()
+        except OSError as error:
+            raise disk_failed(error, self._root) from error
+
+    def reserve_for_layer(self, length: int) -> bool:
+        """Return whether a layer may grow by `length` bytes without using the space that checkpoints need.
+
+        A free chunk file is deleted if that is necessary. May raise DiskFailed.
+        """
+        if self._layer_credit < length:
+            try:
+                if not (self._has_margin() or self.delete_free_file()):
+                    return False
+            except OSError as error:
+                raise disk_failed(error, self._root) from error
+            self._layer_credit = FILE_SIZE
+        self._layer_credit -= length
+        return True
+
+    def _has_margin(self) -> bool:
+        try:
+            self._check_margin()
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            return False
+        return True
+
+    def _create_layer(self, path: Path, room: int) -> None:
+        """Create an empty layer file, or raise NoSpace unless it can grow to `room` bytes."""
+        self.released.free_name(path)
+        if not self.reserve_for_layer(room):
+            raise self._no_space_error()
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            # Allocate the header and the table now, because a checkpoint must be able to write them on a full disk.
+            _blank(descriptor, path)
+        except OSError:
+            path.unlink()
+            raise
+        finally:
+            os.close(descriptor)
 
     # ---- Worker thread
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 CHUNK_PREFIX: Final = "chunk_"
+LAYER_PREFIX: Final = "layer_"
 
 
 class ReleasedFiles:

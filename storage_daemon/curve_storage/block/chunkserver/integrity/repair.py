@@ -225,7 +225,9 @@ class Repairer:
             any_unavailable = any_corrupt = False
             for member_id in others:
                 try:
-                    return verify_reply(*await self._replicas.fetch(member_id, request), count, where)
+                    blocks = verify_reply(*await self._replicas.fetch(member_id, request), count, where)
+                    copyset.fetches += 1
+                    return blocks
                 except Corruption as error:
                     reasons[member_id] = error.what
                     any_corrupt = True

@@ -7,4 +7,5 @@ until it has space or the other replicas have proved that they hold it.
 - `admission`: counts the new chunks that a leader has admitted.
 - `peer_space`, `peer_chunks`: what a leader knows about the other members' disks.
 - `deferred_drain`: writes out or drops deferred writes.
+- `compaction`: merges the layers of deleted snapshots, and flattens clones.
 """

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
+from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
 from curve_storage.block.chunkserver.disk.file_pool import ChunkPool
 from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
 from curve_storage.errors import NoSpace, StoreReadOnly
@@ -61,7 +62,7 @@ class OfflineMembers:
         files = notice & _FILE_COUNT_MASK
         if not files or notice & _FORMATTING:
             return PLENTY
-        chunk_count = sum(len(one.chunks) for one in self._copysets.values() if member_id in one.membership.members)
+        chunk_count = sum(one.footprint for one in self._copysets.values() if member_id in one.membership.members)
         if self._baselines.get(member_id, (0, 0))[0] != notice:
             self._baselines[member_id] = (notice, chunk_count)
         # Deletions free no space on the member until it has applied them, so they never raise the estimate.
@@ -109,9 +110,9 @@ class SpaceNotices:
         return sum(copyset.deferred.size for copyset in self._with_deferred_writes) > _MAX_DEFERRED_BYTES
 
     def _is_filesystem_full(self) -> bool:
-        """Return whether writes wait for space even in chunks that already have a file, so the file system is full."""
+        """Return whether writes wait for space even in preallocated chunk files, so the file system is full."""
         return any(
-            not copyset.chunks.lacks_file(chunk)
+            not (copyset.chunks.lacks_file(chunk) or is_layer(chunk))
             for copyset in self._with_deferred_writes
             for chunk in copyset.deferred.chunks()
         )
@@ -130,6 +131,16 @@ class SpaceNotices:
                     [self._peer_chunks.has_file(member_id, copyset, chunk) for chunk in chunks]
                 ):
                     raise _backlog_error(f"chunkserver {member_id}")
+
+    def check_move(self, copyset: Copyset, file: int) -> None:
+        """Raise StoreReadOnly or NoSpace if any replica is too full for blocks to be merged or flattened into `file`.
+
+        Merging into a layer is allowed when the pool is used up, because it frees at least as much as it takes.
+        """
+        self.check(copyset, (file,))
+        is_new_chunk = not (is_layer(file) or copyset.chunks.exists(file))
+        if is_new_chunk and not (self._pool.accepts_new_chunk() and self.peer_capacity(copyset)):
+            raise NoSpace("a chunkserver of the copyset has no free chunk", where=copyset.path.name)
 
     def peer_full_error(self, copyset: Copyset) -> NoSpace:
         """Build the error for a write that needs more new chunks than a peer can take."""

@@ -1,0 +1,105 @@
+"""Encode and apply the Raft commands for snapshots and clones, which need feature level 2.
+
+After the usual prefix (see `commands`), the header of MOVE holds the chunk, the source file and the target file (u64
+each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The other commands
+have a MessagePack payload, which is the request of the same name in `wire.snapshots`, or a `Survey`.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from curve_storage.block.chunkserver.copyset import commands
+from curve_storage.block.chunkserver.copyset.layer_table import Move
+from curve_storage.block.chunkserver.copyset.writer_table import DELETED
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap, to_mask
+from curve_storage.errors import CurveError, PermissionDenied
+from curve_storage.wire.snapshots import CloneRequest, CutRequest, ReleaseRequest, RetireRequest, VolumeRequest
+
+if TYPE_CHECKING:
+    from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+
+
+class Survey(msgspec.Struct):
+    """The leader's list of the chunks that a volume may have written before its first cut."""
+
+    volume: int
+    chunks: list[int]
+
+
+Command = CutRequest | ReleaseRequest | CloneRequest | RetireRequest | VolumeRequest | Survey
+
+_TYPES: Final[dict[int, type[Command]]] = {
+    commands.CUT: CutRequest,
+    commands.RELEASE: ReleaseRequest,
+    commands.CLONE: CloneRequest,
+    commands.RETIRE: RetireRequest,
+    commands.FLATTEN: VolumeRequest,
+    commands.SURVEY: Survey,
+}
+_CODES: Final = {kind: op for op, kind in _TYPES.items()}
+_MOVE: Final = Struct("<QQQ512s512s")
+OPERATIONS: Final = frozenset({*_TYPES, commands.MOVE})
+
+
+def encode(command: Command) -> tuple[bytes, bytes]:
+    """Return the header and the payload of a command. A `VolumeRequest` stands for FLATTEN."""
+    return commands.PREFIX.pack(_CODES[type(command)], commands.VERSION), msgspec.msgpack.encode(command)
+
+
+def move_header(move: Move) -> bytes:
+    fields = _MOVE.pack(move.chunk, move.source, move.target, to_bitmap(move.blocks), to_bitmap(move.data))
+    return commands.PREFIX.pack(commands.MOVE, commands.VERSION) + fields
+
+
+def apply(copyset: Copyset, op: int, header: bytes, payload: memoryview) -> CurveError | None:
+    """Apply one of OPERATIONS to a copyset, and return the reason if it is refused."""
+    layers = copyset.layers
+    if op == commands.MOVE:
+        chunk, source, target, blocks, data = _MOVE.unpack_from(header, commands.PREFIX.size)
+        layers.move(copyset, Move(chunk, source, target, to_mask(blocks), to_mask(data)), payload)
+        return None
+    command: Command = msgspec.msgpack.decode(payload, type=_TYPES[op])
+    volume = command.volume
+    if copyset.writers.epoch(volume) == DELETED:
+        # A request that was delayed past the deletion of its volume must not leave entries behind.
+        return None
+    cuts = layers.track(volume)
+    match command:
+        case CutRequest() if command.version > cuts.version:
+            if refusal := layers.cut(command):
+                return refusal
+            copyset.holds.set(volume, cuts.hold_ms)
+        case ReleaseRequest() if command.version == cuts.version:
+            cuts.hold_ms = 0
+            copyset.holds.set(volume, 0)
+        case CloneRequest():
+            return _clone(copyset, command)
+        case RetireRequest():
+            for chunk in command.chunks:
+                if copyset.allocations.permits(chunk, volume):
+                    layers.discard(copyset, chunk, volume, ALL_BLOCKS)
+        case VolumeRequest():
+            layers.flatten(volume)
+        case Survey() if cuts.older_chunks is None:
+            cuts.older_chunks = set(command.chunks)
+    return None
+
+
+def _clone(copyset: Copyset, request: CloneRequest) -> CurveError | None:
+    pairs = [(first + step, source + step) for first, count, source in request.ranges for step in range(count)]
+    is_foreign = copyset.allocations.is_foreign
+    for chunk, source in pairs:
+        if is_foreign(chunk, request.volume) or is_foreign(source, request.source_volume):
+            return PermissionDenied(
+                f"cannot clone chunk {source} to chunk {chunk}: one of them is allocated to another volume",
+                where=f"volume {request.volume}",
+                todo="See the log of the MDS",
+            )
+    refusal = copyset.layers.clone(request, pairs)
+    if refusal is None:
+        copyset.allocations.add([(chunk, request.volume) for chunk, _ in pairs], False)
+    return refusal

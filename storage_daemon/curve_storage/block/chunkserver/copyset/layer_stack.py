@@ -1,0 +1,165 @@
+"""The layers of one chunk, which hold its contents as of each snapshot. This module performs no I/O.
+
+A snapshot freezes a chunk's files, and later writes go to a new layer on top of them. A *view* is a snapshot number or
+PRESENT. It sees the layers that were born at or before it, and the highest of them that owns a block decides that
+block. Blocks that no layer owns come from the chunk's origin if it is a clone, and are zeros otherwise.
+
+Layers that no snapshot separates form a *tier*, which happens when a snapshot is deleted. Every view sees all of a tier
+or none of it. Changes always go to the lowest layer of a tier, so the others only shrink until they are gone.
+
+Sets of blocks are masks (see `block_bitmap`).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap, to_mask
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
+from curve_storage.units import BLOCK_SIZE
+
+PRESENT: Final = 1 << 32
+"""The view of a chunk's current contents. It is greater than every snapshot number."""
+NEW_LAYER: Final = 0xFFFE << 48
+"""Stands for space in a layer that has yet to be allocated. Layer files are numbered upwards from here."""
+_END_OF_LAYERS: Final = 0xFFFF << 48
+
+
+def is_layer(file: int) -> bool:
+    """Return whether an ID is that of a layer file. The MDS never allocates such an ID to a chunk."""
+    return NEW_LAYER <= file < _END_OF_LAYERS
+
+
+class Layer:
+    """One file of a chunk, and the blocks that it decides.
+
+    Attributes:
+        file: The ID of the file. The *base* is the ordinary chunk file, which has the chunk's own ID.
+        birth: The volume's sequence number when the layer was created.
+        owned: The blocks that this layer decides. A base owns all blocks, except while its clone is being flattened.
+        data: The owned blocks that are read from the file. The others are zeros.
+        stored: The blocks that take space in a layer file. It is 0 for a base, which is preallocated.
+    """
+
+    __slots__ = ("birth", "data", "file", "owned", "stored")
+
+    def __init__(self, file: int, birth: int, owned: int = 0) -> None:
+        self.file = file
+        self.birth = birth
+        self.owned = self.data = owned
+        self.stored = 0
+
+    def assign(self, owned: int, data: int, stored: int) -> None:
+        """Set the masks. They are usually equal, and then share their memory."""
+        self.owned = ALL_BLOCKS if owned == ALL_BLOCKS else owned
+        self.data = self.owned if data == owned else data
+        self.stored = self.data if stored == data else stored
+
+    @property
+    def size(self) -> int:
+        """The bytes that a layer file takes on the disk."""
+        return DATA_START + self.stored.bit_count() * BLOCK_SIZE if self.stored else 0
+
+
+class Origin(NamedTuple):
+    """The chunk and snapshot that a chunk was cloned from, and the clone's own sequence number at that time."""
+
+    chunk: int
+    volume: int
+    snapshot: int
+    sn: int
+    flatten: bool
+
+
+class LayerStack:
+    """The layers of a chunk, lowest first.
+
+    Attributes:
+        versions: The sequence numbers at which the chunk changed, as far as a view can tell them apart. Merging leaves
+            them alone, so they identify the chunk's contents for incremental backups.
+        encoded: The cached result of `encode`. Whoever changes the stack clears it.
+    """
+
+    __slots__ = ("chunk", "encoded", "layers", "origin", "versions", "volume")
+
+    def __init__(self, chunk: int, volume: int) -> None:
+        self.chunk = chunk
+        self.volume = volume
+        self.layers: list[Layer] = []
+        self.origin: Origin | None = None
+        self.versions: list[int] = []
+        self.encoded = b""
+
+    def tier_start(self, position: int, snapshots: Sequence[int]) -> int:
+        """Return the position of the lowest layer in the tier of the layer at `position`."""
+        layers = self.layers
+        while position and not is_separated(layers[position - 1].birth, layers[position].birth, snapshots):
+            position -= 1
+        return position
+
+    def writable(self, snapshots: Sequence[int]) -> int:
+        """Return the position of the layer that takes writes, or -1 if a new layer is needed."""
+        if not self.layers or (snapshots and snapshots[-1] >= self.layers[-1].birth):
+            return -1
+        return self.tier_start(len(self.layers) - 1, snapshots)
+
+    def owned_between(self, base: int, view: int) -> int:
+        """Return the blocks of the layers that `view` sees and the earlier view `base` does not."""
+        blocks = 0
+        for layer in self.layers:
+            if base < layer.birth <= view:
+                blocks |= layer.owned
+        return blocks
+
+    def record_change(self, sn: int, snapshots: Sequence[int]) -> None:
+        """Note that the chunk's contents have changed at the sequence number `sn`."""
+        if not self.versions or self.versions[-1] != sn:
+            self.versions = [*sorted({self.version(view) for view in snapshots} - {0}), sn]
+
+    def version(self, view: int) -> int:
+        """Return the sequence number of the last change that the view sees, or 0 if it precedes all snapshots."""
+        position = bisect_left(self.versions, view + 1)
+        return self.versions[position - 1] if position else 0
+
+    def encode(self) -> bytes:
+        """Serialize the stack. Each mask is stored as its difference from the usual value, which is mostly empty."""
+        if not self.encoded:
+            layers = []
+            for layer in self.layers:
+                if is_layer(layer.file):
+                    masks = [layer.owned, layer.data ^ layer.owned, layer.stored ^ layer.owned]
+                else:
+                    masks = [layer.owned ^ ALL_BLOCKS]
+                layers.append((layer.file, layer.birth, [to_bitmap(mask).rstrip(b"\0") for mask in masks]))
+            self.encoded = msgspec.msgpack.encode((self.chunk, self.volume, self.origin, self.versions, layers))
+        return self.encoded
+
+
+def decode_stack(encoded: bytes) -> LayerStack:
+    """Parse the result of `LayerStack.encode`."""
+    chunk, volume, origin, versions, layers = msgspec.msgpack.decode(encoded)
+    stack = LayerStack(chunk, volume)
+    stack.origin, stack.versions, stack.encoded = Origin._make(origin) if origin else None, versions, encoded
+    for file, birth, bitmaps in layers:
+        layer, masks = Layer(file, birth), [to_mask(bitmap) for bitmap in bitmaps]
+        if is_layer(file):
+            layer.assign(masks[0], masks[1] ^ masks[0], masks[2] ^ masks[0])
+        else:
+            layer.assign(masks[0] ^ ALL_BLOCKS, masks[0] ^ ALL_BLOCKS, 0)
+        stack.layers.append(layer)
+    return stack
+
+
+def first_view(sn: int, snapshots: Sequence[int]) -> int:
+    """Return the oldest view that sees a change at `sn`, given the snapshots in ascending order."""
+    position = bisect_left(snapshots, sn)
+    return snapshots[position] if position < len(snapshots) else PRESENT
+
+
+def is_separated(lower: int, upper: int, snapshots: Sequence[int]) -> bool:
+    """Return whether a snapshot sees a layer born at `lower`, but not one born at `upper`."""
+    return first_view(lower, snapshots) < upper

@@ -1,0 +1,349 @@
+"""Map the chunks of volumes with snapshots, and of clones, to the files that hold their blocks.
+
+The table is replicated state, and performs no I/O. It translates each command into writes, discards and deletions of
+files, which are the same on every replica. A layer file is therefore just another chunk file to log replay,
+checkpoints, repair, scrubbing, deferred writes and Raft snapshots.
+
+Merging and flattening preserve that property: the leader reads the blocks and proposes them in a MOVE command (see
+`space.compaction`). Volumes that never had a snapshot and are not clones do not appear in the table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+
+from curve_storage.block.chunkserver.copyset.layer_stack import (
+    NEW_LAYER,
+    PRESENT,
+    Layer,
+    LayerStack,
+    Origin,
+    decode_stack,
+    first_view,
+    is_layer,
+)
+from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts, decode_volumes, snapshot_gone_error
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, extents, mask_of
+from curve_storage.consensus.api import Buffer
+from curve_storage.errors import CurveError
+from curve_storage.wire.snapshots import CloneRequest, CutRequest
+
+
+class ChunkFiles(Protocol):
+    """The operations on chunk and layer files into which the table translates commands."""
+
+    def write_file(self, file: int, volume: int, sn: int, offset: int, data: Buffer) -> None: ...
+    def discard_in_file(self, file: int, volume: int, sn: int, offset: int, length: int) -> None: ...
+    def delete_files(self, files: Sequence[int]) -> None: ...
+
+
+class Move(NamedTuple):
+    """Blocks of a chunk that move into the file `target`, from the layer file `source` or, if that is 0, the origin.
+
+    Of these `blocks`, only those in `data` need to be copied. The others are zeros, or no view sees them.
+    """
+
+    chunk: int
+    source: int
+    target: int
+    blocks: int
+    data: int
+
+
+class LayerTable:
+    """The snapshots, clones and layers of one copyset.
+
+    Attributes:
+        volumes: The volumes whose requests must go through this table.
+        stacks: The layers of each chunk of those volumes that was cloned, or changed after the volume's first cut.
+        candidates: The chunks that may have blocks to move, as an ordered set. It is not replicated.
+        size: The bytes in all layer files.
+        file_count: The number of layer files.
+    """
+
+    def __init__(self) -> None:
+        self.volumes: dict[int, VolumeCuts] = {}
+        self.stacks: dict[int, LayerStack] = {}
+        self.candidates: dict[int, None] = {}
+        self.size = 0
+        self.file_count = 0
+        self._last_file = NEW_LAYER
+        # For each source chunk, the snapshot from which each dependent chunk was cloned.
+        self._clones: dict[int, dict[int, int]] = {}
+
+    # ---- Queries
+
+    def stack(self, chunk: int, volume: int) -> LayerStack:
+        """Return the layers of a chunk of one of `volumes`. A chunk that has no entry has at most a base."""
+        stack = self.stacks.get(chunk)
+        if stack is None:
+            stack, older = LayerStack(chunk, volume), self.volumes[volume].older_chunks
+            if older is None or chunk in older:
+                stack.layers.append(Layer(chunk, 0, ALL_BLOCKS))
+        return stack
+
+    def stacks_of(self, volume: int) -> list[LayerStack]:
+        return [stack for stack in self.stacks.values() if stack.volume == volume]
+
+    def has_view(self, volume: int, view: int) -> bool:
+        cuts = self.volumes.get(volume)
+        return cuts is not None and (view == PRESENT or view in cuts.live)
+
+    def has_dependents(self, volume: int) -> bool:
+        """Return whether chunks of another volume still read from this one."""
+        return volume in self.volumes and any(
+            stack.origin is not None and stack.origin.volume == volume and stack.volume != volume
+            for stack in self.stacks.values()
+        )
+
+    @property
+    def dependent_chunks(self) -> int:
+        """The number of cloned chunks that still read from their source."""
+        return sum([len(clones) for clones in self._clones.values()])
+
+    def locate(self, chunk: int, volume: int, view: int, blocks: int) -> list[tuple[int, int]]:
+        """Return the (file, mask) pairs from which a view of a chunk reads `blocks`. All other blocks are zeros."""
+        found = []
+        while True:
+            stack = self.stack(chunk, volume)
+            for layer in reversed(stack.layers):
+                if layer.birth <= view and (decided := blocks & layer.owned):
+                    if data := decided & layer.data:
+                        found.append((layer.file, data))
+                    blocks ^= decided
+                    if not blocks:
+                        return found
+            origin = stack.origin
+            if origin is None or view < origin.sn:
+                return found
+            chunk, volume, view = origin.chunk, origin.volume, origin.snapshot
+
+    def destination(self, chunk: int, volume: int, offset: int, length: int) -> int:
+        """Return the file to which a write would go now, or NEW_LAYER if it would need more space in a layer."""
+        stack = self.stack(chunk, volume)
+        position = stack.writable(self._retained(stack))
+        if position < 0:
+            return chunk if self._is_empty(stack) else NEW_LAYER
+        layer = stack.layers[position]
+        if layer.file == chunk:
+            return chunk
+        blocks = mask_of(offset, length)
+        return layer.file if blocks & layer.stored == blocks else NEW_LAYER
+
+    def next_move(self, chunk: int) -> Move | None:
+        """Return the blocks of a chunk that should move next to flatten it or merge its layers, if there are any."""
+        stack = self.stacks.get(chunk)
+        if stack is None:
+            return None
+        layers, origin, snapshots = stack.layers, stack.origin, self._retained(stack)
+        if origin is not None:
+            visible = ALL_BLOCKS ^ stack.owned_between(-1, first_view(origin.sn, snapshots))
+            if origin.flatten or not visible:
+                filled = layers[0].owned if layers and layers[0].file == chunk else 0
+                return Move(chunk, 0, chunk, ALL_BLOCKS ^ filled, visible)
+        # Start at the top, so that a block that several layers of a tier own moves only once.
+        for position in range(len(layers) - 1, 0, -1):
+            if (start := stack.tier_start(position, snapshots)) < position:
+                source = layers[position]
+                return Move(chunk, source.file, layers[start].file, source.owned, source.data)
+        return None
+
+    def _retained(self, stack: LayerStack) -> list[int]:
+        """Return the snapshots of a chunk that must be preserved, including deleted ones that clones still read."""
+        live, clones = self.volumes[stack.volume].live, self._clones.get(stack.chunk)
+        return sorted({*live, *clones.values()}) if clones else live
+
+    def _is_empty(self, stack: LayerStack) -> bool:
+        return not stack.layers and not self.locate(stack.chunk, stack.volume, PRESENT, ALL_BLOCKS)
+
+    # ---- Commands that change only the table
+
+    def track(self, volume: int) -> VolumeCuts:
+        """Return the volume's entry, adding one if necessary."""
+        cuts = self.volumes.get(volume)
+        if cuts is None:
+            cuts = self.volumes[volume] = VolumeCuts()
+        return cuts
+
+    def cut(self, request: CutRequest) -> CurveError | None:
+        """Create and delete snapshots, or return the reason for refusing to."""
+        cuts = self.track(request.volume)
+        before = set(cuts.live)
+        refusal = cuts.cut(request)
+        if before.difference(cuts.live):
+            for stack in self.stacks_of(request.volume):
+                self._nominate(stack)
+        return refusal
+
+    def clone(self, request: CloneRequest, pairs: Iterable[tuple[int, int]]) -> CurveError | None:
+        """Clone each (chunk, source chunk) that is not cloned yet, or return the reason for refusing to."""
+        new = [pair for pair in pairs if pair[0] not in self.stacks]
+        if new and not self.has_view(request.source_volume, request.snapshot):
+            return snapshot_gone_error(request.source_volume, request.snapshot)
+        cuts = self.track(request.volume)
+        if request.sn > cuts.sn:
+            cuts.sn = cuts.confirmed_sn = request.sn
+        for chunk, source in new:
+            stack = LayerStack(chunk, request.volume)
+            stack.origin = Origin(source, request.source_volume, request.snapshot, request.sn, False)
+            stack.versions = [request.sn]
+            self._add(stack)
+        return None
+
+    def flatten(self, volume: int) -> None:
+        """Mark the volume's cloned chunks, so that the leader copies their sources' blocks into them."""
+        for stack in self.stacks_of(volume):
+            if stack.origin is not None:
+                stack.origin, stack.encoded = stack.origin._replace(flatten=True), b""
+                self._nominate(stack)
+
+    # ---- Commands that change files
+
+    def write(self, files: ChunkFiles, chunk: int, volume: int, offset: int, data: Buffer) -> None:
+        """Write to the present view of a chunk."""
+        stack, blocks = self.stack(chunk, volume), mask_of(offset, len(data))
+        position = self._prepare_change(stack)
+        files.write_file(stack.layers[position].file, volume, self.volumes[volume].sn, offset, data)
+        self._assign(files, stack, position, len(stack.layers), blocks, blocks)
+
+    def discard(self, files: ChunkFiles, chunk: int, volume: int, blocks: int) -> None:
+        """Make blocks read as zeros in the present view of a chunk. This never needs space."""
+        stack = self.stack(chunk, volume)
+        if stack.origin is not None or self.locate(chunk, volume, PRESENT, blocks):
+            position = self._prepare_change(stack)
+            self._assign(files, stack, position, len(stack.layers), blocks, 0)
+            self._nominate(stack)
+
+    def move(self, files: ChunkFiles, move: Move, payload: memoryview) -> None:
+        """Apply a MOVE command, whose payload holds the blocks of `move.data` in order. No view changes.
+
+        The source cannot have been written since the leader read it. It may have lost blocks to newer writes, and those
+        are skipped.
+        """
+        stack = self.stacks.get(move.chunk)
+        if stack is None:
+            return
+        ids = [layer.file for layer in stack.layers]
+        if move.source:
+            if move.source not in ids:
+                return
+            top = ids.index(move.source)
+            position, blocks = stack.tier_start(top, self._retained(stack)), move.blocks & stack.layers[top].owned
+        elif stack.origin is not None:
+            if move.chunk not in ids:
+                stack.layers.insert(0, Layer(move.chunk, stack.origin.sn))
+            position, top, blocks = 0, 0, move.blocks & ~stack.layers[0].owned
+        else:
+            return
+        target = stack.layers[position]
+        self._assign(files, stack, position, top + 1, blocks, blocks & move.data)
+        for offset, length in extents(move.data):
+            for start, size in extents(mask_of(offset, length) & blocks):
+                data = payload[start - offset : start - offset + size]
+                files.write_file(target.file, stack.volume, target.birth, start, data)
+            payload = payload[length:]
+
+    def delete_volume(self, files: ChunkFiles, volume: int) -> None:
+        """Delete the snapshots and layers of a volume that has no dependents."""
+        if self.volumes.pop(volume, None) is not None:
+            for stack in self.stacks_of(volume):
+                self._detach(stack)
+                for layer in stack.layers:
+                    self._update(files, layer, 0, 0)
+                files.delete_files((stack.chunk,))
+                del self.stacks[stack.chunk]
+                self.candidates.pop(stack.chunk, None)
+
+    def _prepare_change(self, stack: LayerStack) -> int:
+        """Record a change to the present view, and return the position of the layer for it, adding one if needed."""
+        sn, snapshots = self.volumes[stack.volume].sn, self._retained(stack)
+        self.stacks[stack.chunk] = stack
+        stack.record_change(sn, snapshots)
+        position = stack.writable(snapshots)
+        if position >= 0:
+            return position
+        if self._is_empty(stack):
+            stack.layers.append(Layer(stack.chunk, sn, ALL_BLOCKS))
+        else:
+            self._last_file += 1
+            stack.layers.append(Layer(self._last_file, sn))
+        return len(stack.layers) - 1
+
+    def _assign(self, files: ChunkFiles, stack: LayerStack, position: int, end: int, blocks: int, data: int) -> None:
+        """Give `blocks` to the layer at `position`, taking them from the layers above it and below `end`.
+
+        The caller writes the blocks in `data` to the layer's file. The others become zeros.
+        """
+        stack.encoded = b""
+        target = stack.layers[position]
+        for layer in stack.layers[position + 1 : end]:
+            self._update(files, layer, layer.owned & ~blocks, layer.data & ~blocks)
+            if not layer.owned:
+                stack.layers.remove(layer)
+        zeros, owned = blocks ^ data, target.owned | blocks
+        if target.file != stack.chunk:
+            self._update(files, target, owned, (target.data | blocks) ^ zeros)
+            return
+        target.assign(owned, owned, 0)
+        for offset, length in extents(zeros):
+            files.discard_in_file(target.file, stack.volume, target.birth, offset, length)
+        if owned == ALL_BLOCKS:
+            self._detach(stack)
+        if zeros == ALL_BLOCKS and len(stack.layers) == 1:
+            stack.layers.clear()
+
+    def _update(self, files: ChunkFiles, layer: Layer, owned: int, data: int) -> None:
+        """Set the masks of a layer file, and delete the file if no data is left in it."""
+        if is_layer(layer.file):
+            before = layer.size
+            layer.assign(owned, data, layer.stored | data if data else 0)
+            self.size += layer.size - before
+            self.file_count += int(data != 0) - int(before != 0)
+            if before and not data:
+                files.delete_files((layer.file,))
+
+    def _add(self, stack: LayerStack) -> None:
+        self.stacks[stack.chunk] = stack
+        if stack.origin is not None:
+            self._clones.setdefault(stack.origin.chunk, {})[stack.chunk] = stack.origin.snapshot
+
+    def _detach(self, stack: LayerStack) -> None:
+        """End a chunk's dependency on its origin, whose layers may then be merged."""
+        origin, stack.origin = stack.origin, None
+        if origin is not None:
+            del self._clones[origin.chunk][stack.chunk]
+            if not self._clones[origin.chunk]:
+                del self._clones[origin.chunk]
+            if origin.chunk in self.stacks:
+                self._nominate(self.stacks[origin.chunk])
+
+    def _nominate(self, stack: LayerStack) -> None:
+        if len(stack.layers) > 1 or stack.origin is not None:
+            self.candidates[stack.chunk] = None
+
+    # ---- Checkpoints
+
+    def dump(self) -> dict[str, Any]:
+        """Return the table for a checkpoint. The result is empty if the table was never used."""
+        if not self.volumes and self._last_file == NEW_LAYER:
+            return {}
+        return {
+            "volumes": msgspec.msgpack.encode(self.volumes),
+            "stacks": [stack.encode() for stack in self.stacks.values()],
+            "last_file": self._last_file,
+        }
+
+    def restore(self, state: dict[str, Any]) -> None:
+        """Replace the table's contents with the result of `dump`."""
+        self.volumes = decode_volumes(state["volumes"]) if state else {}
+        self._last_file = state.get("last_file", NEW_LAYER)
+        self.stacks, self.candidates, self._clones = {}, {}, {}
+        for encoded in state.get("stacks", ()):
+            stack = decode_stack(encoded)
+            self._add(stack)
+            self._nominate(stack)
+        sizes = [layer.size for each in self.stacks.values() for layer in each.layers if layer.stored]
+        self.size, self.file_count = sum(sizes), len(sizes)

@@ -1,0 +1,83 @@
+"""Track a volume's sequence number and snapshots in one copyset. This is replicated state, and performs no I/O."""
+
+from __future__ import annotations
+
+import msgspec
+
+from curve_storage.errors import FailedPrecondition, OldSequence, SnapshotGone
+from curve_storage.wire.snapshots import CutRequest
+
+
+class VolumeCuts(msgspec.Struct):
+    """What a copyset knows about the snapshots of one volume.
+
+    Attributes:
+        version: The version of the latest CUT command.
+        sn: The sequence number that writes must carry.
+        confirmed_sn: The highest sequence number that came from the MDS, and not only from a writer.
+        live: The snapshots in ascending order. Those from `confirmed_sn` on are provisional (see `advance`).
+        hold_ms: The duration of the latest cut's hold, or 0 once it has been released.
+        older_chunks: The chunks that may have been written before the volume's first cut, or None until the leader has
+            listed them. Replicas cannot each consult their own files, because they free emptied ones at different
+            times.
+    """
+
+    version: int = 0
+    sn: int = 0
+    confirmed_sn: int = 0
+    live: list[int] = []
+    hold_ms: int = 0
+    older_chunks: set[int] | None = None
+
+    def confirmed(self) -> list[int]:
+        """Return the snapshots that the MDS has announced."""
+        return [snapshot for snapshot in self.live if snapshot < self.confirmed_sn]
+
+    def advance(self, sn: int) -> None:
+        """Adopt a higher sequence number from a writer, which has learned it from a copyset that was cut earlier.
+
+        A provisional snapshot preserves the present contents until the CUT command arrives here too.
+        """
+        self.live = [*self.live, sn - 1]
+        self.sn = sn
+
+    def cut(self, request: CutRequest) -> FailedPrecondition | None:
+        """Apply a CUT command that has a new version, or return the reason for refusing it."""
+        is_taking = any(snapshot >= self.confirmed_sn for snapshot in request.live)
+        # A write with the new number may have been acknowledged already, which is what a hold must prevent.
+        if is_taking and (request.sn < self.sn or (request.hold_ms and request.sn == self.sn)):
+            return FailedPrecondition(
+                f"cannot take a consistent snapshot: a writer is already using the sequence number {self.sn}",
+                where=f"volume {request.volume}",
+                todo="Take the snapshot again",
+            )
+        # A deleted snapshot cannot come back, because its blocks may have been overwritten.
+        known = set(self.live)
+        listed = {snapshot for snapshot in request.live if snapshot in known or snapshot >= self.confirmed_sn}
+        self.sn, self.confirmed_sn = max(self.sn, request.sn), max(self.confirmed_sn, request.sn)
+        self.live = sorted(listed | {snapshot for snapshot in known if snapshot >= self.confirmed_sn})
+        self.version, self.hold_ms = request.version, request.hold_ms
+        return None
+
+
+def decode_volumes(encoded: bytes) -> dict[int, VolumeCuts]:
+    return msgspec.msgpack.decode(encoded, type=dict[int, VolumeCuts])
+
+
+def old_sequence_error(volume: int, sn: int) -> OldSequence:
+    """Build the error that tells a writer the volume's new sequence number."""
+    return OldSequence(
+        f"a snapshot was taken, so writes must carry the sequence number {sn}",
+        sn=sn,
+        where=f"volume {volume}",
+        todo="Upgrade this client if the error persists",
+    )
+
+
+def snapshot_gone_error(volume: int, snapshot: int) -> SnapshotGone:
+    """Build the error for a request that refers to a snapshot which the copyset does not have."""
+    return SnapshotGone(
+        f"snapshot {snapshot} has been deleted, or was never completed",
+        where=f"volume {volume}",
+        todo="Choose another one from `curve snapshot list`",
+    )

@@ -1,0 +1,96 @@
+"""Decode a chunk file or a layer file for `curve chunk show`. Nothing is modified, and no daemon is needed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from curve_storage.block.chunkserver.copyset import checkpoint
+from curve_storage.block.chunkserver.copyset.layer_stack import Layer, LayerStack, decode_stack, is_layer
+from curve_storage.block.chunkserver.disk.block_bitmap import extents
+from curve_storage.block.chunkserver.disk.chunk_file import HEADER_SIZE, MAGIC, decode_header
+from curve_storage.errors import InvalidArgument, NotFound
+from curve_storage.units import BLOCK_SIZE
+
+
+@dataclass
+class FileReport:
+    """A file's header, and what the checkpoint next to it says about the file. Blocks are listed as in "0-3,7".
+
+    Attributes:
+        kind: "chunk" or "layer".
+        chunk: The chunk that the file belongs to, or None for a layer that the checkpoint does not list.
+        sn: The highest snapshot sequence number with which the file was written.
+        birth: The sequence number at which the file was created, if its volume has had snapshots or is a clone.
+        owned: The blocks that the file decides in that case. The others come from lower layers or from the origin.
+        origin: The source of a cloned chunk, as `<volume>@<snapshot>:<chunk>`.
+    """
+
+    kind: str
+    version: int
+    group: int
+    chunk: int | None
+    volume: int
+    sn: int
+    written: str
+    checksum: int
+    checksum_valid: bool
+    birth: int | None = None
+    owned: str | None = None
+    origin: str | None = None
+
+
+def describe_file(path: Path) -> FileReport:
+    """Describe a file as of its copyset's last checkpoint.
+
+    Raises:
+        NotFound: The file does not exist.
+        InvalidArgument: It cannot be read, or has no chunk header.
+        Corruption, NewerVersion: The checkpoint next to it cannot be decoded.
+    """
+    try:
+        with path.open("rb") as file:
+            page = file.read(HEADER_SIZE)
+        if len(page) < HEADER_SIZE or not page.startswith(MAGIC):
+            raise InvalidArgument(
+                "cannot decode the file: it has no chunk header",
+                where=str(path),
+                todo="Name a chunk_* or layer_* file. A new file gets its header at the next checkpoint",
+            )
+        header = decode_header(page)
+        found = _find_layer(path.parent, header.chunk)
+    except OSError as error:
+        raise (NotFound if isinstance(error, FileNotFoundError) else InvalidArgument)(
+            f"cannot read the file: {error.strerror}",
+            where=str(error.filename or path),
+            todo="Name a file below `copysets` in a chunkserver's data directory, as a user who may read it",
+        ) from error
+    report = FileReport(
+        kind="layer" if is_layer(header.chunk) else "chunk",
+        version=header.version,
+        group=header.group,
+        chunk=None if is_layer(header.chunk) else header.chunk,
+        volume=header.volume,
+        sn=header.sn,
+        written=_format_blocks(header.written),
+        checksum=header.checksum,
+        checksum_valid=header.is_intact,
+    )
+    if found is not None:
+        stack, layer = found
+        report.chunk, report.birth, report.owned = stack.chunk, layer.birth, _format_blocks(layer.owned)
+        if stack.origin is not None:
+            report.origin = f"{stack.origin.volume}@{stack.origin.snapshot}:{stack.origin.chunk:016x}"
+    return report
+
+
+def _find_layer(directory: Path, file: int) -> tuple[LayerStack, Layer] | None:
+    if not (directory / checkpoint.FILE).exists():
+        return None
+    stacks = map(decode_stack, checkpoint.load(directory).layers.get("stacks", ()))
+    return next(((stack, layer) for stack in stacks for layer in stack.layers if layer.file == file), None)
+
+
+def _format_blocks(mask: int) -> str:
+    runs = [(offset // BLOCK_SIZE, (offset + length) // BLOCK_SIZE - 1) for offset, length in extents(mask)]
+    return ",".join(f"{first}-{last}" if first < last else str(first) for first, last in runs)

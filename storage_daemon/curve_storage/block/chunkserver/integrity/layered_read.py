@@ -1,0 +1,121 @@
+"""Read a view of a chunk from the files that hold its blocks, verifying every block."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from curve_storage.aio.tasks import gather_all
+from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT, is_layer
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset, fenced_error
+from curve_storage.block.chunkserver.copyset.volume_cuts import snapshot_gone_error
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, extents, mask_of
+from curve_storage.block.chunkserver.integrity.repair import Repairer
+from curve_storage.block.chunkserver.integrity.verified_read import read, read_into
+from curve_storage.errors import Aborted, ChunkNotExist
+from curve_storage.units import BLOCK_SIZE
+
+_MAX_ATTEMPTS: Final = 8
+
+
+def locate(copyset: Copyset, chunk: int, volume: int, view: int, blocks: int) -> list[tuple[int, int]]:
+    """Return the (file, mask) pairs that hold blocks of a view. Raise SnapshotGone or Fenced if it was deleted."""
+    if not copyset.layers.has_view(volume, view):
+        raise fenced_error(volume, 0) if view == PRESENT else snapshot_gone_error(volume, view)
+    return copyset.layers.locate(chunk, volume, view, blocks)
+
+
+def read_view_into(copyset: Copyset, chunk: int, volume: int, view: int, offset: int, target: memoryview) -> bool:
+    """Fill `target` without blocking, or return False if the caller must use `read_view`.
+
+    May raise DiskFailed and the errors of `locate`.
+    """
+    if copyset.fetches != copyset.confirmed_fetches:
+        return False
+    zeros = blocks = mask_of(offset, len(target))
+    for file, mask in locate(copyset, chunk, volume, view, blocks):
+        if mask == blocks:
+            return read_into(copyset, file, offset, target)
+        zeros ^= mask
+        for start, length in extents(mask):
+            if not read_into(copyset, file, start, target[start - offset : start - offset + length]):
+                return False
+    for start, length in extents(zeros):
+        target[start - offset : start - offset + length] = bytes(length)
+    return True
+
+
+async def read_view(
+    copyset: Copyset,
+    chunk: int,
+    volume: int,
+    view: int,
+    blocks: int,
+    repairer: Repairer,
+    barrier: Callable[[int], Awaitable[None]],
+) -> bytearray:
+    """Return blocks of a view, waiting for the disk and repairing bad blocks as necessary.
+
+    Blocks can move to another file during the read, so the result counts only if they are still in the same place
+    afterwards. A repair can even bring in what a peer has after a move that this replica has not applied yet. After any
+    fetch, the comparison therefore waits for `barrier`, the group's read barrier.
+
+    Raises:
+        Aborted: The blocks kept moving.
+        CurveError: The errors of `locate`, `verified_read.read` and `barrier`.
+    """
+    for _ in range(_MAX_ATTEMPTS):
+        places = locate(copyset, chunk, volume, view, blocks)
+        data = await read_places(copyset, places, blocks, repairer)
+        if (fetches := copyset.fetches) != copyset.confirmed_fetches:
+            await barrier(copyset.group)
+            copyset.confirmed_fetches = max(copyset.confirmed_fetches, fetches)
+        if locate(copyset, chunk, volume, view, blocks) == places:
+            return data
+    raise Aborted("the blocks kept moving between layers while they were read", where=f"chunk {chunk}", todo="Retry")
+
+
+async def read_places(copyset: Copyset, places: list[tuple[int, int]], blocks: int, repairer: Repairer) -> bytearray:
+    """Return `blocks` in order and without gaps, given the (file, mask) pairs for those that are not zeros."""
+    data = bytearray(blocks.bit_count() * BLOCK_SIZE)
+    slow: list[tuple[int, int, memoryview]] = []
+    for file, mask in places:
+        for offset, length in extents(mask):
+            start = (blocks & mask_of(0, offset)).bit_count() * BLOCK_SIZE
+            target = memoryview(data)[start : start + length]
+            if not read_into(copyset, file, offset, target):
+                slow.append((file, offset, target))
+    await gather_all([_fill(copyset, each[0], each[1], each[2], repairer) for each in slow])
+    return data
+
+
+async def _fill(copyset: Copyset, file: int, offset: int, target: memoryview, repairer: Repairer) -> None:
+    try:
+        target[:] = await read(copyset, file, offset, len(target), repairer)
+    except ChunkNotExist:
+        target[:] = bytes(len(target))
+
+
+async def prefetch_bases(copyset: Copyset, places: list[tuple[int, int]]) -> None:
+    """Read the headers that `allocated_blocks` needs into the page cache."""
+    for file, _ in places:
+        if not is_layer(file):
+            await copyset.chunks.prefetch(file, copyset.context.io)
+
+
+def allocated_blocks(copyset: Copyset, places: list[tuple[int, int]]) -> int:
+    """Return the blocks of the (file, mask) pairs that have data, or whose state this replica does not know."""
+    blocks = 0
+    for file, mask in places:
+        blocks |= mask if is_layer(file) else mask & _written_blocks(copyset, file)
+    return blocks
+
+
+def _written_blocks(copyset: Copyset, chunk: int) -> int:
+    if chunk in copyset.chunks.missing_chunks:
+        return ALL_BLOCKS
+    file = copyset.chunks.get(chunk)
+    blocks = file.written_mask if file is not None else 0
+    for change in copyset.deferred.changes_of(chunk):
+        blocks |= mask_of(change.offset, change.length)
+    return blocks

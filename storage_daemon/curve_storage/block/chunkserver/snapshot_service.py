@@ -1,0 +1,148 @@
+"""Handle the data-plane requests for snapshots and clones, which `wire.snapshots` describes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import msgspec
+
+from curve_storage.block.chunkserver.copyset import layer_commands
+from curve_storage.block.chunkserver.copyset.layer_stack import is_layer
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.copyset.volume_cuts import snapshot_gone_error
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS, to_bitmap
+from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, locate, prefetch_bases
+from curve_storage.block.chunkserver.messages import decode
+from curve_storage.block.chunkserver.service import ChunkService
+from curve_storage.consensus.api import ConsensusHost
+from curve_storage.errors import InvalidArgument
+from curve_storage.wire.messages import MessageType
+from curve_storage.wire.server import Request, Server
+from curve_storage.wire.snapshots import (
+    ChangedBlocksRequest,
+    ChunkChanges,
+    CloneRequest,
+    CutRequest,
+    LayerStatus,
+    ReleaseRequest,
+    RetireRequest,
+    VolumeRequest,
+)
+from curve_storage.wire.token import CLUSTER_SCOPE, SNAPSHOT
+
+MetaT = TypeVar(
+    "MetaT", bound=ChangedBlocksRequest | CloneRequest | CutRequest | ReleaseRequest | RetireRequest | VolumeRequest
+)
+
+
+class SnapshotService:
+    """The handlers for snapshots and clones. The MDS sends their requests only if the feature level allows it."""
+
+    def __init__(self, host: ConsensusHost, chunks: ChunkService) -> None:
+        self._host = host
+        self._chunks = chunks
+
+    def register(self, server: Server) -> None:
+        """Register the handlers, each with the token scope that it requires."""
+        for kind, handler in (
+            (MessageType.CUT, self._handler(CutRequest, self._cut)),
+            (MessageType.RELEASE, self._handler(ReleaseRequest, self._propose)),
+            (MessageType.CLONE, self._handler(CloneRequest, self._clone)),
+            (MessageType.RETIRE, self._handler(RetireRequest, self._propose)),
+            (MessageType.FLATTEN, self._handler(VolumeRequest, self._flatten)),
+            (MessageType.LAYER_STATUS, self._handler(VolumeRequest, self._status)),
+        ):
+            server.handle(kind, handler, scope=CLUSTER_SCOPE)
+        server.handle(MessageType.CHANGED_BLOCKS, self._handler(ChangedBlocksRequest, self._changes), scope=SNAPSHOT)
+
+    def _handler(
+        self, kind: type[MetaT], work: Callable[[Copyset, MetaT], Awaitable[object]]
+    ) -> Callable[[Request], None]:
+        """Return a handler that runs `work` at the copyset's leader and replies with its result."""
+
+        async def serve(request: Request, meta: MetaT) -> None:
+            if isinstance(meta, ChangedBlocksRequest) and request.identity is not None:
+                request.identity.check_snapshot(meta.volume, meta.snapshot)
+            result = await work(self._chunks.leading_copyset(meta.group), meta)
+            request.reply(b"", b"" if result is None else msgspec.msgpack.encode(result))
+
+        return lambda request: self._chunks.spawn(request, serve(request, decode(kind, request.meta)))
+
+    async def _propose(self, copyset: Copyset, command: layer_commands.Command) -> None:
+        refusal = await self._host.propose(copyset.group, *layer_commands.encode(command))
+        if refusal is not None:
+            raise refusal
+
+    async def _cut(self, copyset: Copyset, meta: CutRequest) -> None:
+        if meta.version < 1 or meta.hold_ms < 0 or any(snapshot >= meta.sn for snapshot in meta.live):
+            raise InvalidArgument(
+                "invalid cut: its version must be positive, its hold must not be negative, and its sequence number "
+                "must be greater than all its snapshots",
+                where=f"volume {meta.volume}",
+            )
+        await self._propose(copyset, meta)
+        cuts = copyset.layers.volumes.get(meta.volume)
+        if cuts is not None and cuts.older_chunks is None:
+            await self._propose(copyset, survey(copyset, meta.volume))
+
+    async def _clone(self, copyset: Copyset, meta: CloneRequest) -> None:
+        if meta.volume == meta.source_volume and meta.sn <= meta.snapshot:
+            raise InvalidArgument(
+                "invalid rollback: its sequence number must be greater than the snapshot", where=f"volume {meta.volume}"
+            )
+        await self._propose(copyset, meta)
+
+    async def _flatten(self, copyset: Copyset, meta: VolumeRequest) -> LayerStatus:
+        status = await self._status(copyset, meta)
+        if any(stack.origin and not stack.origin.flatten for stack in copyset.layers.stacks_of(meta.volume)):
+            await self._propose(copyset, meta)
+        return status
+
+    async def _status(self, copyset: Copyset, meta: VolumeRequest) -> LayerStatus:
+        await self._host.read_barrier(meta.group)
+        stacks, sizes = copyset.layers.stacks_of(meta.volume), Counter[int]()
+        for stack in stacks:
+            for layer in stack.layers:
+                sizes[layer.birth] += layer.size
+        return LayerStatus(sum(stack.origin is not None for stack in stacks), dict(+sizes))
+
+    async def _changes(self, copyset: Copyset, meta: ChangedBlocksRequest) -> list[ChunkChanges]:
+        if meta.base is not None and meta.base > meta.snapshot:
+            raise InvalidArgument(
+                f"cannot list changed blocks: the base {meta.base} is newer than the snapshot {meta.snapshot}",
+                where=f"volume {meta.volume}",
+                todo="Name the older snapshot as the base",
+            )
+        await self._host.read_barrier(meta.group)
+        changes = []
+        for chunk in meta.chunks:
+            await prefetch_bases(copyset, locate(copyset, chunk, meta.volume, meta.snapshot, ALL_BLOCKS))
+            self._chunks.check_chunk(copyset, chunk, meta.volume)
+            changes.append(chunk_changes(copyset, chunk, meta.volume, meta.base, meta.snapshot))
+        # A repair may have changed the files to what a peer has after the deletion of one of the snapshots.
+        await self._host.read_barrier(meta.group)
+        for snapshot in (meta.base, meta.snapshot):
+            if snapshot is not None and not copyset.layers.has_view(meta.volume, snapshot):
+                raise snapshot_gone_error(meta.volume, snapshot)
+        return changes
+
+
+def survey(copyset: Copyset, volume: int) -> layer_commands.Survey:
+    """List the chunks that may have data of a volume. The table of layers must already track the volume's changes."""
+    files = sorted({*copyset.chunks.ids(), *copyset.deferred.chunks()})
+    return layer_commands.Survey(
+        volume, [file for file in files if not is_layer(file) and not copyset.allocations.is_foreign(file, volume)]
+    )
+
+
+def chunk_changes(copyset: Copyset, chunk: int, volume: int, base: int | None, snapshot: int) -> ChunkChanges:
+    """Describe a chunk in a snapshot and how it differs from `base`. Raise SnapshotGone if either was deleted."""
+    changed = allocated = allocated_blocks(copyset, locate(copyset, chunk, volume, snapshot, ALL_BLOCKS))
+    stack = copyset.layers.stack(chunk, volume)
+    if base is not None:
+        changed |= allocated_blocks(copyset, locate(copyset, chunk, volume, base, ALL_BLOCKS))
+        if stack.origin is None or stack.origin.sn <= base:
+            changed &= stack.owned_between(base, snapshot)
+    return ChunkChanges(chunk, stack.version(snapshot), to_bitmap(changed), to_bitmap(allocated))

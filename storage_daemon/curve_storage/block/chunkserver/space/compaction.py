@@ -1,0 +1,137 @@
+"""Merge the layers of deleted snapshots and flatten clones, in the copysets that this chunkserver leads.
+
+The leader reads and verifies up to 1 MiB at a time and proposes it in a MOVE command, which replicas apply like a
+write. All progress is replicated state, so the work continues under any leader and after any crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from curve_storage.block.chunkserver.copyset.layer_commands import move_header
+from curve_storage.block.chunkserver.copyset.layer_table import Move
+from curve_storage.block.chunkserver.copyset.state_machine import Copyset
+from curve_storage.block.chunkserver.disk.block_bitmap import lowest
+from curve_storage.block.chunkserver.integrity.layered_read import allocated_blocks, prefetch_bases, read_places
+from curve_storage.block.chunkserver.integrity.repair import Repairer
+from curve_storage.clock import Clock, seconds_to_next_tick
+from curve_storage.consensus.api import ConsensusHost
+from curve_storage.errors import Aborted, Corruption, CurveError, DiskFailed, NoSpace, StoreReadOnly
+from curve_storage.telemetry import logs, metrics
+from curve_storage.units import BLOCK_SIZE, MiB
+
+_MAX_BLOCKS: Final = MiB // BLOCK_SIZE
+_POLL_INTERVAL: Final = 1.0
+_CORRUPTION_RETRY_SECONDS: Final = 60.0
+
+SpaceCheck = Callable[[Copyset, int], None]
+"""Raises NoSpace or StoreReadOnly if some replica of the copyset cannot take blocks for the given file."""
+
+log = logs.get("compaction")
+_moved = metrics.counter(
+    "curve_chunkserver_compacted_bytes",
+    "Bytes that this leader has copied to merge layers or to flatten clones, by operation",
+    ("op",),
+)
+
+
+async def read_move(
+    copyset: Copyset, move: Move, repairer: Repairer, check_space: SpaceCheck, max_blocks: int = _MAX_BLOCKS
+) -> tuple[Move, bytearray]:
+    """Return the first part of a move and its data. The errors are those of `check_space` and `verified_read.read`.
+
+    If blocks leave their source during the read, the data for them is arbitrary, and applying the command skips them.
+    Only the layers of a clone's origin can change without that effect, so the caller must not move those meanwhile.
+    """
+    places = _sources(copyset, move)
+    await prefetch_bases(copyset, places)
+    allocated = allocated_blocks(copyset, places)
+    data = lowest(allocated, max_blocks)
+    if data:
+        check_space(copyset, move.target)
+    payload = await read_places(copyset, [(file, mask & data) for file, mask in places], data, repairer)
+    return move._replace(blocks=move.blocks & ~allocated | data, data=data), payload
+
+
+def _sources(copyset: Copyset, move: Move) -> list[tuple[int, int]]:
+    if move.source:
+        return [(move.source, move.data)]
+    origin = copyset.layers.stacks[move.chunk].origin
+    assert origin is not None
+    return copyset.layers.locate(origin.chunk, origin.volume, origin.snapshot, move.data)
+
+
+class Compactor:
+    """The background task that moves blocks between layers, at most `bandwidth` bytes per second."""
+
+    def __init__(
+        self,
+        host: ConsensusHost,
+        copysets: Mapping[int, Copyset],
+        repairer: Repairer,
+        check_space: SpaceCheck,
+        clock: Clock,
+        bandwidth: int,
+    ) -> None:
+        self._host = host
+        self._copysets = copysets
+        self._repairer = repairer
+        self._check_space = check_space
+        self._clock = clock
+        self._bandwidth = bandwidth
+        self._retry_at: dict[tuple[int, int], float] = {}
+
+    async def run(self) -> None:
+        """Compact copysets until cancelled."""
+        while True:
+            while await self.compact_once():
+                pass
+            await asyncio.sleep(seconds_to_next_tick(_POLL_INTERVAL, self._clock.monotonic()))
+
+    async def compact_once(self) -> bool:
+        """Finish one chunk in each copyset that has work, and return whether there was any progress."""
+        progressed, now = False, self._clock.monotonic()
+        self._retry_at = {key: at for key, at in self._retry_at.items() if at > now}
+        for copyset in [each for each in self._copysets.values() if each.leader and each.layers.candidates]:
+            try:
+                progressed |= await self._compact_copyset(copyset)
+            except DiskFailed as error:
+                copyset.context.on_failed(error)
+            except CurveError as error:
+                log.info("compaction was interrupted and will be retried", group=copyset.group, error=str(error))
+        return progressed
+
+    async def _compact_copyset(self, copyset: Copyset) -> bool:
+        term = copyset.term
+        await self._host.read_barrier(copyset.group)
+        for chunk in list(copyset.layers.candidates):
+            try:
+                if (copyset.group, chunk) not in self._retry_at and await self._compact_chunk(copyset, chunk, term):
+                    return True
+            except (NoSpace, StoreReadOnly):
+                # Merging another chunk may free the space that this one needs.
+                await asyncio.sleep(0)
+            except Corruption as error:
+                self._retry_at[copyset.group, chunk] = self._clock.monotonic() + _CORRUPTION_RETRY_SECONDS
+                log.error(
+                    "cannot merge or flatten a chunk that has bad blocks; will retry",
+                    group=copyset.group, chunk=chunk, error=str(error),
+                )  # fmt: skip
+        return False
+
+    async def _compact_chunk(self, copyset: Copyset, chunk: int, term: int) -> bool:
+        moved = False
+        while (move := copyset.layers.next_move(chunk)) is not None:
+            started = self._clock.monotonic()
+            move, payload = await read_move(copyset, move, self._repairer, self._check_space)
+            if copyset.term != term or self._copysets.get(copyset.group) is not copyset:
+                # Another leader may have moved the blocks during the read.
+                raise Aborted("leadership changed while blocks were read", where=f"chunk {chunk}")
+            await self._host.propose(copyset.group, move_header(move), payload)
+            moved = True
+            _moved.labels("merge" if move.source else "flatten").inc(len(payload))
+            await asyncio.sleep(max(0.0, started + len(payload) / self._bandwidth - self._clock.monotonic()))
+        copyset.layers.candidates.pop(chunk, None)
+        return moved

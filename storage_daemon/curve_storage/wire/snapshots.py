@@ -1,0 +1,118 @@
+"""The data-plane messages for snapshots and clones of block volumes. Requests and replies are MessagePack.
+
+Every write carries its volume's snapshot sequence number, `sn`. Snapshot `s` consists of the writes with `sn <= s`, so
+taking it means raising the volume's number above `s` in every copyset. That step is called a cut. Both numbers fit in
+32 bits.
+
+All requests go to the copyset's leader and are idempotent. Replies are sent as the payload.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+MAX_CHANGED_CHUNKS = 64
+"""The maximum number of chunks in one CHANGED_BLOCKS request."""
+
+SequenceNumber = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+
+
+class CutRequest(msgspec.Struct):
+    """Sets a volume's sequence number and its complete list of snapshots. This creates and deletes snapshots.
+
+    Attributes:
+        version: Orders the cuts of a volume, starting at 1. A cut has no effect unless its version is the highest yet.
+        sn: The number that writes must carry from now on. It is greater than every snapshot in `live`.
+        hold_ms: For how long the volume's writes go unanswered, unless RELEASE arrives first.
+    """
+
+    group: int
+    volume: int
+    version: int
+    sn: SequenceNumber
+    live: list[SequenceNumber]
+    hold_ms: int = 0
+
+
+class ReleaseRequest(msgspec.Struct):
+    """Ends the hold of the cut with this version."""
+
+    group: int
+    volume: int
+    version: int
+
+
+class CloneRequest(msgspec.Struct):
+    """Allocates new chunks to `volume` that start with the contents of chunks in a snapshot of `source_volume`.
+
+    Attributes:
+        sn: The current sequence number of `volume`.
+        ranges: The (first chunk, count, first source chunk) of each run of consecutive chunks in this copyset.
+    """
+
+    group: int
+    volume: int
+    sn: SequenceNumber
+    source_volume: int
+    snapshot: SequenceNumber
+    ranges: list[tuple[int, int, int]]
+
+
+class RetireRequest(msgspec.Struct):
+    """Discards the present contents of chunks that a rollback has replaced. Snapshots and clones keep theirs."""
+
+    group: int
+    volume: int
+    chunks: list[int]
+
+
+class VolumeRequest(msgspec.Struct):
+    """The header of a FLATTEN or LAYER_STATUS request. The reply to both is a `LayerStatus`."""
+
+    group: int
+    volume: int
+
+
+class LayerStatus(msgspec.Struct):
+    """The state of one volume's layers in a copyset.
+
+    Attributes:
+        dependent_chunks: The cloned chunks that still read from their source. Flattening is complete at 0.
+        layer_bytes: The bytes that each replica stores in layers, by the sequence number at which they were created.
+    """
+
+    dependent_chunks: int = 0
+    layer_bytes: dict[int, int] = {}
+
+
+class ChangedBlocksRequest(msgspec.Struct):
+    """Asks which blocks of some chunks differ between the snapshot `base` and the later `snapshot`.
+
+    Without a base, every block that has data counts as changed. The reply is one `ChunkChanges` per chunk, in order.
+    """
+
+    group: int
+    volume: int
+    snapshot: SequenceNumber
+    chunks: Annotated[list[int], msgspec.Meta(max_length=MAX_CHANGED_CHUNKS)]
+    base: SequenceNumber | None = None
+
+
+class ChunkChanges(msgspec.Struct, array_like=True):
+    """One chunk of a snapshot. In the bitmaps, block `b` is bit `b & 7` of byte `b >> 3`.
+
+    A bitmap has 512 bytes, or none if no bit is set. It may include too many blocks, but never too few.
+
+    Attributes:
+        version: The sequence number at which the chunk last changed or was cloned, which can be 0. A chunk has the same
+            contents in all snapshots in which it has the same version.
+        changed: The blocks that differ from the base, including discarded ones.
+        allocated: The blocks that have data. All others read as zeros.
+    """
+
+    chunk: int
+    version: int
+    changed: bytes
+    allocated: bytes

@@ -1,0 +1,82 @@
+"""Snapshots stay intact when their files are repaired, scrubbed, or left to the other replicas of a full disk."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from curve_storage.block.chunkserver.copyset import layer_commands
+from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER, PRESENT
+from curve_storage.block.chunkserver.integrity.layered_read import read_view, read_view_into
+from curve_storage.clock import ManualClock
+from curve_storage.wire.snapshots import CutRequest
+from tests.unit.block.chunkserver.replica_group import Group, block
+
+EXPECTED = [block(1) + block(1), block(2) + block(1), block(3) + block(1)]
+
+
+@pytest.fixture
+def group(tmp_path: Path, parts: SimpleNamespace) -> Group:
+    made = Group(tmp_path, parts)
+    made.write(1, 0, 1, 1)
+    return made
+
+
+def overwrite_after_two_snapshots(group: Group) -> None:
+    for number, live in ((2, [10]), (3, [10, 20])):
+        group.apply(layer_commands.encode(CutRequest(0, 5, number, live[-1] + 1, live)))
+        group.apply(group.parts.write(1, 0, block(number), number, sn=live[-1] + 1))
+
+
+async def read_views(group: Group) -> list[bytearray]:
+    async def barrier(_group: int) -> None: ...
+
+    return [await read_view(group.mine, 1, 5, view, 0b11, group.repairer, barrier) for view in (10, 20, PRESENT)]
+
+
+@pytest.mark.parametrize("scrub", [False, True])
+async def test_every_layer_is_repaired_with_its_own_data(group: Group, scrub: bool) -> None:
+    overwrite_after_two_snapshots(group)
+    for file in (1, NEW_LAYER + 1, NEW_LAYER + 2):
+        group.rot(file, 0)
+    if scrub:
+        clock = ManualClock()
+        scrubber = group.scrubber(clock, interval=100)
+        clock.advance(100)
+        await scrubber.scrub_copyset(group.mine)
+        group.replicas.down = {2, 3}
+    assert await read_views(group) == EXPECTED
+
+
+async def test_full_replica_serves_every_view_and_fetches_its_layers_later(group: Group) -> None:
+    group.use_up(1)
+    overwrite_after_two_snapshots(group)
+    assert group.mine.has_deferred_writes
+    assert (await read_views(group), group.replicas.asked) == (EXPECTED, [])
+    await group.relief().drain_copyset(group.mine)
+    assert len(group.mine.chunks.missing_chunks) == 2
+    assert await read_views(group) == EXPECTED
+    group.disks[1].file_system_full = False
+    await group.scrubber(ManualClock()).scrub_copyset(group.mine)
+    group.replicas.down = {2, 3}
+    assert await read_views(group) == EXPECTED
+
+
+async def test_read_is_repeated_if_a_peer_has_already_merged_the_layer_under_repair(group: Group) -> None:
+    overwrite_after_two_snapshots(group)
+    group.apply(layer_commands.encode(CutRequest(0, 5, 9, 21, [])))
+    move = group.mine.layers.next_move(1)
+    assert move is not None
+    merge = layer_commands.move_header(move), block(3)
+    group.apply(merge, nodes=(2, 3))
+    group.rot(move.source, 0)
+    await group.repairer.repair(group.mine, move.source, [0])
+    assert not read_view_into(group.mine, 1, 5, PRESENT, 0, memoryview(bytearray(block(0))))
+
+    async def barrier(_group: int) -> None:
+        if group.mine.applied < group.machines[2].applied:
+            group.apply(merge, nodes=(1,))
+
+    assert await read_view(group.mine, 1, 5, PRESENT, 0b1, group.repairer, barrier) == block(3)
