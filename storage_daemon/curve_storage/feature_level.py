@@ -32,6 +32,7 @@ class Feature(Enum):
     CHUNK_ALLOCATIONS = (2, "copysets that record which volume each chunk is allocated to")
     FILE_SYSTEMS = (2, "file systems")
     POOL_DELETION = (2, "the deletion of pools")
+    SNAPSHOTS = (2, "snapshots and clones of volumes")
 
     def __init__(self, level: int, text: str) -> None:
         self.level = level

@@ -15,7 +15,7 @@ from grpc.aio import AioRpcError
 from curve_storage.cli.output import Format
 from curve_storage.client.config import PLAYGROUND_VARIABLE, load_client_config, playground_directory
 from curve_storage.errors import CurveError, InvalidArgument, Unavailable
-from curve_storage.proto import mds_pb2, volumehost_pb2_grpc
+from curve_storage.proto import mds_pb2, snapshots_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
@@ -124,3 +124,11 @@ def volume_ref(text: str) -> mds_pb2.VolumeRef:
             todo=f"Paths begin with a slash: /{text}",
         )
     return mds_pb2.VolumeRef(path=text)
+
+
+def snapshot_ref(text: str) -> snapshots_pb2.SnapshotRef:
+    """Parse a snapshot argument of the form VOLUME@NAME."""
+    volume, _, name = text.rpartition("@")
+    if not volume or not name:
+        raise InvalidArgument(f"{text!r} does not name a snapshot", todo="Use the form /volume@name")
+    return snapshots_pb2.SnapshotRef(volume=volume_ref(volume), name=name)

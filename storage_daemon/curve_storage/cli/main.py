@@ -25,12 +25,16 @@ from rich.text import Text
 from curve_storage import errors
 from curve_storage.cli.commands import (
     attach,
+    backup,
+    chunk,
+    clone,
     feature_level,
     filesystem,
     filesystem_tools,
     metadata,
     playground,
     scheduler,
+    snapshot,
     status,
     topology,
     version,
@@ -46,13 +50,17 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
 )
 attach.register(volume.app)
+clone.register(volume.app)
 app.add_typer(volume.app, name="volume")
+app.add_typer(snapshot.app, name="snapshot")
+app.add_typer(backup.app, name="backup")
 filesystem_tools.register(filesystem.app)
 app.add_typer(filesystem.app, name="fs")
 app.add_typer(topology.servers, name="server")
 app.add_typer(topology.chunkservers, name="chunkserver")
 app.add_typer(topology.pools, name="pool")
 app.add_typer(topology.copysets, name="copyset")
+app.add_typer(chunk.app, name="chunk")
 app.add_typer(scheduler.app, name="scheduler")
 app.add_typer(feature_level.app, name="feature-level")
 app.add_typer(metadata.app, name="metadata")

@@ -14,6 +14,7 @@ Subpackages:
 - `schedulers`: decisions about moving replicas and leaders.
 - `topology`: chunkserver registration, heartbeats, pools and copyset placement.
 - `volumes`: the volume namespace, attachments, sessions and segment allocation.
+- `snapshots`: snapshots, clones and rollback of volumes.
 - `filesystems`: file systems and their mounts.
 - `restore`: restoring the metadata from a backup.
 - `api`: the gRPC services.

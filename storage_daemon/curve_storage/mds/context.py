@@ -86,6 +86,10 @@ class MdsContext:
     restore_status: str = ""
     # When a disk that belongs to another cluster last contacted this MDS, by the ID of that cluster.
     foreign_clusters: dict[str, float] = field(default_factory=dict)
+    # The bytes per replica in the layers of each volume with snapshots, by the snapshot number of their creation.
+    layer_bytes: dict[int, dict[int, int]] = field(default_factory=dict)
+    # The (finished, total) chunks of each volume that is being flattened.
+    flatten_progress: dict[int, tuple[int, int]] = field(default_factory=dict)
     on_event: Callable[[str, dict[str, object]], None] = lambda event, fields: None
 
     def __post_init__(self) -> None:
@@ -221,10 +225,20 @@ class MdsContext:
         """Return the bytes provisioned in a poolset.
 
         This is the size of all live volumes, plus the space allocated to volumes in the recycle bin, plus pending
-        reservations.
+        reservations, plus the space of snapshots.
         """
         recycled = sum(self.tables.allocated(e.id) for e in self.tables.recycled() if e.poolset == poolset)
-        return self.tables.live_bytes[poolset] + recycled + self.reserved_bytes.get(poolset, 0)
+        reserved = self.reserved_bytes.get(poolset, 0)
+        return self.tables.live_bytes[poolset] + recycled + reserved + self.snapshot_bytes(poolset)
+
+    def snapshot_bytes(self, poolset: str) -> int:
+        """Return the bytes per replica that snapshots may take in addition to the sizes of their volumes."""
+        total = 0
+        for volume, snapshots in self.tables.snapshots.items():
+            if self.tables.entries[volume].poolset == poolset:
+                oldest = min(snapshots)
+                total += sum(size for birth, size in self.layer_bytes.get(volume, {}).items() if birth > oldest)
+        return total
 
     def unprovisioned_bytes(self, poolset: str) -> int:
         """Return the bytes that can still be provisioned. Raise FailedPrecondition if the poolset has no pool."""

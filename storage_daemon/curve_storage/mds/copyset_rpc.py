@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
 import msgspec
 
+from curve_storage.aio.tasks import gather_all
 from curve_storage.clock import Clock
 from curve_storage.errors import (
     Corruption,
@@ -117,6 +118,18 @@ class CopysetCaller:
         """Send a request to the copyset's leader, subject to the concurrency limit, and return the reply's payload."""
         async with self._slots:
             return await self.call(key, type, meta, self._clock.monotonic() + timeout)
+
+    async def request_all(
+        self, type: int, requests: Mapping[CopysetKey, msgspec.Struct], timeout: float
+    ) -> list[bytes]:
+        """Send a request to each copyset, and return the payloads. An error is raised only when all have ended."""
+        deadline = self._clock.monotonic() + timeout
+
+        async def send(key: CopysetKey) -> bytes:
+            async with self._slots:
+                return await self.call(key, type, msgspec.msgpack.encode(requests[key]), deadline)
+
+        return await gather_all([send(key) for key in requests])
 
     async def call(self, key: CopysetKey, type: int, meta: bytes, deadline: float) -> bytes:
         """Send a request to the copyset's leader, following NotLeader redirects and skipping unresponsive members.

@@ -17,18 +17,22 @@ from curve_storage.coordination.fenced_store import FencedStore
 from curve_storage.errors import CurveError, NotLeader
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.api.authorization import AuthorizationInterceptor
+from curve_storage.mds.api.backup_locator import BackupLocatorService
 from curve_storage.mds.api.backup_service import MetadataService
 from curve_storage.mds.api.cluster_service import add_services
 from curve_storage.mds.api.filesystem_service import FilesystemsService
+from curve_storage.mds.api.snapshot_service import SnapshotsService
 from curve_storage.mds.config import MdsConfig
 from curve_storage.mds.copyset_transport import WireTransport
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.metrics import MdsMetrics
 from curve_storage.mds.state.etcd_store import EtcdStore
 from curve_storage.mds.view.cluster_time import ClusterClock
+from curve_storage.proto.backups_pb2_grpc import add_BackupLocatorServicer_to_server
 from curve_storage.proto.filesystems_pb2_grpc import add_FilesystemsServicer_to_server
 from curve_storage.proto.mds_pb2_grpc import add_RelayServicer_to_server
 from curve_storage.proto.metadata_pb2_grpc import add_MetadataServicer_to_server
+from curve_storage.proto.snapshots_pb2_grpc import add_SnapshotsServicer_to_server
 from curve_storage.rpc.relay import RelayService
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.telemetry import logs, metrics
@@ -136,8 +140,10 @@ class MdsDaemon:
             interceptors=[AuthorizationInterceptor(require_role=config.require_role)] if config.tls else []
         )
         add_services(server, self)
+        add_SnapshotsServicer_to_server(SnapshotsService(self), server)
         add_FilesystemsServicer_to_server(FilesystemsService(self), server)
         add_MetadataServicer_to_server(MetadataService(self, lambda: snapshot.take(self._etcd)), server)
+        add_BackupLocatorServicer_to_server(BackupLocatorService(self._etcd), server)
         relay = RelayService(lambda: self.leader()[1], config.advertise, config.tls)
         add_RelayServicer_to_server(relay, server)
         listen(server, config.listen, config.tls)

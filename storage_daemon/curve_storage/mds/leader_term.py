@@ -23,6 +23,10 @@ from curve_storage.mds.filesystems.registry import FilesystemRegistry
 from curve_storage.mds.restore import load_backup
 from curve_storage.mds.restore.procedure import RestoreProcedure
 from curve_storage.mds.scheduler_loop import SchedulerLoop
+from curve_storage.mds.snapshots import cleaner, usage
+from curve_storage.mds.snapshots.clones import Clones
+from curve_storage.mds.snapshots.flushes import Flushes
+from curve_storage.mds.snapshots.registry import Snapshots
 from curve_storage.mds.state.records import ClusterRecord
 from curve_storage.mds.state.store import Store
 from curve_storage.mds.state.tables import ClusterState, CopysetKey
@@ -33,6 +37,7 @@ from curve_storage.mds.topology.registry import TopologyRegistry
 from curve_storage.mds.volumes import chunk_allocations
 from curve_storage.mds.volumes.attachment import Attachments
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
+from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.gc import VolumeGarbageCollector
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.node_liveness import NodeLiveness
@@ -91,7 +96,22 @@ class LeaderTerm:
         self.attachments = Attachments(self.context, self.namespace, self.sessions)
         self.node_liveness = NodeLiveness(self.context, self.sessions, self.attachments)
         self.allocations = ChunkAllocations(self.context, caller)
-        self.segments = Segments(self.context, self.namespace, self.sessions, self.attachments, self.allocations)
+        cuts = Cuts(self.context, caller)
+        self.segments = Segments(self.context, self.namespace, self.sessions, self.attachments, self.allocations, cuts)
+        self.flushes = Flushes(self.context.rng)
+        self.snapshots = Snapshots(self.context, self.namespace, self.sessions, cuts, self.flushes)
+        self.clones = Clones(
+            self.context,
+            caller,
+            self.namespace,
+            self.sessions,
+            self.attachments,
+            self.allocations,
+            cuts,
+            self.snapshots,
+        )
+        self.snapshot_cleaner = cleaner.SnapshotCleaner(self.context, caller, cuts, self.snapshots, self.clones)
+        self.snapshot_usage = usage.SnapshotUsage(self.context, caller)
         self.topology = TopologyRegistry(self.context, self.version_guard)
         self.heartbeats = HeartbeatHandler(self.context, self.topology, self.version_guard)
         self.scheduler_loop = SchedulerLoop(self.context)
@@ -137,6 +157,8 @@ class LeaderTerm:
             )
             self._spawn(self._loop("sessions", EXPIRY_INTERVAL, self.sessions.expire))
             self._spawn(self._loop("cleaner", CLEANING_INTERVAL, self.garbage_collector.run_once))
+            self._spawn(self._loop("snapshots", cleaner.INTERVAL_SECONDS, self.snapshot_cleaner.run_once))
+            self._spawn(self._loop("snapshot usage", usage.INTERVAL_SECONDS, self.snapshot_usage.measure_all))
             self._spawn(self._loop("levels", feature_level.INTERVAL, self.feature_levels.run_once))
             self._spawn(self._loop("allocations", chunk_allocations.INTERVAL_SECONDS, self.allocations.complete_tables))
             self._spawn(
@@ -190,6 +212,7 @@ class LeaderTerm:
     def close(self) -> None:
         """End the term: cancel the background tasks and make all further commits fail with NotLeader."""
         self._closed = True
+        self.flushes.end_polls()
         self.context.state.abandon(NotLeader("this MDS is no longer the leader", todo="Retry the request"))
         for task in self._tasks:
             if task.get_name().startswith("loop:"):

@@ -8,6 +8,17 @@ from curve_storage.mds.scheduler_loop import NAMES
 from curve_storage.mds.view.builder import RETIRED
 from curve_storage.telemetry import metrics
 
+_SNAPSHOT_EVENTS = frozenset(
+    {
+        "snapshot_created",
+        "snapshot_failed",
+        "snapshot_deleted",
+        "volume_cloned",
+        "volume_flattened",
+        "volume_rolled_back",
+    }
+)
+
 
 class MdsMetrics:
     """The metrics of one MDS process.
@@ -43,6 +54,19 @@ class MdsMetrics:
             "curve_mds_operators", "Replica moves and leader transfers, by outcome", ("outcome",)
         )
         self._terms = metrics.counter("curve_mds_terms", "Times this MDS became leader")
+        self._snapshots = metrics.gauge("curve_mds_snapshots", "Snapshots of volumes, ready or hidden", ("state",))
+        self._snapshot_bytes = metrics.gauge(
+            "curve_mds_snapshot_bytes", "Bytes per replica that were written on top of snapshots", ("poolset",)
+        )
+        self._clones = metrics.gauge(
+            "curve_mds_dependent_volumes", "Volumes that share data with a snapshot, lazy or flattening", ("state",)
+        )
+        self._snapshot_events = metrics.counter(
+            "curve_mds_snapshot_operations", "Operations on snapshots and clones, by event", ("event",)
+        )
+        self._cleanups_waiting = metrics.gauge(
+            "curve_mds_snapshot_cleanups_waiting", "Volumes whose background work on snapshots or clones is blocked"
+        )
 
     def became_leader(self) -> None:
         self._leader.set(1)
@@ -52,7 +76,9 @@ class MdsMetrics:
         self._leader.set(0)
 
     def event(self, name: str) -> None:
-        """Count a scheduler operation's start or outcome, and ignore all other events."""
+        """Count the events of scheduler operations, snapshots and clones, and ignore all others."""
+        if name in _SNAPSHOT_EVENTS:
+            self._snapshot_events.labels(name).inc()
         if name.startswith("operator_"):
             self._operations.labels(name.removeprefix("operator_")).inc()
 
@@ -85,3 +111,17 @@ class MdsMetrics:
         for name in NAMES:
             self._schedulers.labels(name).set(context.scheduler_enabled(name))
         self._waiting.set(len(term.garbage_collector.blocked))
+        self._collect_snapshots(term)
+
+    def _collect_snapshots(self, term: LeaderTerm) -> None:
+        context, tables = term.context, term.context.tables
+        ready = sum(map(tables.count_snapshots, tables.snapshots))
+        self._snapshots.labels("ready").set(ready)
+        self._snapshots.labels("hidden").set(sum(map(len, tables.snapshots.values())) - ready)
+        dependent = [entry for volume in tables.layered if (entry := tables.entries[volume]).sources]
+        self._clones.labels("lazy").set(sum(not entry.flattening for entry in dependent))
+        self._clones.labels("flattening").set(sum(entry.flattening for entry in dependent))
+        self._snapshot_bytes.clear()
+        for poolset in {pool.poolset for pool in context.block_pools()}:
+            self._snapshot_bytes.labels(poolset).set(context.snapshot_bytes(poolset))
+        self._cleanups_waiting.set(len(term.snapshot_cleaner.blocked))

@@ -228,6 +228,12 @@ class Volume(_message.Message):
     DELETED_MS_FIELD_NUMBER: _builtins.int
     READ_ONLY_ATTACH_FIELD_NUMBER: _builtins.int
     OPEN_SESSIONS_FIELD_NUMBER: _builtins.int
+    SN_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    DEPENDENT_FIELD_NUMBER: _builtins.int
+    FLATTENING_FIELD_NUMBER: _builtins.int
+    FLATTEN_PERCENT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     path: _builtins.str
     owner: _builtins.str
@@ -250,10 +256,21 @@ class Volume(_message.Message):
     deleted_ms: _builtins.int
     read_only_attach: _builtins.bool
     open_sessions: _builtins.int
+    sn: _builtins.int
+    """The snapshot number that writes must carry. It is 0 until the first snapshot."""
+    snapshots: _builtins.int
+    dependent: _builtins.bool
+    """It shares data with a snapshot, because it was cloned or rolled back and not flattened."""
+    flattening: _builtins.bool
+    flatten_percent: _builtins.int
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def throttle(self) -> Global___Throttle: ...
+    @_builtins.property
+    def origin(self) -> Global___Origin:
+        """Set for a clone, even after it was flattened."""
+
     def __init__(
         self,
         *,
@@ -277,14 +294,49 @@ class Volume(_message.Message):
         deleted_ms: _builtins.int = ...,
         read_only_attach: _builtins.bool = ...,
         open_sessions: _builtins.int = ...,
+        sn: _builtins.int = ...,
+        snapshots: _builtins.int = ...,
+        origin: Global___Origin | None = ...,
+        dependent: _builtins.bool = ...,
+        flattening: _builtins.bool = ...,
+        flatten_percent: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["throttle", b"throttle"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "throttle", b"throttle"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "directory", b"directory", "epoch", b"epoch", "generation", b"generation", "id", b"id", "labels", b"labels", "open_sessions", b"open_sessions", "original_path", b"original_path", "owner", b"owner", "path", b"path", "poolset", b"poolset", "read_only_attach", b"read_only_attach", "segment_size", b"segment_size", "size", b"size", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "attached_node", b"attached_node", "chunk_size", b"chunk_size", "created_ms", b"created_ms", "deleted_ms", b"deleted_ms", "dependent", b"dependent", "directory", b"directory", "epoch", b"epoch", "flatten_percent", b"flatten_percent", "flattening", b"flattening", "generation", b"generation", "id", b"id", "labels", b"labels", "open_sessions", b"open_sessions", "origin", b"origin", "original_path", b"original_path", "owner", b"owner", "path", b"path", "poolset", b"poolset", "read_only_attach", b"read_only_attach", "segment_size", b"segment_size", "size", b"size", "sn", b"sn", "snapshots", b"snapshots", "status", b"status", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Volume: _TypeAlias = Volume  # noqa: Y015
+
+@_typing.final
+class Origin(_message.Message):
+    """What a volume was cloned from."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    SN_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    sn: _builtins.int
+    """0 if the source was the volume itself and not a snapshot."""
+    name: _builtins.str
+    """/volume or /volume@snapshot, at the time of cloning."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        sn: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "sn", b"sn", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Origin: _TypeAlias = Origin  # noqa: Y015
 
 @_typing.final
 class VolumeRef(_message.Message):
@@ -498,8 +550,11 @@ class DeleteVolumeRequest(_message.Message):
 
     VOLUME_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    KEEP_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     force: _builtins.bool
     """Delete permanently, bypassing the recycle bin."""
+    keep_snapshots: _builtins.bool
+    """If the volume has snapshots or clones, keep them usable instead of failing."""
     @_builtins.property
     def volume(self) -> Global___VolumeRef: ...
     def __init__(
@@ -507,10 +562,11 @@ class DeleteVolumeRequest(_message.Message):
         *,
         volume: Global___VolumeRef | None = ...,
         force: _builtins.bool = ...,
+        keep_snapshots: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "keep_snapshots", b"keep_snapshots", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -864,17 +920,20 @@ class RefreshSessionRequest(_message.Message):
 
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
+    LEVEL_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     session: _builtins.str
+    level: _builtins.int
     def __init__(
         self,
         *,
         volume_id: _builtins.int = ...,
         session: _builtins.str = ...,
+        level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

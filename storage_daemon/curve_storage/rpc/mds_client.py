@@ -28,7 +28,7 @@ from curve_storage.errors import (
     Unavailable,
     Unimplemented,
 )
-from curve_storage.proto import filesystems_pb2_grpc, mds_pb2, mds_pb2_grpc, metadata_pb2_grpc
+from curve_storage.proto import backups_pb2_grpc, filesystems_pb2_grpc, mds_pb2, mds_pb2_grpc, metadata_pb2_grpc, snapshots_pb2_grpc
 from curve_storage.rpc.caller_identity import CALLER_KEY
 from curve_storage.rpc.channel import read_credentials, tcp_channel, tls_stamp
 from curve_storage.rpc.errors import from_rpc_error
@@ -67,6 +67,8 @@ class MdsClient:
         self.admin = mds_pb2_grpc.AdminStub(channel)
         self.filesystems = filesystems_pb2_grpc.FilesystemsStub(channel)
         self.metadata = metadata_pb2_grpc.MetadataStub(channel)
+        self.backup_locator = backups_pb2_grpc.BackupLocatorStub(channel)
+        self.snapshots = snapshots_pb2_grpc.SnapshotsStub(channel)
 
     @property
     def addresses(self) -> list[str]:

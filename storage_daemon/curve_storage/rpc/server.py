@@ -23,6 +23,8 @@ from curve_storage.rpc.errors import abort, grpc_code
 from curve_storage.telemetry import logs, metrics
 
 REQUEST_ID_KEY = "curve-request-id"
+_LONG_POLLS = ("PollFlushes",)
+"""The methods that wait on purpose, and are therefore never logged as slow."""
 _SLOW = 1.0
 """Calls that take longer than this many seconds are logged as warnings."""
 
@@ -112,7 +114,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
 
     def _observe(self, method: str, code: str, seconds: float) -> None:
         self._seconds.labels(method, code).observe(seconds)
-        if seconds > _SLOW:
+        if seconds > _SLOW and not method.endswith(_LONG_POLLS):
             log.warning("slow gRPC call", method=method, code=code, seconds=round(seconds, 3))
         else:
             log.debug("call", method=method, code=code, seconds=round(seconds, 6))

@@ -27,6 +27,7 @@ from curve_storage.telemetry import logs
 from curve_storage.volumehost import machine_id
 from curve_storage.volumehost.block import orphans
 from curve_storage.volumehost.block.attachment import Attachment, AttachmentContext
+from curve_storage.volumehost.block.cache_flush import CacheFlusher
 from curve_storage.volumehost.config import VolumeHostConfig
 from curve_storage.volumehost.fs.mount import FileMount
 from curve_storage.volumehost.fs.registry import MountRegistry
@@ -75,6 +76,7 @@ class VolumeHost:
             self._is_any_process_starting
         )
         self._mds: MdsClient | None = None
+        self._flusher = CacheFlusher(self._context.machine_id, self.attachments, self._mds_client)
         self._keeper_check: asyncio.Task[None] | None = None
         self._running = TaskSet(ignore_exception)
 
@@ -111,6 +113,7 @@ class VolumeHost:
         self.problems += await orphans.remove_orphans(self._context, set(self.attachments) | unreadable)
         self.problems += await self.mounts.start()
         self._context.spare.start()
+        self._flusher.ensure_polling()
         self._keeper_check = asyncio.get_running_loop().create_task(self._watch_keeper())
 
     def _supervised(self) -> list[SupervisedProcess]:
@@ -161,6 +164,7 @@ class VolumeHost:
         self._context.spare.close()
         if self._running:
             await asyncio.wait(list(self._running), timeout=5.0)
+        self._flusher.stop()
         for attachment in self.attachments.values():
             await attachment.stop_supervising()
         await self.mounts.stop()
@@ -224,6 +228,7 @@ class VolumeHost:
                     except BaseException:
                         del self.attachments[volume_id]
                         raise
+                self._flusher.ensure_polling()
                 _log.info("attached a volume to this node", volume=volume_id, path=path, epoch=epoch, backend=backend)
                 return attachment
             async with attachment.lock:

@@ -27,26 +27,26 @@ def newer_entry(**more: object) -> bytes:
 
 
 async def test_unknown_fields_are_preserved_when_record_is_updated() -> None:
-    pairs = {ENTRY.key: newer_entry(snapshots=[3, 4], frozen=True)}
+    pairs = {ENTRY.key: newer_entry(mirrors=[3, 4], frozen=True)}
     state = ClusterState(MemoryStore(pairs), lambda _: None)
     await state.load()
     await state.commit(msgspec.structs.replace(state.tables.entries[16], size=2 << 30))
     fields = msgspec.msgpack.decode(pairs[ENTRY.key][6:])
-    assert (fields["size"], fields["snapshots"], fields["frozen"]) == (2 << 30, [3, 4], True)
+    assert (fields["size"], fields["mirrors"], fields["frozen"]) == (2 << 30, [3, 4], True)
     assert "newer" not in fields
     assert decode(ENTRY.key, pairs[ENTRY.key]) == state.tables.entries[16]
 
 
 async def test_unknown_record_type_or_format_prevents_loading_state() -> None:
     body = msgspec.msgpack.encode({"id": 1})
-    for key, value in (("state/snapshot/1", sealed("state/snapshot/1", body)), (ENTRY.key, sealed(ENTRY.key, body, 2))):
+    for key, value in (("state/mirror/1", sealed("state/mirror/1", body)), (ENTRY.key, sealed(ENTRY.key, body, 2))):
         state = ClusterState(MemoryStore({key: value}), lambda _: None)
         with pytest.raises(NewerVersion, match="does not support") as caught:
             await state.load()
         assert caught.value.where == key
         assert "Run the version" in caught.value.todo
     with pytest.raises(Corruption):
-        decode("state/snapshot/1", sealed("state/snapshot/2", body))
+        decode("state/mirror/1", sealed("state/mirror/2", body))
 
 
 def test_release_0_1_0_reads_records_written_before_feature_level_is_raised() -> None:

@@ -21,6 +21,7 @@ from curve_storage.errors import Aborted, CurveError, FailedPrecondition, InUse,
 
 _SET_STATUS, _GET_STATUS, _CLR_FD = 0x4C04, 0x4C05, 0x4C01
 _SET_CAPACITY, _CONFIGURE, _GET_FREE = 0x4C07, 0x4C0A, 0x4C82
+_BLKFLSBUF = 0x1261
 _READ_ONLY, _AUTOCLEAR, _DIRECT_IO = 1, 4, 16
 
 # struct loop_info64: device inode rdevice offset sizelimit, number - - flags, names, key, init
@@ -188,6 +189,12 @@ def set_capacity(device: LoopDevice) -> None:
     """Resize the device to the current size of its backing file."""
     with _OpenDevice(device, os.O_RDONLY) as fd:
         fcntl.ioctl(fd.number, _SET_CAPACITY)
+
+
+def flush(device: LoopDevice) -> None:
+    """Write back the cached data of the device and of a file system on it, in whichever namespace that is mounted."""
+    with _OpenDevice(device, os.O_RDONLY) as fd:
+        fcntl.ioctl(fd.number, _BLKFLSBUF)
 
 
 def size(device: LoopDevice) -> int:

@@ -12,7 +12,7 @@ from curve_storage.errors import InvalidArgument
 from curve_storage.proto import mds_pb2
 from curve_storage.units import format_size, parse_size
 
-app = typer.Typer(help="Create, list, attach, extend, delete and recover block volumes.", no_args_is_help=True)
+app = typer.Typer(help="Create, list, attach, extend, clone, delete and recover block volumes.", no_args_is_help=True)
 
 VolumeArgument = Annotated[str, typer.Argument(metavar="VOLUME", help="Path (/dir/name) or ID of the volume.")]
 PathArgument = Annotated[str, typer.Argument(metavar="PATH", help="Absolute path, such as /team/volume.")]
@@ -53,6 +53,10 @@ def show_volume(data: dict[str, Any], output: Format) -> None:
             ("size", "" if data["directory"] else f"{size(data['size'])} ({data['size']} bytes)"),
             ("allocated", "" if data["directory"] else size(data["allocated"])),
             ("status", data["status"]),
+            ("snapshots", str(data["snapshots"] or "")),
+            ("cloned from", data["origin"]["name"]),
+            ("shares data", "yes, with a snapshot" if data["dependent"] else ""),
+            ("flattening", f"{data['flatten_percent']} %" if data["flattening"] else ""),
             ("owner", data["owner"]),
             ("poolset", data["poolset"]),
             ("attached to", data["attached_node"] + (" read-only" if data["read_only_attach"] else "")),
@@ -185,13 +189,16 @@ def show_(volume: VolumeArgument, config: ConfigOption = None, output: OutputOpt
 def delete(
     volume: VolumeArgument,
     force: Annotated[bool, typer.Option("--force", help="Delete permanently, bypassing the recycle bin.")] = False,
+    keep_snapshots: Annotated[
+        bool, typer.Option("--keep-snapshots", help="If it has snapshots or clones, keep them instead of failing.")
+    ] = False,
     config: ConfigOption = None,
 ) -> None:
     """Move a volume to the recycle bin, where it can be recovered for a limited time, or delete an empty directory."""
 
     async def work() -> None:
         async with connect_mds(config) as client:
-            request = mds_pb2.DeleteVolumeRequest(volume=volume_ref(volume), force=force)
+            request = mds_pb2.DeleteVolumeRequest(volume=volume_ref(volume), force=force, keep_snapshots=keep_snapshots)
             await client.namespace.DeleteVolume(request)
 
     run(work())

@@ -53,6 +53,9 @@ RULES: Final[Mapping[str, frozenset[CallerRole]]] = {
     **_rules("filesystems.v1.Filesystems", _NODES, "Get OpenMount ReleaseMount"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "Create FinishCreation CancelCreation Delete FinishDeletion"),
     **_rules("filesystems.v1.Filesystems", _ADMIN_ONLY, "SetStoreOptions List Administer Publish"),
+    **_rules("backups.v1.BackupLocator", _ADMIN_ONLY, "Locate"),
+    **_rules("snapshots.v1.Snapshots", _NODES, "PollFlushes FinishFlush"),
+    **_rules("snapshots.v1.Snapshots", _ADMIN_ONLY, "Create Get List Delete Open Clone Flatten Rollback"),
     **_rules("metadata.v1.Metadata", _ADMIN_ONLY, "Backup Stage Restore GetState Accept AdoptFilesystem"),
 }
 """The roles that may call each gRPC method, in addition to administrators."""

@@ -215,6 +215,8 @@ class AdminService(Service, rpc.AdminServicer):
             mds_context.tables.pools[p.id] for p in pools if p.kind == pb.POOL_KIND_BLOCK
         )
         volumes = [e for e in mds_context.tables.entries.values() if not e.directory and not e.deleted_ms]
+        # The operator refuses to delete a cluster that has volumes, and snapshots need the same protection.
+        kept_for_snapshots = sum(mds_context.tables.count_snapshots(e.id) > 0 for e in mds_context.tables.recycled())
         return pb.StatusReply(
             cluster_id=mds_context.tables.cluster.cluster_id if mds_context.tables.cluster else "",
             health=health.overall_health(reasons),
@@ -228,7 +230,7 @@ class AdminService(Service, rpc.AdminServicer):
             copysets=counts.total,
             copysets_healthy=counts.healthy,
             copysets_available=counts.available,
-            volumes=len(volumes),
+            volumes=len(volumes) + kept_for_snapshots,
             capacity=capacity,
             used=used,
             versions=sorted({c.version for c in in_use if c.version}),

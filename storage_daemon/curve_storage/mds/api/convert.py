@@ -32,6 +32,8 @@ from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 
 def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord) -> pb.Volume:
+    origin = entry.origin
+    flattened, total = context.flatten_progress.get(entry.id, (0, 1))
     return pb.Volume(
         id=entry.id,
         path=context.tables.path(entry) or "/",
@@ -53,6 +55,12 @@ def volume(context: MdsContext, sessions: Sessions, entry: EntryRecord) -> pb.Vo
         deleted_ms=entry.deleted_ms,
         read_only_attach=entry.read_only_attach,
         open_sessions=len(sessions.live_sessions(entry.id)),
+        sn=entry.sn,
+        snapshots=context.tables.count_snapshots(entry.id),
+        origin=pb.Origin(volume_id=origin.volume, sn=origin.sn, name=origin.name) if origin else None,
+        dependent=bool(entry.sources),
+        flattening=entry.flattening,
+        flatten_percent=100 * flattened // total,
     )
 
 

@@ -7,12 +7,13 @@ from contextlib import suppress
 from typing import Any
 
 from curve_storage.errors import NotFound
+from curve_storage.feature_level import Feature
 from curve_storage.mds.api import convert
 from curve_storage.mds.api.authorization import check_server
 from curve_storage.mds.api.base import Context, Service, calling_node, time_left
 from curve_storage.mds.leader_term import LeaderTerm
 from curve_storage.mds.restore import writer_claims
-from curve_storage.mds.state.records import EntryRecord
+from curve_storage.mds.state.records import DELETING, EntryRecord
 from curve_storage.mds.volumes.attachment import OpenedVolume, check_node
 from curve_storage.proto import mds_pb2 as pb
 from curve_storage.proto import mds_pb2_grpc as rpc
@@ -82,7 +83,10 @@ class NamespaceService(Service, rpc.NamespaceServicer):
 
     async def DeleteVolume(self, request: pb.DeleteVolumeRequest, context: Context[Any, Any]) -> pb.Empty:
         await self._run(
-            context, lambda term: term.namespace.delete(request.volume.path, request.volume.id, force=request.force)
+            context,
+            lambda term: term.namespace.delete(
+                request.volume.path, request.volume.id, force=request.force, keep_snapshots=request.keep_snapshots
+            ),
         )
         return pb.Empty()
 
@@ -119,7 +123,10 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         self, request: pb.ListRecycleBinRequest, context: Context[Any, Any]
     ) -> pb.ListDirectoryReply:
         term = await self._confirmed_term(context)
-        entries = sorted(term.context.tables.recycled(), key=lambda entry: (entry.deleted_ms, entry.id))
+        tables = term.context.tables
+        # A purged volume that remains only for its snapshots or clones is shown by `Snapshots.List` instead.
+        shown = (entry for entry in tables.recycled() if entry.status != DELETING or tables.is_removable(entry))
+        entries = sorted(shown, key=lambda entry: (entry.deleted_ms, entry.id))
         return pb.ListDirectoryReply(entries=[convert.volume(term.context, term.sessions, e) for e in entries])
 
     async def PurgeRecycleBin(
@@ -186,7 +193,7 @@ class NamespaceService(Service, rpc.NamespaceServicer):
     ) -> pb.RefreshSessionReply:
         if self._leadership.term().restore.wants_claim(request.volume_id, request.session):
             return pb.RefreshSessionReply(claim_wanted=True)
-        return await self._refresh(request.volume_id, request.session, context)
+        return await self._refresh(request.volume_id, request.session, request.level, context)
 
     async def ClaimVolume(self, request: pb.ClaimVolumeRequest, context: Context[Any, Any]) -> pb.RefreshSessionReply:
         term = self._leadership.term()
@@ -196,7 +203,8 @@ class NamespaceService(Service, rpc.NamespaceServicer):
         _restrict_server(term, "", request.volume.id)
         check_server(claim.entry)
         await term.run(term.restore.claim(claim, time_left(context)))
-        return await self._refresh(request.volume.id, request.session, context)
+        # Claims and snapshots were added in the same release.
+        return await self._refresh(request.volume.id, request.session, Feature.SNAPSHOTS.level, context)
 
     async def _term_for_volume(self, volume: int, context: Context[Any, Any]) -> LeaderTerm:
         """Return the leader's services for a request about one volume, or raise Unavailable if it cannot be served yet.
@@ -211,10 +219,12 @@ class NamespaceService(Service, rpc.NamespaceServicer):
             raise term.version_guard.restore_in_progress_error()
         return term
 
-    async def _refresh(self, volume: int, session: str, context: Context[Any, Any]) -> pb.RefreshSessionReply:
+    async def _refresh(
+        self, volume: int, session: str, level: int, context: Context[Any, Any]
+    ) -> pb.RefreshSessionReply:
         term = await self._term_for_volume(volume, context)
         _restrict_server(term, "", volume)
-        opened = await term.run(term.attachments.refresh(volume, session, calling_node()))
+        opened = await term.run(term.attachments.refresh(volume, session, calling_node(), level))
         term.node_liveness.record_session_contact(opened.entry, opened.session)
         return pb.RefreshSessionReply(
             volume=convert.volume(term.context, term.sessions, opened.entry),

@@ -18,7 +18,7 @@ from curve_storage.mds.state.records import FreedSegmentRecord, SegmentRecord
 from curve_storage.mds.state.tables import CopysetKey, Tables
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.units import CHUNKS_PER_SEGMENT
-from curve_storage.wire.inventory import DELETED, Inventory, InventoryRequest, PartitionInventory
+from curve_storage.wire.inventory import DELETED, CloneRange, Inventory, InventoryRequest, PartitionInventory, VolumeCut
 from curve_storage.wire.messages import MessageType, group_id
 
 _MAX_OWNER_LOOKUPS = 64
@@ -39,12 +39,20 @@ class VolumeTraces:
         chunks: The chunks that belong to no segment in the restored metadata, with their copysets.
         deleted: The permanent removal of the volume had begun.
         written: The (epoch, generation) of the newest writer that has written data.
+        cuts: The volume's latest cut in each copyset that has one.
+        clones: Its chunks that depend on a snapshot.
+        cloned_snapshots: The numbers of its snapshots on which chunks depend.
+        allocated: Like `chunks`, for all allocated chunks, whether written or not. Set only if the volume has cuts.
     """
 
     newest: Writer = (0, 0)
     chunks: dict[int, CopysetKey] = field(default_factory=dict)
     deleted: bool = False
     written: Writer = (0, 0)
+    cuts: dict[CopysetKey, VolumeCut] = field(default_factory=dict)
+    clones: list[CloneRange] = field(default_factory=list)
+    cloned_snapshots: set[int] = field(default_factory=set)
+    allocated: dict[int, CopysetKey] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -82,7 +90,11 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
     A copyset that does not respond is listed in `inventory.unreached` instead.
     """
     known = chunk_predicate(
-        [*(s for volume_segments in tables.segments.values() for s in volume_segments.values()), *tables.freed.values()]
+        [
+            *(s for volume_segments in tables.segments.values() for s in volume_segments.values()),
+            *tables.freed.values(),
+            *(segment for volume in tables.held for segment in tables.held_segments(volume)),
+        ]
     )
 
     async def one(key: CopysetKey) -> None:
@@ -106,6 +118,11 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
         inventory.partitions += [(key, partition) for partition in held.partitions]
         for chunk, owner in zip(chunks, owners, strict=True):
             inventory.volumes[owner].chunks[chunk] = key
+        for cut in held.cuts:
+            inventory.volumes[cut.volume].cuts[key] = cut
+        for clone in held.clones:
+            inventory.volumes[clone.volume].clones.append(clone)
+            inventory.volumes[clone.source_volume].cloned_snapshots.add(clone.snapshot)
         for writer in held.writers:
             traces = inventory.volumes[writer.volume]
             if writer.fence == DELETED:
@@ -116,6 +133,9 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
 
     await asyncio.gather(*map(one, keys))
     _find_owners(inventory)
+    for (key, chunk), volume in inventory.allocated.items():
+        if volume in inventory.volumes and inventory.volumes[volume].cuts:
+            inventory.volumes[volume].allocated[chunk] = key
 
 
 async def _request_inventory(caller: CopysetCaller, key: CopysetKey, owners: list[int]) -> Inventory:

@@ -25,7 +25,7 @@ from curve_storage.feature_level import LEVEL, Feature
 from curve_storage.mds import health
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
-from curve_storage.mds.restore import filesystems, inventory, pools, volumes
+from curve_storage.mds.restore import filesystems, inventory, pools, snapshots, volumes
 from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
 from curve_storage.mds.restore.volumes import WriterClaim
 from curve_storage.mds.state import restore_findings
@@ -161,7 +161,7 @@ class RestoreProcedure:
         await self._sleep_until(lambda: context.monitor.started + context.config.heartbeat.grace)
         while True:
             async with context.topology_lock:
-                await self._commit(pools.recover_records(context.tables, context.monitor))
+                await context.state.commit_in_batches(pools.recover_records(context.tables, context.monitor))
             leaderless = pools.unrecorded(context.tables, context.monitor)
             if not leaderless or self._skips_unreachable():
                 return
@@ -201,7 +201,7 @@ class RestoreProcedure:
         serials: list[int] = []
         for volume, traces in sorted(cluster_inventory.volumes.items()):
             possible = [serial for serial in map(chunk_ids.serial_of, traces.chunks) if serial <= limit]
-            serials += possible
+            serials += [*possible, *map(chunk_ids.serial_of, traces.allocated)]
             if invented := len(traces.chunks) - len(possible):
                 await context.state.commit(restore_findings.chunks_invented(volume, invented))
         seen = {
@@ -322,7 +322,7 @@ class RestoreProcedure:
         if not self.running:
             late = volumes.layout(context.tables, volume, traces, claim.segments)
             async with self._allocations.recording(late.segments, context.config.fence_timeout):
-                await self._commit([*late.freed, *late.segments])
+                await context.state.commit_in_batches([*late.freed, *late.segments])
         async with self._naming:
             more: list[EtcdRecord] = []
             if entry is None:
@@ -355,13 +355,16 @@ class RestoreProcedure:
     async def _store_segments(
         self, entry: EntryRecord, traces: VolumeTraces, claimed_segments: Sequence[SegmentRecord] = ()
     ) -> None:
-        """Store the segments of a volume that the restore has recovered from the copysets and from its writer.
+        """Store the segments and snapshots of a volume, as recovered from the copysets and from its writer.
 
         The caller must hold the volume's lock. Notices for the administrator (findings) are stored before the segments,
         because a repeated run would not detect them again.
         """
         context = self._context
         layout = volumes.layout(context.tables, entry.id, traces, claimed_segments)
+        unreached = self._inventory.unreached
+        if traces.cuts:
+            layout = snapshots.with_rollbacks(context.tables, entry, traces, layout, all_answered=not unreached)
         path, records = context.tables.path(entry), list[EtcdRecord]()
         if layout.unplaced and entry.status != DELETING:
             records.append(restore_findings.data_unplaced(entry.id, path, layout.unplaced))
@@ -374,7 +377,12 @@ class RestoreProcedure:
         claimed = {segment.first_chunk for segment in claimed_segments}
         rebuilt = [segment for segment in layout.segments if segment.first_chunk not in claimed]
         async with self._allocations.recording(rebuilt, context.config.fence_timeout):
-            await self._commit([*records, *layout.freed, *layout.segments])
+            await context.state.commit_in_batches([*records, *layout.freed, *layout.held, *layout.segments])
+        if entry.sn or traces.cuts:
+            entry = context.tables.entries[entry.id]
+            await context.state.commit_in_batches(
+                snapshots.reconcile(context.tables, entry, traces, unreached, context.now_ms())
+            )
 
     def _unclaimed(self) -> list[int]:
         tables, traces = self._context.tables, self._inventory.volumes
@@ -413,7 +421,7 @@ class RestoreProcedure:
                 return None
             entry = context.tables.entries.get(volume)
             if entry is None:
-                pool = next((context.tables.pools[key[0]] for key in traces.chunks.values()), None)
+                pool = next((context.tables.pools[key[0]] for key in (*traces.chunks.values(), *traces.cuts)), None)
                 blank = EntryRecord(
                     id=volume, parent=0, name="", size=max(SEGMENT_SIZE, context.config.min_volume_size),
                     created_ms=context.now_ms(), poolset=pool.poolset if pool is not None else DEFAULT_POOLSET,
@@ -452,8 +460,11 @@ class RestoreProcedure:
             deleted = traces.deleted or (entry is not None and entry.status == DELETING)
             if deleted and (traces.chunks or entry is not None):
                 await self._finish_removal(volume, traces)
+            elif entry is not None and traces.cuts and volume not in self._completed:
+                async with context.locks.hold(volume):
+                    await self._store_segments(tables.entries[volume], traces)
         puts, deletes = filesystems.reconcile(tables, cluster_inventory)
-        await self._commit([*puts, *self._findings()])
+        await context.state.commit_in_batches([*puts, *self._findings()])
         for start in range(0, len(deletes), MAX_CHANGES):
             await context.state.commit(delete=deletes[start : start + MAX_CHANGES])
         await self._raise_level()
@@ -500,10 +511,6 @@ class RestoreProcedure:
         if nameless := cluster_inventory.volumes[0].chunks:
             records.append(restore_findings.chunks_nameless(len(nameless)))
         return records
-
-    async def _commit(self, records: Sequence[EtcdRecord]) -> None:
-        for start in range(0, len(records), MAX_CHANGES):
-            await self._context.state.commit(*records[start : start + MAX_CHANGES])
 
 
 def _names(keys: list[CopysetKey]) -> str:

@@ -8,7 +8,7 @@ a `WriterClaim` or be fenced before those copysets are chosen again.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
@@ -17,6 +17,7 @@ from curve_storage.mds.state.records import (
     DELETING,
     EntryRecord,
     FreedSegmentRecord,
+    HeldSegmentRecord,
     SegmentRecord,
     SessionRecord,
     pack_ids,
@@ -50,11 +51,17 @@ class SegmentLayout:
         segments: New or replaced segments.
         freed: Chunks that have no position in the volume. They are deleted when the volume is removed.
         unplaced: How many of those chunks may contain data of the volume.
+        replaced: The segments among `freed` whose index has a newer segment.
+        claimed: The segments that the writer has reported, by first chunk.
+        held: The segments that a rollback has replaced.
     """
 
     segments: list[SegmentRecord]
     freed: list[FreedSegmentRecord]
     unplaced: int
+    replaced: list[SegmentRecord] = field(default_factory=list)
+    claimed: dict[int, SegmentRecord] = field(default_factory=dict)
+    held: list[HeldSegmentRecord] = field(default_factory=list)
 
 
 def is_in_use(tables: Tables, volume: int, traces: VolumeTraces) -> bool:
@@ -63,7 +70,7 @@ def is_in_use(tables: Tables, volume: int, traces: VolumeTraces) -> bool:
     if not volume or traces.deleted or (entry is not None and entry.status == DELETING):
         return False
     if entry is None:
-        return bool(traces.chunks) or traces.newest[1] > 0
+        return bool(traces.chunks) or traces.newest[1] > 0 or bool(traces.cuts)
     written = any(session.write for session in tables.sessions.get(volume, {}).values())
     newer = bool(traces.chunks) or traces.newest > (entry.epoch, entry.generation)
     return newer or written or bool(entry.attached_node) or entry.fenced_epoch < entry.epoch
@@ -103,7 +110,7 @@ def layout(
     """
     present = tables.segments.get(volume, {})
     freed = [each for each in tables.freed.values() if each.volume == volume]
-    known = chunk_predicate([*present.values(), *freed, *claimed_segments])
+    known = chunk_predicate([*present.values(), *freed, *tables.held_segments(volume), *claimed_segments])
     found: dict[int, dict[int, CopysetKey]] = {}
     unplaced = []
     for chunk, key in sorted(traces.chunks.items()):
@@ -116,18 +123,19 @@ def layout(
         else:
             found.setdefault(chunk - chunk % CHUNKS_PER_SEGMENT, {})[chunk % CHUNKS_PER_SEGMENT] = key
     latest, deallocated = dict(present), []
-    for segment in (*(_rebuild_segment(volume, first, chunks) for first, chunks in found.items()), *claimed_segments):
+    for segment in (*(rebuild_segment(volume, first, chunks) for first, chunks in found.items()), *claimed_segments):
         other = latest.setdefault(segment.index, segment)
         if other.first_chunk != segment.first_chunk:
             old, latest[segment.index] = sorted((other, segment), key=lambda each: each.first_chunk)
-            deallocated.append(
-                FreedSegmentRecord(volume=volume, first_chunk=old.first_chunk, pool=old.pool, copysets=old.copysets)
-            )
+            deallocated.append(old)
     new = [segment for index, segment in sorted(latest.items()) if present.get(index) is not segment]
-    return SegmentLayout(new, [*deallocated, *unplaced], len(unplaced))
+    claimed = {each.first_chunk: each for each in claimed_segments}
+    return SegmentLayout(
+        new, [*(each.as_freed() for each in deallocated), *unplaced], len(unplaced), deallocated, claimed
+    )
 
 
-def _rebuild_segment(volume: int, first: int, chunks: dict[int, CopysetKey]) -> SegmentRecord:
+def rebuild_segment(volume: int, first: int, chunks: dict[int, CopysetKey]) -> SegmentRecord:
     """Rebuild a segment from its written chunks, assigning the unwritten ones to the same copysets."""
     used = sorted(set(chunks.values()))
     places = [chunks.get(number, used[number % len(used)])[1] for number in range(CHUNKS_PER_SEGMENT)]

@@ -31,6 +31,7 @@ _VERSION = 1
 
 CREATED = 0
 DELETING = 1
+CLONING = 2
 BLOCK = 0
 """The `PoolKind` of block pools, and the default for records that were written before pools had kinds."""
 META = 1
@@ -54,6 +55,22 @@ class EtcdRecord(msgspec.Struct, frozen=True, kw_only=True):
         raise NotImplementedError
 
 
+class Origin(msgspec.Struct, frozen=True):
+    """What a volume was cloned from. `sn` is 0 if that was another volume's present contents."""
+
+    volume: int
+    sn: int
+    name: str
+
+
+class PendingClone(msgspec.Struct, frozen=True):
+    """A clone of, or rollback to, snapshot `sn` of `volume`. All new segments have the serial number `serial`."""
+
+    volume: int
+    sn: int
+    serial: int
+
+
 class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     """A volume or directory. Its path is derived from `parent` and `name`.
 
@@ -66,6 +83,13 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
         hosts: The machines that have written to the volume during this attachment, with the current one last.
         attach_epoch: The epoch at which the attachment began, or 0 if that is the current epoch.
         previous_path: The path before the last rename, which is used to recognize a retry of that rename.
+        sn: The snapshot number that writes must carry. It is 0 unless the volume is a clone or has had a snapshot.
+        cut_version: Increases when `sn` or the list of snapshots changes; see `volumes.cuts`.
+        sent_cut_version: The version whose contents all copysets of the volume are known to have.
+        sources: The (volume ID, number) of each snapshot whose data the volume shares.
+        pending_clone: The clone or rollback that must be completed before the volume can be used.
+        final_path: Where a non-lazy clone is moved when it has been flattened.
+        rollback_id: The ID of the last rollback request, which is used to recognize a retry.
     """
 
     id: int
@@ -90,6 +114,20 @@ class EntryRecord(EtcdRecord, frozen=True, kw_only=True):
     original_path: str = ""
     deleted_ms: int = 0
     previous_path: str = ""
+    sn: int = 0
+    cut_version: int = 0
+    sent_cut_version: int = 0
+    origin: Origin | None = None
+    sources: tuple[tuple[int, int], ...] = ()
+    pending_clone: PendingClone | None = None
+    flattening: bool = False
+    final_path: str = ""
+    rollback_id: str = ""
+
+    def without_pending_clone(self) -> EntryRecord:
+        """Return the volume as it is after its clone or rollback has reached all copysets."""
+        is_usable = self.status == CLONING and not self.final_path
+        return msgspec.structs.replace(self, pending_clone=None, status=CREATED if is_usable else self.status)
 
     @property
     def key(self) -> str:
@@ -100,7 +138,7 @@ class SegmentRecord(EtcdRecord, frozen=True, kw_only=True):
     """An allocated segment of a volume.
 
     Its chunks have consecutive IDs, starting at `first_chunk`. `copysets` holds the copyset ID of each chunk as a
-    little-endian 32-bit integer.
+    little-endian 32-bit integer. Snapshots with a number below `born` do not include the segment.
     """
 
     volume: int
@@ -108,6 +146,7 @@ class SegmentRecord(EtcdRecord, frozen=True, kw_only=True):
     pool: int
     first_chunk: int
     copysets: bytes
+    born: int = 0
 
     @property
     def key(self) -> str:
@@ -119,6 +158,59 @@ class SegmentRecord(EtcdRecord, frozen=True, kw_only=True):
     def chunks(self) -> list[tuple[int, int]]:
         """Return the (chunk ID, copyset ID) of each chunk, in order of offset."""
         return [(self.first_chunk + i, copyset) for i, copyset in enumerate(self.copyset_ids())]
+
+    def as_freed(self) -> FreedSegmentRecord:
+        return FreedSegmentRecord(
+            volume=self.volume, first_chunk=self.first_chunk, pool=self.pool, copysets=self.copysets
+        )
+
+
+class HeldSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
+    """A segment that a rollback has replaced. It is kept for the snapshots that include it.
+
+    Attributes:
+        died: The volume's snapshot number when the segment was replaced.
+        retired: The copysets have discarded the data that no snapshot includes.
+    """
+
+    segment: SegmentRecord
+    died: int
+    retired: bool = False
+
+    @property
+    def key(self) -> str:
+        return f"{PREFIX}held/{self.segment.volume:016x}/{self.segment.first_chunk:016x}"
+
+    def belongs_to(self, sn: int) -> bool:
+        return self.segment.born <= sn < self.died
+
+
+class SnapshotRecord(EtcdRecord, frozen=True, kw_only=True):
+    """A snapshot of a volume. It is stored only after every copyset has taken it.
+
+    Attributes:
+        group: The name of its group, or "".
+        flushed: No write from before the snapshot can have remained in a node's cache.
+        hidden: It exists only for the volumes that share its data.
+        implicit: It was taken to clone the volume, and its clones are flattened only if that volume is removed.
+        readable: It is part of the volume's cut. Otherwise the copysets keep only what its clones need.
+    """
+
+    volume: int
+    name: str
+    sn: int = 0
+    size: int = 0
+    created_ms: int = 0
+    group: str = ""
+    flushed: bool = False
+    labels: dict[str, str] = {}
+    hidden: bool = False
+    implicit: bool = False
+    readable: bool = True
+
+    @property
+    def key(self) -> str:
+        return f"{PREFIX}snapshot/{self.volume:016x}/{self.sn:08x}"
 
 
 def pack_ids(ids: Sequence[int]) -> bytes:
@@ -408,6 +500,8 @@ TABLES: dict[str, type[EtcdRecord]] = {
     "entry": EntryRecord,
     "segment": SegmentRecord,
     "freed": FreedSegmentRecord,
+    "held": HeldSegmentRecord,
+    "snapshot": SnapshotRecord,
     "session": SessionRecord,
     "chunkserver": ChunkServerRecord,
     "pool": PoolRecord,

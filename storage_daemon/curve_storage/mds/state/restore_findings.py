@@ -37,6 +37,14 @@ def volume_grown(volume: int, path: str, size: int) -> FindingRecord:
     return FindingRecord(kind="volume_grown", id=volume, message=text)
 
 
+def snapshots_found(volume: int, path: str, count: int) -> FindingRecord:
+    text = (
+        f"{count} snapshots of {path} were taken after the backup. They are intact, but their names, groups and labels "
+        f"are unknown. To list them: curve snapshot list {volume}"
+    )
+    return FindingRecord(kind="snapshots_found", id=volume, message=text)
+
+
 def attachment_lost(volume: int, path: str) -> FindingRecord:
     text = (
         f"{path} was used after the backup, but no node has claimed it. If a node is using it, attach it there "

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter as Tally
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from curve_storage.errors import (
     Corruption,
@@ -39,6 +40,7 @@ from curve_storage.mds.state.records import (
     FilesystemRecord,
     FindingRecord,
     FreedSegmentRecord,
+    HeldSegmentRecord,
     LevelRecord,
     MountRecord,
     PoolRecord,
@@ -46,6 +48,7 @@ from curve_storage.mds.state.records import (
     SchedulerRecord,
     SegmentRecord,
     SessionRecord,
+    SnapshotRecord,
     decode,
     encode,
 )
@@ -54,6 +57,14 @@ from curve_storage.units import CHUNK_SIZE, SEGMENT_SIZE
 
 CopysetKey = tuple[int, int]
 """Identifies a copyset by (pool ID, copyset ID)."""
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def _remove_nested(table: dict[K, dict[int, V]], outer: K, inner: int) -> None:
+    del table[outer][inner]
+    if not table[outer]:
+        del table[outer]
 
 
 @dataclass(slots=True)
@@ -64,6 +75,14 @@ class Tables:
     children: dict[int, dict[str, int]] = field(default_factory=dict)
     segments: dict[int, dict[int, SegmentRecord]] = field(default_factory=dict)
     freed: dict[tuple[int, int], FreedSegmentRecord] = field(default_factory=dict)
+    # By volume ID and first chunk.
+    held: dict[int, dict[int, HeldSegmentRecord]] = field(default_factory=dict)
+    # By volume ID and number.
+    snapshots: dict[int, dict[int, SnapshotRecord]] = field(default_factory=dict)
+    # The volumes that share the data of each snapshot, which is given as (volume ID, number).
+    dependants: dict[tuple[int, int], dict[int, EntryRecord]] = field(default_factory=dict)
+    # The volumes that are clones or have had a snapshot.
+    layered: set[int] = field(default_factory=set)
     sessions: dict[int, dict[str, SessionRecord]] = field(default_factory=dict)
     chunkservers: dict[int, ChunkServerRecord] = field(default_factory=dict)
     by_uuid: dict[str, int] = field(default_factory=dict)
@@ -113,6 +132,10 @@ class Tables:
                 return self.segments.get(record.volume, {}).get(record.index)
             case FreedSegmentRecord():
                 return self.freed.get((record.volume, record.first_chunk))
+            case HeldSegmentRecord():
+                return self.held.get(record.segment.volume, {}).get(record.segment.first_chunk)
+            case SnapshotRecord():
+                return self.snapshots.get(record.volume, {}).get(record.sn)
             case SessionRecord():
                 return self.sessions.get(record.volume, {}).get(record.id)
             case ChunkServerRecord():
@@ -145,6 +168,15 @@ class Tables:
                 self.children.setdefault(record.parent, {})[record.name] = record.id
                 if not record.directory and record.parent != RECYCLE_ID:
                     self.live_bytes[record.poolset] += record.size
+                if record.sn:
+                    self.layered.add(record.id)
+                for source in record.sources:
+                    self.dependants.setdefault(source, {})[record.id] = record
+            case HeldSegmentRecord():
+                self.held.setdefault(record.segment.volume, {})[record.segment.first_chunk] = record
+                self.pool_segments[record.segment.pool] += 1
+            case SnapshotRecord():
+                self.snapshots.setdefault(record.volume, {})[record.sn] = record
             case SegmentRecord():
                 self.segments.setdefault(record.volume, {})[record.index] = record
                 self.pool_segments[record.pool] += 1
@@ -191,6 +223,14 @@ class Tables:
                     del self.children[record.parent]
                 if not record.directory and record.parent != RECYCLE_ID:
                     self.live_bytes[record.poolset] -= record.size
+                self.layered.discard(record.id)
+                for source in record.sources:
+                    _remove_nested(self.dependants, source, record.id)
+            case HeldSegmentRecord():
+                _remove_nested(self.held, record.segment.volume, record.segment.first_chunk)
+                self.pool_segments[record.segment.pool] -= 1
+            case SnapshotRecord():
+                _remove_nested(self.snapshots, record.volume, record.sn)
             case SegmentRecord():
                 volume_segments = self.segments[record.volume]
                 del volume_segments[record.index]
@@ -320,6 +360,46 @@ class Tables:
     def deleting(self) -> list[EntryRecord]:
         return [entry for entry in self.recycled() if entry.status == DELETING]
 
+    def is_removable(self, entry: EntryRecord) -> bool:
+        """Return whether a volume was deleted permanently, and neither a snapshot nor another volume needs its data."""
+        return entry.status == DELETING and all(
+            snapshot.hidden and all(each.id == entry.id for each in self.dependants_of(snapshot))
+            for snapshot in self.snapshots_of(entry.id)
+        )
+
+    def snapshots_of(self, volume: int) -> list[SnapshotRecord]:
+        """Return a volume's snapshots, including hidden ones, oldest first."""
+        return [snapshot for _, snapshot in sorted(self.snapshots.get(volume, {}).items())]
+
+    def count_snapshots(self, volume: int) -> int:
+        """Return the number of a volume's snapshots that are not hidden."""
+        return sum(not each.hidden for each in self.snapshots.get(volume, {}).values())
+
+    def snapshot_name(self, snapshot: SnapshotRecord) -> str:
+        entry = self.entries[snapshot.volume]
+        return f"{entry.original_path or self.path(entry)}@{snapshot.name}"
+
+    def dependants_of(self, snapshot: SnapshotRecord) -> list[EntryRecord]:
+        """Return the volumes that share a snapshot's data. After a rollback they include its own volume."""
+        return list(self.dependants.get((snapshot.volume, snapshot.sn), {}).values())
+
+    def live_clones(self, snapshot: SnapshotRecord) -> list[EntryRecord]:
+        """Return the other volumes outside the recycle bin that share a snapshot's data."""
+        return [e for e in self.dependants_of(snapshot) if e.id != snapshot.volume and e.parent != RECYCLE_ID]
+
+    def segments_at(self, volume: int, sn: int) -> dict[int, SegmentRecord]:
+        """Return the segments of a snapshot by index."""
+        held = (each.segment for each in self.held.get(volume, {}).values() if each.belongs_to(sn))
+        return {each.index: each for each in (*self.segments.get(volume, {}).values(), *held) if each.born <= sn}
+
+    def held_segments(self, volume: int) -> list[SegmentRecord]:
+        return [each.segment for each in self.held.get(volume, {}).values()]
+
+    def copysets_with_layers(self, volume: int) -> list[CopysetKey]:
+        """Return the copysets that hold a segment of the volume or of one of its snapshots."""
+        held = {(each.pool, copyset) for each in self.held_segments(volume) for copyset in each.copyset_ids()}
+        return sorted(held.union(self.volume_copysets.get(volume, ())))
+
     def address_of(self, chunkserver: int) -> str:
         record = self.chunkservers.get(chunkserver)
         return record.address if record else ""
@@ -360,6 +440,7 @@ class ClusterState:
         self._commits_in_flight = 0
         self._floored: set[str] = set()
         self._next: dict[str, int] = {}
+        self._reserving = asyncio.Lock()
         self.tables = Tables()
 
     async def load(self) -> int:
@@ -438,6 +519,11 @@ class ClusterState:
             if present is not None:
                 self.tables.remove(present)
 
+    async def commit_in_batches(self, puts: Sequence[EtcdRecord]) -> None:
+        """Store any number of records in order. After a failure, only some of the first ones may be stored."""
+        for start in range(0, len(puts), MAX_CHANGES):
+            await self.commit(*puts[start : start + MAX_CHANGES])
+
     def refuse(self, error: CurveError) -> None:
         """Stop serving these records: `check` and `commit` raise `error` from now on."""
         self.refusal = self.refusal or error
@@ -468,20 +554,23 @@ class ClusterState:
         self._next[name] = max(self._next.get(name, 0), first)
         await self.commit(CounterRecord(name=name, reserved=max(self.tables.counters.get(name, 0), first)))
 
-    async def reserve(self, name: str, count: int = 1, batch: int = 1000, floor: int = 0) -> int:
+    async def reserve(self, name: str, count: int = 1, batch: int = 1000, floor: int = 0, minimum: int = 0) -> int:
         """Reserve `count` consecutive IDs from a counter and return the first.
 
         IDs are never issued twice. They are reserved in etcd in batches, so a leader change leaves a gap. `floor` is a
-        lower bound for the first ID of this term.
+        lower bound for the first ID of this term, and `minimum` one for the result of this call.
         """
         start = FIRST_ENTRY_ID if name == "entry" else 1
         if floor and name not in self._floored:
             self._floored.add(name)
             self._next[name] = max(self._next.get(name, start), floor)
         while True:
-            first = self._next.get(name, start)
+            first = max(self._next.get(name, start), minimum)
             bound = self.tables.counters.get(name, start)
             if first + count <= bound:
                 self._next[name] = first + count
                 return first
-            await self.commit(CounterRecord(name=name, reserved=max(bound, first) + max(batch, count)))
+            # Without the lock, a lower bound could overwrite a higher one.
+            async with self._reserving:
+                if self.tables.counters.get(name, start) == bound:
+                    await self.commit(CounterRecord(name=name, reserved=max(bound, first) + max(batch, count)))

@@ -23,6 +23,7 @@ import msgspec
 from curve_storage.errors import FailedPrecondition, Fenced, InUse, InvalidArgument, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, SessionRecord
+from curve_storage.mds.volumes.cuts import supports_snapshots
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 
@@ -115,7 +116,7 @@ class Attachments:
             )
         entry = self._namespace.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
-            entry = self._namespace.find_volume("", entry.id)
+            entry = self._namespace.find_complete_volume(entry.id)
             where = self._context.tables.path(entry)
             if entry.attached_node == node:
                 if entry.read_only_attach != read_only:
@@ -230,8 +231,10 @@ class Attachments:
         """
         entry = self._namespace.find_volume(path, entry_id)
         async with self._context.locks.hold(entry.id):
-            entry = self._namespace.find_volume("", entry.id)
+            entry = self._namespace.find_complete_volume(entry.id)
             check_node(entry, node)
+            if write:
+                self._check_writer_level(entry, level, client)
             where = self._context.tables.path(entry)
             if entry.epoch < epoch <= self._context.next_epoch(entry.epoch) and self._is_unused_since_restore(entry):
                 entry = await self._store(entry, epoch=epoch, generation=0, hosts=(), attach_epoch=0)
@@ -249,6 +252,14 @@ class Attachments:
                 entry, write=write, client=client, opener=opener, attempt=attempt, level=level
             )
             return self._issue_token(entry, session)
+
+    def _check_writer_level(self, entry: EntryRecord, level: int, client: str) -> None:
+        if entry.sn and not supports_snapshots(level):
+            raise FailedPrecondition(
+                f"{client or 'this client'} is too old to write to a clone or to a volume that has had a snapshot",
+                where=self._context.tables.path(entry),
+                todo=f"Upgrade Curve on {entry.attached_node or 'its node'}",
+            )
 
     def _is_unused_since_restore(self, entry: EntryRecord) -> bool:
         """Return whether the volume predates the last restore and has neither segments nor sessions.
@@ -305,14 +316,21 @@ class Attachments:
         )
         return entry
 
-    async def refresh(self, volume: int, session_id: str, node: str = "") -> OpenedVolume:
-        """Extend a session and issue a new access token for it."""
+    async def refresh(self, volume: int, session_id: str, node: str = "", level: int = 0) -> OpenedVolume:
+        """Extend a session and issue a new access token for it. `level` is as in `open`."""
         entry = self._namespace.find_volume("", volume)
         async with self._context.locks.hold(entry.id):
             entry = self._namespace.find_volume("", entry.id)
             # A session ID is not proof of access, because anyone can construct one.
             check_node(entry, node, write=session_id.startswith("w."))
-            return self._issue_token(entry, await self._sessions.renew(entry, session_id))
+            if session_id.startswith("w."):
+                self._check_writer_level(entry, level, "")
+            session = await self._sessions.renew(entry, session_id)
+            # A session lacks its level if an older MDS opened it, or if it has been recreated from its ID.
+            if session.level < level:
+                session = msgspec.structs.replace(session, level=level)
+                await self._context.state.commit(session)
+            return self._issue_token(entry, session)
 
     async def close(self, volume: int, session_id: str) -> None:
         async with self._context.locks.hold(volume):

@@ -8,8 +8,9 @@ IDs stay below 2**62, so that code compiled with mypyc keeps them unboxed.
 
 from __future__ import annotations
 
+from curve_storage.errors import OutOfRange
 from curve_storage.mds.context import MAX_PLAUSIBLE_TIME, MdsContext
-from curve_storage.units import CHUNKS_PER_SEGMENT
+from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, format_size
 
 SERIAL = "segment"
 """The name of the counter of segment serial numbers."""
@@ -47,3 +48,21 @@ async def reserve(context: MdsContext, index: int) -> int:
     return first_chunk(
         await context.state.reserve(SERIAL, batch=256, floor=now << 5 if now < MAX_PLAUSIBLE_TIME else 0), index
     )
+
+
+def birth_of(serial: int) -> int:
+    """Return the snapshot number at which the segments with a serial number from `reserve_for_clone` were created."""
+    return serial >> 5
+
+
+async def reserve_for_clone(context: MdsContext, size: int, sn: int) -> int:
+    """Reserve one serial number for all segments of a clone or rollback, whose `birth_of` is at least `sn`.
+
+    The chunk IDs thereby tell a restore which snapshots were taken before a rollback and which after it.
+    """
+    if size > (limit := _MAX_SEGMENTS * SEGMENT_SIZE):
+        raise OutOfRange(
+            f"cannot clone or roll back a volume of more than {format_size(limit)}",
+            todo="Make a full copy instead: curve volume clone SOURCE PATH --poolset NAME",
+        )
+    return await context.state.reserve(SERIAL, batch=256, minimum=context.next_epoch(sn - 1) << 5)

@@ -2,6 +2,7 @@
 
 Volumes are purged from the recycle bin after the retention time. A volume keeps its segment records until every copyset
 has confirmed that the chunks are gone, so space is never counted as free too early. Every step is idempotent.
+A volume is not removed while it has snapshots, or while another volume shares its data.
 
 A client deletes the chunks of a segment before it deallocates that segment. The chunk IDs are nevertheless kept until
 the volume is removed, and are deleted again then in case anything was left behind.
@@ -43,7 +44,8 @@ class VolumeGarbageCollector:
             await self._namespace.purge(int(self._context.config.recycle_retention * 1000))
         done = 0
         for entry in self._context.tables.deleting():
-            done += await self._attempt(entry.id, self._remove_volume(entry))
+            if self._context.tables.is_removable(entry):
+                done += await self._attempt(entry.id, self._remove_volume(entry))
         return done
 
     async def _attempt(self, volume: int, removal: Awaitable[None]) -> int:
@@ -60,10 +62,13 @@ class VolumeGarbageCollector:
         return 1
 
     async def _remove_volume(self, entry: EntryRecord) -> None:
-        segments = list(self._context.tables.segments.get(entry.id, {}).values())
-        freed = [f for f in self._context.tables.freed.values() if f.volume == entry.id]
-        await self._delete_chunks(entry.id, [*segments, *freed])
-        records = [*segments, *freed]
+        tables = self._context.tables
+        # The lock waits for the snapshot cleaner, which may be changing these records.
+        async with self._context.locks.hold(entry.id):
+            segments = list(tables.segments.get(entry.id, {}).values())
+            freed = [f for f in tables.freed.values() if f.volume == entry.id]
+        await self._delete_chunks(entry.id, [*segments, *freed, *tables.held_segments(entry.id)])
+        records = [*segments, *freed, *tables.held.get(entry.id, {}).values(), *tables.snapshots_of(entry.id)]
         for start in range(0, len(records), MAX_CHANGES):
             await self._context.state.commit(delete=records[start : start + MAX_CHANGES])
         async with self._context.locks.hold(entry.id):
@@ -71,6 +76,7 @@ class VolumeGarbageCollector:
             if present is not None:
                 sessions = list(self._context.tables.sessions.get(entry.id, {}).values())[: MAX_CHANGES - 1]
                 await self._context.state.commit(delete=[present, *sessions])
+        self._context.flatten_progress.pop(entry.id, None)
         self.removed = [*self.removed[-MAX_RECENTLY_REMOVED:], entry.id]
         self._context.on_event("volume_removed", {"volume": entry.id, "path": entry.original_path})
 

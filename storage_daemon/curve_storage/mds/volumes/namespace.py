@@ -8,10 +8,18 @@ from __future__ import annotations
 
 import msgspec
 
-from curve_storage.errors import Aborted, AlreadyExists, FailedPrecondition, InUse, InvalidArgument, NotFound
+from curve_storage.errors import (
+    Aborted,
+    AlreadyExists,
+    FailedPrecondition,
+    InUse,
+    InvalidArgument,
+    NotFound,
+    Unavailable,
+)
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
 from curve_storage.mds.state import restore_findings
-from curve_storage.mds.state.records import CREATED, DELETING, RECYCLE_ID, ROOT_ID, EntryRecord
+from curve_storage.mds.state.records import CLONING, DELETING, RECYCLE_ID, ROOT_ID, EntryRecord
 from curve_storage.mds.volumes import paths
 from curve_storage.mds.volumes.sessions import Sessions
 
@@ -68,6 +76,23 @@ class Namespace:
                 todo="" if entry.status == DELETING else f"To recover it: curve volume recover {entry.original_path}",
             )
         return entry
+
+    def find_complete_volume(self, entry_id: int) -> EntryRecord:
+        """Like `find_volume`, but raise Unavailable while the volume is being cloned or rolled back."""
+        entry = self.find_volume("", entry_id)
+        if entry.status == CLONING:
+            raise Unavailable(
+                "the volume is still being cloned or rolled back",
+                where=self._context.tables.path(entry),
+                todo="Retry later. If `curve status` reports chunkservers as down, start them",
+            )
+        return entry
+
+    def find_with_deleted(self, path: str, entry_id: int) -> list[int]:
+        """Return the ID of a volume or, if the path is free, those of the deleted ones that had it, latest first."""
+        if not entry_id and self.lookup(paths.split(path)) is None and (deleted := self._deleted_from(path)):
+            return [each.id for each in reversed(deleted)]
+        return [self.find(path, entry_id).id]
 
     def list_directory(
         self, path: str, *, recursive: bool, limit: int, start_after: str
@@ -130,6 +155,13 @@ class Namespace:
                 )
                 await self._context.state.commit(entry)
                 return entry
+
+    async def insert(self, entry: EntryRecord, parent: EntryRecord, path: str) -> None:
+        """Store a new volume in its directory, or raise AlreadyExists. The caller must have reserved its space."""
+        async with self._context.directories.hold(parent.id):
+            self._check_directory_unchanged(parent, path)
+            self._check_target_free(parent, entry.name, path)
+            await self._context.state.commit(entry)
 
     async def create_directory(self, path: str, *, owner: str = "", create_parents: bool = False) -> EntryRecord:
         names = paths.split_new(path)
@@ -198,6 +230,7 @@ class Namespace:
                 ("size", existing.size, size),
                 ("owner", existing.owner or "(none)", owner or "(none)"),
                 ("poolset", existing.poolset, poolset),
+                ("source", existing.origin.name if existing.origin else "(none)", "(none)"),
             )
             if have != want
         ]
@@ -211,8 +244,11 @@ class Namespace:
 
     # ---- Deletion and recovery
 
-    async def delete(self, path: str, entry_id: int, *, force: bool) -> None:
-        """Move a volume to the recycle bin, or remove it permanently with `force`, or delete an empty directory."""
+    async def delete(self, path: str, entry_id: int, *, force: bool, keep_snapshots: bool = False) -> None:
+        """Move a volume to the recycle bin, or remove it permanently with `force`, or delete an empty directory.
+
+        A volume with snapshots or clones is deleted only with `keep_snapshots`. Its data stays until they are gone.
+        """
         if not entry_id and self.lookup(paths.split(path)) is None and (deleted := self._deleted_from(path)):
             if force and deleted[-1].status != DELETING:
                 # Do not remove it by its former path: this may be a retry that referred to a later volume with the same
@@ -243,14 +279,30 @@ class Namespace:
                 return
             where = self._context.tables.path(entry)
             if entry.parent != RECYCLE_ID:
-                self._check_unused(entry, where)
+                self.check_unused(entry, where)
+                if not keep_snapshots:
+                    self._check_no_snapshots(entry, where)
             changed = self.as_recycled(entry, where)
             if force:
                 changed = msgspec.structs.replace(changed, status=DELETING)
             await self._sessions.drop_all(entry.id, changed)
             self._context.on_event("volume_deleted", {"volume": entry.id, "path": where, "force": force})
 
-    def _check_unused(self, entry: EntryRecord, where: str) -> None:
+    def _check_no_snapshots(self, entry: EntryRecord, where: str) -> None:
+        tables = self._context.tables
+        for snapshot in tables.snapshots_of(entry.id):
+            clones = tables.live_clones(snapshot)
+            if clones or not snapshot.hidden:
+                user = f"clone {tables.path(clones[0])}" if clones else f"snapshot {tables.snapshot_name(snapshot)}"
+                raise InUse(
+                    f"cannot delete the volume: its data is used by the {user}",
+                    where=where,
+                    todo="Flatten its clones and delete its snapshots first, or keep them: "
+                    f"curve volume delete {where} --keep-snapshots",
+                )
+
+    def check_unused(self, entry: EntryRecord, where: str) -> None:
+        """Raise InUse if the volume is attached or open for writing."""
         if entry.attached_node:
             raise InUse(
                 f"the volume is attached to node {entry.attached_node}",
@@ -326,7 +378,7 @@ class Namespace:
             self._check_target_free(parent, names[-1], target)
             with self._context.reserve_space(entry.poolset, entry.size - self._context.tables.allocated(entry.id)):
                 changed = msgspec.structs.replace(
-                    entry, parent=parent.id, name=names[-1], original_path="", deleted_ms=0, status=CREATED
+                    entry, parent=parent.id, name=names[-1], original_path="", deleted_ms=0
                 )
                 await self._context.state.commit(changed)
             return changed

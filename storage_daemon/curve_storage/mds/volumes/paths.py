@@ -1,4 +1,4 @@
-"""Validate volume paths and sizes."""
+"""Validate volume paths, snapshot names and sizes."""
 
 from __future__ import annotations
 
@@ -48,6 +48,15 @@ def split_new(path: str) -> list[str]:
             f"/{RECYCLE_NAME} is reserved for deleted volumes", where=path, todo="Choose a path outside of it"
         )
     return names
+
+
+def check_snapshot_name(name: str) -> None:
+    """Raise InvalidArgument unless the name can be used in the form /volume@name."""
+    if not 0 < len(name.encode()) <= MAX_NAME or "/" in name or "@" in name or not name.isprintable():
+        raise InvalidArgument(
+            f"{name[:80]!r} is not a valid snapshot name",
+            todo=f"Use 1 to {MAX_NAME} bytes of printable characters other than / and @",
+        )
 
 
 def check_size(size: int, config: MdsConfig, *, where: str) -> None:

@@ -6,13 +6,14 @@ from collections import Counter as Tally
 
 from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
 from curve_storage.mds.context import MdsContext
-from curve_storage.mds.state.records import EntryRecord, FreedSegmentRecord, PoolRecord, SegmentRecord, pack_ids
+from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.reports import DiskState, OnlineState
 from curve_storage.mds.volumes import chunk_ids
 from curve_storage.mds.volumes.allocation import SegmentAllocator, copyset_weight
 from curve_storage.mds.volumes.attachment import Attachments, check_node
 from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
+from curve_storage.mds.volumes.cuts import Cuts
 from curve_storage.mds.volumes.namespace import Namespace
 from curve_storage.mds.volumes.sessions import Sessions
 from curve_storage.units import CHUNKS_PER_SEGMENT, SEGMENT_SIZE, format_size
@@ -34,7 +35,9 @@ class Segments:
         sessions: Sessions,
         attachments: Attachments,
         allocations: ChunkAllocations,
+        cuts: Cuts,
     ) -> None:
+        self._cuts = cuts
         self._allocations = allocations
         self._context = context
         self._namespace = namespace
@@ -66,12 +69,16 @@ class Segments:
             pool, copysets = self.choose(entry)
             with self._context.allocating_in(pool.id):
                 await self._fence_new(entry, sorted(set(copysets)), timeout)
+                if entry.sn:
+                    limit = min(timeout, self._context.config.fence_timeout)
+                    await self._cuts.send(self._cuts.current(entry), sorted(set(copysets)), limit)
                 segment = SegmentRecord(
                     volume=volume,
                     index=index,
                     pool=pool.id,
                     first_chunk=await chunk_ids.reserve(self._context, index),
                     copysets=pack_ids([copyset for _, copyset in copysets]),
+                    born=entry.sn,
                 )
                 async with self._allocations.recording([segment], min(timeout, self._context.config.fence_timeout)):
                     await self._context.state.commit(segment)
@@ -85,12 +92,9 @@ class Segments:
             self._check_offset(entry, offset)
             await self._check_writer(entry, session, epoch, node)
             segment = self._context.tables.segments.get(volume, {}).get(offset // SEGMENT_SIZE)
-            if segment is None:
-                return
-            freed = FreedSegmentRecord(
-                volume=volume, first_chunk=segment.first_chunk, pool=segment.pool, copysets=segment.copysets
-            )
-            await self._context.state.commit(freed, delete=[segment])
+            # Snapshots may include the segment, so such a volume keeps it. Its chunks read as zeros.
+            if segment is not None and not entry.sn:
+                await self._context.state.commit(segment.as_freed(), delete=[segment])
 
     def _check_offset(self, entry: EntryRecord, offset: int) -> None:
         if offset >= entry.size:

@@ -1,0 +1,221 @@
+"""Read a snapshot of a volume, and list the blocks that it contains or that changed since an older snapshot."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from dataclasses import dataclass
+
+import msgspec
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client import segment_map
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.copyset_client import ANY_LENGTH, CopysetClient
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.errors import Cancelled, ChunkNotExist, InvalidArgument, NotFound, OutOfRange, SnapshotGone
+from curve_storage.proto import mds_pb2
+from curve_storage.proto import snapshots_pb2 as pb
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, CHUNKS_PER_SEGMENT, SEGMENT_SIZE, MiB
+from curve_storage.wire.messages import ChunkMeta, MessageType
+from curve_storage.wire.snapshots import ChangedBlocksRequest, ChunkChanges
+
+_READ_SIZE = MiB
+_CONCURRENT_READS = 4
+_OPERATION_NAMES: dict[int, str] = {MessageType.CHUNK_READ: "read", MessageType.CHANGED_BLOCKS: "comparison"}
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkChange:
+    """Some blocks of one chunk of a snapshot.
+
+    Attributes:
+        index: The chunk's position in the volume.
+        version: If two snapshots of a volume have the same version at an index, they have the same data there.
+        bitmap: Bit n is set if block n of the chunk is included.
+        chunk_id: The ID of the chunk, or 0 if the snapshot has none at this index.
+    """
+
+    index: int
+    version: int
+    bitmap: int
+    chunk_id: int
+
+    def extents(self) -> list[tuple[int, int]]:
+        """Return the (offset in the volume, length) of each run of blocks, in bytes."""
+        runs = re.finditer("1+", f"{self.bitmap:b}"[::-1])
+        return [(self.index * CHUNK_SIZE + run.start() * BLOCK_SIZE, len(run[0]) * BLOCK_SIZE) for run in runs]
+
+
+def _ref(volume: int, sn: int) -> pb.SnapshotRef:
+    return pb.SnapshotRef(volume=mds_pb2.VolumeRef(id=volume), sn=sn)
+
+
+class SnapshotReader:
+    """An open snapshot. Create one with `open`. It is its own `AccessSession`.
+
+    Methods raise SnapshotGone if the snapshot is deleted, and DeadlineExceeded if the cluster stays unavailable.
+
+    Attributes:
+        size: The size of the snapshot in bytes.
+    """
+
+    def __init__(self, cluster: Cluster, opened: pb.OpenReply, timeout: float | None) -> None:
+        self.snapshot = opened.snapshot
+        self.size = opened.snapshot.size
+        self.where = f"{self.snapshot.volume_path}@{self.snapshot.name}"
+        self.token = opened.token
+        self.generation = 0
+        self._cluster = cluster
+        self._timeout = timeout
+        # The birth and the packed chunk list of each segment, by index.
+        self._segments: dict[int, tuple[int, bytes]] = {}
+        stall = StallMonitor(cluster.clock, self.where)
+        self._calls = CopysetClient(
+            cluster, self, stall, timeout=timeout, operation_names=_OPERATION_NAMES, server_kind="chunkserver"
+        )
+        self._calls.start()
+
+    @classmethod
+    async def open(cls, cluster: Cluster, ref: pb.SnapshotRef, timeout: float | None = 60.0) -> SnapshotReader:
+        """Open a snapshot, or raise NotFound. Each request is retried for `timeout` seconds."""
+        reply = await cluster.mds.snapshots.Open(pb.OpenRequest(snapshot=ref), timeout=timeout)
+        ref, segments = _ref(reply.snapshot.volume_id, reply.snapshot.sn), {}
+        while True:
+            for each in reply.segments:
+                packed = segment_map.pack(segment_map.chunks_of(each.segment))
+                segments[each.segment.offset // SEGMENT_SIZE] = (each.born, packed)
+            if not reply.next_offset:
+                break
+            request = pb.OpenRequest(snapshot=ref, offset=reply.next_offset)
+            reply = await cluster.mds.snapshots.Open(request, timeout=timeout)
+        reader = cls(cluster, reply, timeout)
+        reader._segments = segments
+        return reader
+
+    async def close(self) -> None:
+        await self._calls.close(Cancelled("the snapshot is closed", where=self.where, todo="Open it again"))
+
+    aclose = close
+
+    async def renew_or_reopen(self, generation: int) -> None:
+        """Replace a token that the chunkservers no longer accept."""
+        request = pb.OpenRequest(snapshot=_ref(self.snapshot.volume_id, self.snapshot.sn), offset=self.size)
+        try:
+            self.token = (await self._cluster.mds.snapshots.Open(request)).token
+        except NotFound:
+            self._calls.fail_all(SnapshotGone("the snapshot was deleted while it was being read", where=self.where))
+            raise
+
+    async def read(self, offset: int, length: int) -> bytes:
+        """Read a range that is aligned to 4 KiB. Blocks that were never written read as zeros."""
+        end = offset + length
+        if not 0 <= offset <= end <= self.size or offset % BLOCK_SIZE or length % BLOCK_SIZE:
+            raise OutOfRange(
+                f"cannot read {length} bytes at offset {offset} of a snapshot of {self.size} bytes",
+                where=self.where,
+                todo=f"Read a range inside the snapshot that is aligned to {BLOCK_SIZE} bytes",
+            )
+        starts = range(offset - offset % _READ_SIZE, end, _READ_SIZE) if length else range(0)
+        pieces: list[bytes] = []
+        for at in range(0, len(starts), _CONCURRENT_READS):
+            pieces += await gather_or_cancel(
+                self._read_piece(max(start, offset), min(start + _READ_SIZE, end))
+                for start in starts[at : at + _CONCURRENT_READS]
+            )
+        return b"".join(pieces)
+
+    async def _read_piece(self, start: int, end: int) -> bytes:
+        chunks, length = self._chunks_of(start // SEGMENT_SIZE), end - start
+        if not chunks:
+            return bytes(length)
+        group, chunk = chunks[start % SEGMENT_SIZE // CHUNK_SIZE]
+        meta = ChunkMeta(
+            group, chunk, self.snapshot.volume_id, epoch=0, generation=0, offset=start % CHUNK_SIZE, length=length,
+            sn=self.snapshot.sn + 1, seq=0, low=0,
+        )  # fmt: skip
+        try:
+            return await self._call(MessageType.CHUNK_READ, group, meta.pack(), length)
+        except ChunkNotExist:
+            return bytes(length)
+
+    async def _call(self, kind: int, group: int, meta: bytes, length: int) -> bytes:
+        reply = await self._calls.call(kind, group, lambda _generation, _error: meta, b"", length=length)
+        return bytes(reply.payload)
+
+    def _chunks_of(self, segment: int) -> segment_map.Chunks:
+        return segment_map.unpack(self._segments[segment][1]) if segment in self._segments else []
+
+    async def chunks(self, base_sn: int = 0, offset: int = 0) -> AsyncGenerator[ChunkChange, None]:
+        """Yield the blocks that have data, in ascending order, starting with the chunk that contains `offset`.
+
+        With `base_sn`, yield the blocks that may differ from that older snapshot instead.
+
+        Raises:
+            SnapshotGone: The older snapshot does not exist.
+        """
+        base = await self._open_base(base_sn) if base_sn else None
+        try:
+            for segment in sorted({*self._segments, *(base._segments if base else ())}):
+                if segment >= offset // SEGMENT_SIZE:
+                    for change in await self._compare(segment, base):
+                        if change.bitmap and change.index >= offset // CHUNK_SIZE:
+                            yield change
+        finally:
+            if base is not None:
+                await base.close()
+
+    async def extents(self, base_sn: int = 0, offset: int = 0) -> AsyncGenerator[tuple[int, int], None]:
+        """Yield the result of `chunks` as (offset, length) ranges in bytes, none of which starts before `offset`."""
+        start = end = offset
+        async with aclosing(self.chunks(base_sn, offset)) as changes:
+            async for change in changes:
+                for position, length in change.extents():
+                    if position > end:
+                        if end > start:
+                            yield start, end - start
+                        start = position
+                    end = max(end, position + length)
+        if end > start:
+            yield start, end - start
+
+    async def _open_base(self, sn: int) -> SnapshotReader:
+        if sn > self.snapshot.sn:
+            raise InvalidArgument(
+                "cannot list the changes since a newer snapshot", where=self.where, todo="Name the older snapshot first"
+            )
+        try:
+            return await SnapshotReader.open(self._cluster, _ref(self.snapshot.volume_id, sn), self._timeout)
+        except NotFound as error:
+            raise SnapshotGone(
+                f"cannot list the changes since snapshot {sn}: it does not exist",
+                where=self.where,
+                todo="Compare with another snapshot, or read the whole snapshot",
+            ) from error
+
+    async def _compare(self, segment: int, base: SnapshotReader | None) -> list[ChunkChange]:
+        if base is None:
+            return await self._query(segment, None)
+        if base._chunks_of(segment) == self._chunks_of(segment):
+            return await self._query(segment, base.snapshot.sn)
+        # The segment is new or was rolled back, so every block with data in either snapshot may differ.
+        pairs = zip(await self._query(segment, None), await base._query(segment, None), strict=True)
+        return [ChunkChange(new.index, new.version, new.bitmap | old.bitmap, new.chunk_id) for new, old in pairs]
+
+    async def _query(self, segment: int, base_sn: int | None) -> list[ChunkChange]:
+        """Return one result for each chunk of a segment."""
+        chunks, first = self._chunks_of(segment), segment * CHUNKS_PER_SEGMENT
+        if not chunks:
+            return [ChunkChange(first + number, 0, 0, 0) for number in range(CHUNKS_PER_SEGMENT)]
+        found: dict[int, ChunkChanges] = {}
+        for group in sorted({group for group, _ in chunks}):
+            ids = [chunk for owner, chunk in chunks if owner == group]
+            request = ChangedBlocksRequest(group, self.snapshot.volume_id, self.snapshot.sn, ids, base_sn)
+            reply = await self._call(MessageType.CHANGED_BLOCKS, group, msgspec.msgpack.encode(request), ANY_LENGTH)
+            found |= {each.chunk: each for each in msgspec.msgpack.decode(reply, type=list[ChunkChanges])}
+        born = self._segments[segment][0]
+        return [
+            ChunkChange(index, max(born, found[chunk].version), int.from_bytes(found[chunk].changed, "little"), chunk)
+            for index, (_, chunk) in enumerate(chunks, first)
+        ]

@@ -1,0 +1,140 @@
+"""The `curve volume` commands that clone, flatten and roll back volumes."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from curve_storage.cli.commands.backup import copy_volume
+from curve_storage.cli.commands.snapshot import SnapshotArgument
+from curve_storage.cli.commands.volume import PathArgument, VolumeArgument, parse_labels, show_volume
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run, snapshot_ref, volume_ref
+from curve_storage.cli.output import Format, message_to_dict
+from curve_storage.cli.progress import progress_bar
+from curve_storage.errors import InvalidArgument
+from curve_storage.proto import backups_pb2, mds_pb2, snapshots_pb2
+from curve_storage.rpc.mds_client import MdsClient
+from curve_storage.units import parse_size
+
+_POLL_SECONDS = 0.5
+_TIMEOUT_SECONDS = 60.0
+
+NoWaitOption = Annotated[bool, typer.Option("--no-wait", help="Return while the data is still being copied.")]
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands to `curve volume`."""
+    app.command()(clone)
+    app.command()(flatten)
+    app.command()(rollback)
+
+
+async def _wait_until_independent(client: MdsClient, volume: mds_pb2.Volume) -> mds_pb2.Volume:
+    request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(id=volume.id))
+    with progress_bar("Copying") as update:
+        while volume.flattening or volume.status == mds_pb2.VOLUME_STATUS_CLONING:
+            update(volume.flatten_percent, 100)
+            await asyncio.sleep(_POLL_SECONDS)
+            volume = (await client.namespace.GetVolume(request)).volume
+    return volume
+
+
+async def _copy(
+    config: Path | None, client: MdsClient, source: snapshots_pb2.SnapshotRef, wanted: mds_pb2.CreateVolumeRequest
+) -> mds_pb2.Volume:
+    volume, sn = source.volume, 0
+    if source.name:
+        snapshot = await client.snapshots.Get(source)
+        volume, sn = mds_pb2.VolumeRef(id=snapshot.volume_id), snapshot.sn
+    target = backups_pb2.Target(
+        path=wanted.path, size=wanted.size, poolset=wanted.poolset, owner=wanted.owner, labels=wanted.labels
+    )
+    task = await copy_volume(config, volume, sn, target)
+    request = mds_pb2.GetVolumeRequest(volume=mds_pb2.VolumeRef(id=task.volume_id))
+    reply: mds_pb2.VolumeReply = await client.namespace.GetVolume(request)
+    return reply.volume
+
+
+def clone(
+    source: Annotated[str, typer.Argument(metavar="SOURCE", help="A snapshot (/db@monday) or a volume (/db).")],
+    path: PathArgument,
+    size: Annotated[str, typer.Option("--size", "-s", help="Size in whole GiB. Default: that of the source.")] = "",
+    non_lazy: Annotated[
+        bool, typer.Option("--non-lazy", help="Copy all data first. The volume appears at PATH when it is complete.")
+    ] = False,
+    poolset: Annotated[
+        str, typer.Option(help="Make a full copy in this poolset instead. Needs the snapshotclone service.")
+    ] = "",
+    no_wait: NoWaitOption = False,
+    owner: Annotated[str, typer.Option(help="Owner of the volume, as free text.")] = "",
+    label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
+    parents: Annotated[bool, typer.Option("--parents", "-p", help="Create missing parent directories.")] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Create a volume from a snapshot or from another volume. It is usable at once, and shares the source's data."""
+    if poolset and no_wait:
+        raise InvalidArgument(
+            "--no-wait cannot be combined with --poolset",
+            todo="Omit it. The copy continues if you interrupt the command",
+        )
+    target = mds_pb2.CreateVolumeRequest(
+        path=path,
+        size=parse_size(size) if size else 0,
+        owner=owner,
+        poolset=poolset,
+        labels=parse_labels(label or []),
+        create_parents=parents,
+    )
+    ref = snapshot_ref(source) if "@" in source else snapshots_pb2.SnapshotRef(volume=volume_ref(source))
+
+    async def work() -> mds_pb2.Volume:
+        async with connect_mds(config, _TIMEOUT_SECONDS) as client:
+            if poolset:
+                return await _copy(config, client, ref, target)
+            request = snapshots_pb2.CloneRequest(source=ref, target=target, non_lazy=non_lazy)
+            volume: mds_pb2.Volume = (await client.snapshots.Clone(request)).volume
+            return volume if no_wait else await _wait_until_independent(client, volume)
+
+    show_volume(message_to_dict(run(work())), output)
+
+
+def flatten(
+    volume: VolumeArgument,
+    no_wait: NoWaitOption = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Copy the data that a clone shares with its source, so that the source can be deleted.
+
+    The clone stays usable. The copying continues if this command is interrupted.
+    """
+
+    async def work() -> mds_pb2.Volume:
+        async with connect_mds(config, _TIMEOUT_SECONDS) as client:
+            found: mds_pb2.Volume = (await client.snapshots.Flatten(volume_ref(volume))).volume
+            return found if no_wait else await _wait_until_independent(client, found)
+
+    show_volume(message_to_dict(run(work())), output)
+
+
+def rollback(
+    snapshot: SnapshotArgument,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Replace the contents of a detached volume with those of one of its snapshots. All snapshots are kept."""
+    request = snapshots_pb2.RollbackRequest(snapshot=snapshot_ref(snapshot), request_id=secrets.token_hex(8))
+    if not yes:
+        typer.confirm(f"Permanently replace the volume's present contents with {snapshot}?", abort=True)
+
+    async def work() -> None:
+        async with connect_mds(config, _TIMEOUT_SECONDS) as client:
+            show_volume(message_to_dict((await client.snapshots.Rollback(request)).volume), output)
+
+    run(work())

@@ -1,0 +1,171 @@
+"""The `curve snapshot` commands."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import Annotated, Any
+
+import typer
+
+from curve_storage.block.client.snapshot_reader import SnapshotReader
+from curve_storage.cli.commands.volume import parse_labels, short_time
+from curve_storage.cli.connect import ConfigOption, OutputOption, connect_mds, run, snapshot_ref, volume_ref
+from curve_storage.cli.output import Column, Format, message_to_dict, show_fields, show_rows, size
+from curve_storage.cli.progress import progress_bar
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import load_client_config
+from curve_storage.errors import InvalidArgument
+from curve_storage.proto import snapshots_pb2 as pb
+
+app = typer.Typer(help="Create, list, compare and delete snapshots of block volumes.", no_args_is_help=True)
+
+SnapshotArgument = Annotated[str, typer.Argument(metavar="VOLUME@NAME", help="The snapshot, such as /db@monday.")]
+
+
+def _full_name(row: dict[str, Any]) -> str:
+    return f"{row['volume_path']}@{row['name']}"
+
+
+def _state(row: dict[str, Any]) -> str:
+    if row["hidden"]:
+        return "hidden"
+    return f"ready; volume {row['volume_id']} deleted" if row["volume_deleted"] else "ready"
+
+
+_COLUMNS = (
+    Column("SNAPSHOT", _full_name),
+    Column("SIZE", lambda r: size(r["size"]), right=True),
+    Column("CREATED", lambda r: short_time(r["created"])),
+    Column("FLUSHED", lambda r: "yes" if r["flushed"] else "no"),
+    Column("STATE", _state),
+    Column("GROUP", lambda r: r["group"]),
+    Column("USED BY", lambda r: ", ".join(r["dependants"])),
+)
+_EXTENT_COLUMNS = (
+    Column("OFFSET", lambda r: str(r["offset"]), right=True),
+    Column("LENGTH", lambda r: str(r["length"]), right=True),
+)
+
+
+def _show_list(reply: pb.SnapshotList, output: Format) -> None:
+    rows = [message_to_dict(each) for each in reply.snapshots]
+    show_rows(rows, _COLUMNS, output, empty="No snapshots. To create one: curve snapshot create /VOLUME@NAME")
+
+
+@app.command()
+def create(
+    snapshots: Annotated[
+        list[str], typer.Argument(metavar="VOLUME@NAME...", help="The snapshots to take, all with the same name.")
+    ],
+    label: Annotated[list[str] | None, typer.Option("--label", help="A KEY=VALUE label; may be repeated.")] = None,
+    skip_flush: Annotated[
+        bool, typer.Option("--skip-flush", help="Do not ask the volume's node to write back its cache first.")
+    ] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """Take a snapshot. Snapshots of several volumes form a group, and are taken at the same instant."""
+    refs = [snapshot_ref(each) for each in snapshots]
+    if len({ref.name for ref in refs}) > 1:
+        raise InvalidArgument(
+            "the snapshots of a group must have the same name", todo="Use arguments such as /data@monday /wal@monday"
+        )
+    request = pb.CreateRequest(
+        volumes=[ref.volume for ref in refs], name=refs[0].name, labels=parse_labels(label or []), skip_flush=skip_flush
+    )
+
+    async def work() -> None:
+        async with connect_mds(config, 30.0) as client:
+            _show_list(await client.snapshots.Create(request), output)
+
+    run(work())
+
+
+@app.command("list")
+def list_(
+    volume: Annotated[str, typer.Argument(metavar="VOLUME", help="List only the snapshots of this volume.")] = "",
+    all_: Annotated[bool, typer.Option("--all", help="Include the hidden snapshots that clones still use.")] = False,
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """List snapshots, with the volumes that use their data."""
+    request = pb.ListRequest(volume=volume_ref(volume) if volume else None, include_hidden=all_)
+
+    async def work() -> None:
+        async with connect_mds(config) as client:
+            _show_list(await client.snapshots.List(request), output)
+
+    run(work())
+
+
+@app.command("show")
+def show_(snapshot: SnapshotArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
+    """Show the details of a snapshot."""
+    ref = snapshot_ref(snapshot)
+
+    async def work() -> dict[str, Any]:
+        async with connect_mds(config) as client:
+            return message_to_dict(await client.snapshots.Get(ref))
+
+    data = run(work())
+    fields = [
+        *((column.title.lower(), str(column.cell(data))) for column in _COLUMNS),
+        ("number", str(data["sn"])),
+        ("written after", size(data["written_after"])),
+        ("labels", ", ".join(f"{key}={value}" for key, value in sorted(data["labels"].items()))),
+    ]
+    show_fields(data, fields, output)
+
+
+@app.command()
+def delete(
+    snapshot: SnapshotArgument,
+    group: Annotated[bool, typer.Option("--group", help="Also delete the other snapshots of its group.")] = False,
+    flatten: Annotated[
+        bool, typer.Option("--flatten", help="If it has clones, flatten them in the background instead of failing.")
+    ] = False,
+    config: ConfigOption = None,
+) -> None:
+    """Permanently delete a snapshot. Its space is freed in the background."""
+    request = pb.DeleteRequest(snapshot=snapshot_ref(snapshot), defer=flatten)
+
+    async def work() -> None:
+        async with connect_mds(config) as client:
+            if group:
+                request.group = (await client.snapshots.Get(request.snapshot)).group
+            await client.snapshots.Delete(request)
+
+    run(work())
+    print(f"group {request.group} deleted" if request.group else f"{snapshot} deleted")
+
+
+@app.command()
+def diff(
+    base: Annotated[str, typer.Argument(metavar="VOLUME@OLDER", help="The older snapshot.")],
+    target: Annotated[str, typer.Argument(metavar="VOLUME@NEWER", help="A newer snapshot of the same volume.")],
+    config: ConfigOption = None,
+    output: OutputOption = Format.TABLE,
+) -> None:
+    """List the byte ranges that were written or discarded between two snapshots."""
+    older, newer = snapshot_ref(base), snapshot_ref(target)
+
+    async def work() -> list[dict[str, Any]]:
+        cluster = Cluster(load_client_config(config))
+        try:
+            first = await cluster.mds.snapshots.Get(older)
+            async with aclosing(await SnapshotReader.open(cluster, newer)) as reader:
+                if first.volume_id != reader.snapshot.volume_id:
+                    raise InvalidArgument(
+                        f"cannot compare {base} with {target}: they belong to different volumes",
+                        todo="Name two snapshots of one volume",
+                    )
+                rows = []
+                with progress_bar("Comparing") as update:
+                    async for offset, length in reader.extents(first.sn):
+                        rows.append({"offset": offset, "length": length})
+                        update(offset, reader.size)
+                return rows
+        finally:
+            await cluster.close()
+
+    show_rows(run(work()), _EXTENT_COLUMNS, output, empty="Nothing has changed.")

@@ -1,0 +1,158 @@
+"""The gRPC service for snapshots and clones. It translates requests to `mds.snapshots`."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from curve_storage.errors import NotFound
+from curve_storage.mds.api import convert
+from curve_storage.mds.api.base import Context, Service, calling_node, time_left
+from curve_storage.mds.leader_term import LeaderTerm
+from curve_storage.mds.snapshots.clones import CloneTarget
+from curve_storage.mds.state.records import RECYCLE_ID, EntryRecord, SnapshotRecord
+from curve_storage.proto import mds_pb2
+from curve_storage.proto import snapshots_pb2 as pb
+from curve_storage.proto import snapshots_pb2_grpc as rpc
+from curve_storage.units import SEGMENT_SIZE
+from curve_storage.wire.token import snapshot_scope
+
+SEGMENTS_PER_PAGE = 256
+_MAX_POLL_SECONDS = 30.0
+
+
+def _find(term: LeaderTerm, ref: pb.SnapshotRef) -> SnapshotRecord:
+    return term.snapshots.find(ref.volume.path, ref.volume.id, ref.sn, ref.name)
+
+
+def _source(term: LeaderTerm, ref: pb.SnapshotRef) -> tuple[int, int]:
+    """Return the volume ID and the snapshot number, which is 0 if `ref` names no snapshot.
+
+    Numbers are not looked up, so that a repeated request succeeds even if the source has been deleted since.
+    """
+    if ref.name and not ref.sn:
+        snapshot = _find(term, ref)
+        return snapshot.volume, snapshot.sn
+    return ref.volume.id or term.namespace.find_volume(ref.volume.path, 0).id, ref.sn
+
+
+def _describe(term: LeaderTerm, snapshot: SnapshotRecord) -> pb.Snapshot:
+    tables = term.context.tables
+    entry = tables.entries[snapshot.volume]
+    following = min((sn for sn in tables.snapshots.get(entry.id, ()) if sn > snapshot.sn), default=math.inf)
+    layers = term.context.layer_bytes.get(entry.id, {})
+    return pb.Snapshot(
+        volume_id=entry.id,
+        sn=snapshot.sn,
+        name=snapshot.name,
+        volume_path=entry.original_path or tables.path(entry),
+        poolset=entry.poolset,
+        size=snapshot.size,
+        created_ms=snapshot.created_ms,
+        group=snapshot.group,
+        flushed=snapshot.flushed,
+        labels=snapshot.labels,
+        hidden=snapshot.hidden,
+        dependants=[tables.path(each) for each in tables.dependants_of(snapshot)],
+        volume_deleted=entry.parent == RECYCLE_ID,
+        owner=entry.owner,
+        written_after=sum(size for birth, size in layers.items() if snapshot.sn < birth <= following),
+    )
+
+
+def _volume_reply(term: LeaderTerm, entry: EntryRecord) -> mds_pb2.VolumeReply:
+    return mds_pb2.VolumeReply(volume=convert.volume(term.context, term.sessions, entry))
+
+
+class SnapshotsService(Service, rpc.SnapshotsServicer):
+    """Implements the `Snapshots` service of snapshots.proto."""
+
+    async def Create(self, request: pb.CreateRequest, context: Context[Any, Any]) -> pb.SnapshotList:
+        term = await self._term_for_client(context)
+        created = await term.run(
+            term.snapshots.create(
+                [ref.id or term.namespace.find_volume(ref.path, 0).id for ref in request.volumes],
+                request.name,
+                group=request.group,
+                unique_name=request.unique_name,
+                skip_flush=request.skip_flush,
+                labels=dict(request.labels),
+                timeout=time_left(context),
+            )
+        )
+        return pb.SnapshotList(snapshots=[_describe(term, each) for each in created])
+
+    async def Get(self, request: pb.SnapshotRef, context: Context[Any, Any]) -> pb.Snapshot:
+        term = await self._term_for_client(context)
+        await term.snapshot_usage.measure(_find(term, request).volume)
+        return _describe(term, _find(term, request))
+
+    async def List(self, request: pb.ListRequest, context: Context[Any, Any]) -> pb.SnapshotList:
+        term, ref = await self._confirmed_term(context), request.volume
+        found = term.snapshots.select(
+            sorted(term.namespace.find_with_deleted(ref.path, ref.id)) if ref.path or ref.id else None,
+            name=request.name,
+            group=request.group,
+            include_hidden=request.include_hidden,
+        )
+        return pb.SnapshotList(snapshots=[_describe(term, each) for each in found])
+
+    async def Delete(self, request: pb.DeleteRequest, context: Context[Any, Any]) -> mds_pb2.Empty:
+        term = await self._term_for_client(context)
+        found = term.snapshots.select(group=request.group) if request.group else [_find(term, request.snapshot)]
+        if not found:
+            raise NotFound("no such snapshot group", where=request.group, todo="List the groups: curve snapshot list")
+        await term.run(term.snapshots.delete(found, defer=request.defer))
+        return mds_pb2.Empty()
+
+    async def Open(self, request: pb.OpenRequest, context: Context[Any, Any]) -> pb.OpenReply:
+        term = await self._term_for_client(context)
+        snapshot, mds = _find(term, request.snapshot), term.context
+        segments = mds.tables.segments_at(snapshot.volume, snapshot.sn)
+        indices = sorted(index for index in segments if index >= request.offset // SEGMENT_SIZE)
+        expires = mds.clock.wall() + mds.config.token_ttl
+        return pb.OpenReply(
+            snapshot=_describe(term, snapshot),
+            token=mds.signer.sign(snapshot_scope(snapshot.volume), epoch=snapshot.sn, rights="r", expires=expires),
+            segments=[
+                pb.SnapshotSegment(segment=convert.segment(segments[index]), born=segments[index].born)
+                for index in indices[:SEGMENTS_PER_PAGE]
+            ],
+            next_offset=indices[SEGMENTS_PER_PAGE] * SEGMENT_SIZE if len(indices) > SEGMENTS_PER_PAGE else 0,
+        )
+
+    async def Clone(self, request: pb.CloneRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
+        term, wanted = await self._term_for_client(context), request.target
+        target = CloneTarget(
+            path=wanted.path,
+            size=wanted.size,
+            owner=wanted.owner,
+            poolset=wanted.poolset,
+            labels=dict(wanted.labels),
+            iops=wanted.throttle.iops,
+            bytes_per_second=wanted.throttle.bytes_per_second,
+            create_parents=wanted.create_parents,
+            non_lazy=request.non_lazy,
+        )
+        volume, sn = _source(term, request.source)
+        return _volume_reply(term, await term.run(term.clones.clone(volume, sn, target, time_left(context))))
+
+    async def Flatten(self, request: mds_pb2.VolumeRef, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
+        term = await self._term_for_client(context)
+        entry = term.namespace.find_volume(request.path, request.id)
+        return _volume_reply(term, await term.run(term.clones.start_flattening(entry.id)))
+
+    async def Rollback(self, request: pb.RollbackRequest, context: Context[Any, Any]) -> mds_pb2.VolumeReply:
+        term = await self._term_for_client(context)
+        volume, sn = _source(term, request.snapshot)
+        entry = await term.run(term.clones.rollback(volume, sn, request.request_id, time_left(context)))
+        return _volume_reply(term, entry)
+
+    async def PollFlushes(self, request: pb.PollFlushesRequest, context: Context[Any, Any]) -> pb.PollFlushesReply:
+        timeout = min(time_left(context) / 2, _MAX_POLL_SECONDS)
+        found = await self._leadership.term().flushes.poll(request.host, calling_node(), request.seen, timeout)
+        return pb.PollFlushesReply(requests=[pb.FlushRequest(id=number, volume_id=found[number]) for number in found])
+
+    async def FinishFlush(self, request: pb.FlushResult, context: Context[Any, Any]) -> mds_pb2.Empty:
+        self._leadership.term().flushes.finish(request.id, calling_node(), flushed=request.flushed)
+        return mds_pb2.Empty()

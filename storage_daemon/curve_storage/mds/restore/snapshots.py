@@ -1,0 +1,165 @@
+"""Reconcile the restored records of snapshots, clones and rollbacks with the copysets. This module performs no I/O.
+
+The copysets know each volume's latest cut, the chunks that still depend on a source, and all allocated chunks. A newer
+segment at the index of an older one can only stem from a rollback, and its chunk IDs reveal when that happened.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from curve_storage.mds.restore.inventory import VolumeTraces
+from curve_storage.mds.restore.volumes import SegmentLayout, rebuild_segment
+from curve_storage.mds.state import restore_findings
+from curve_storage.mds.state.records import (
+    EntryRecord,
+    EtcdRecord,
+    HeldSegmentRecord,
+    Origin,
+    SegmentRecord,
+    SnapshotRecord,
+)
+from curve_storage.mds.state.tables import CopysetKey, Tables
+from curve_storage.mds.volumes import chunk_ids
+from curve_storage.units import CHUNKS_PER_SEGMENT
+
+_MAX_NUMBER_LEAD = 1 << 26
+"""The largest plausible lead of a snapshot number over the clock, in seconds (about two years).
+
+A writer can raise the number in a copyset. A clone would carry a forged, huge number into the cluster's chunk IDs.
+"""
+
+
+def _serial(segment: SegmentRecord) -> int:
+    return chunk_ids.serial_of(segment.first_chunk)
+
+
+def is_still_pending(entry: EntryRecord, traces: VolumeTraces) -> bool:
+    """Return whether the backup shows a clone or rollback in progress, and the volume has not been used since."""
+    used = traces.written >= (entry.epoch, 1) or any(cut.sn > entry.sn for cut in traces.cuts.values())
+    return entry.pending_clone is not None and not used
+
+
+def with_rollbacks(
+    tables: Tables, entry: EntryRecord, traces: VolumeTraces, layout: SegmentLayout, *, all_answered: bool
+) -> SegmentLayout:
+    """Correct the layout of a volume with snapshots, whose replaced segments must be held instead of freed.
+
+    A rollback that reached only some copysets is undone. That can be established only if all copysets have answered.
+    """
+    if is_still_pending(entry, traces):
+        # The cleaner repeats the operation, with the same chunk IDs.
+        return SegmentLayout([], [], 0)
+    present = tables.segments.get(entry.id, {})
+    history, incomplete = _segment_history(tables, entry.id, traces, layout)
+    held = []
+    latest = max((_serial(segments[-1]) for segments in history.values() if len(segments) > 1), default=0)
+    newest = [segments[-1] for segments in history.values()]
+    if all_answered and any(
+        _serial(each) < latest or (_serial(each) == latest and each.first_chunk in incomplete) for each in newest
+    ):
+        undone = [each for each in newest if _serial(each) == latest and each != present.get(each.index)]
+        held += [HeldSegmentRecord(segment=history[each.index].pop(), died=0) for each in undone]
+    cloned = {chunk_ids.serial_of(each.first_chunk) for each in traces.clones}
+    cloned |= {_serial(each) for segments in history.values() for each in segments[1:]}
+    current = []
+    for index, segments in sorted(history.items()):
+        dated = [
+            replace(each, born=chunk_ids.birth_of(_serial(each))) if _serial(each) in cloned else each
+            for each in segments
+        ]
+        held += [HeldSegmentRecord(segment=old, died=new.born) for old, new in pairwise(dated)]
+        current += [each for each in dated[-1:] if each != present.get(index)]
+    replaced = {each.first_chunk for each in layout.replaced}
+    freed = [each for each in layout.freed if each.first_chunk not in replaced]
+    return SegmentLayout(current, freed, layout.unplaced, held=held)
+
+
+def _segment_history(
+    tables: Tables, volume: int, traces: VolumeTraces, layout: SegmentLayout
+) -> tuple[dict[int, list[SegmentRecord]], set[int]]:
+    """Return the segments of each index, oldest first, and the first chunks of those that are only partly allocated."""
+    recorded = {each.first_chunk: each for each in tables.segments.get(volume, {}).values()}
+    found = {each.first_chunk: each for each in (*layout.replaced, *layout.segments)} | recorded
+    oldest = {found[first].index: first for first in sorted(found, reverse=True)}
+    allocated: defaultdict[int, dict[int, CopysetKey]] = defaultdict(dict)
+    for chunk, key in traces.allocated.items():
+        if chunk_ids.index_of(chunk) is not None:
+            allocated[chunk - chunk % CHUNKS_PER_SEGMENT][chunk % CHUNKS_PER_SEGMENT] = key
+    incomplete = set()
+    for first in allocated.keys() - recorded.keys() - tables.held.get(volume, {}).keys():
+        # An earlier restore may have allocated a chunk in a second copyset. The one that has its data counts.
+        stored = {n: traces.chunks[first + n] for n in range(CHUNKS_PER_SEGMENT) if first + n in traces.chunks}
+        segment = rebuild_segment(volume, first, allocated[first] | stored)
+        # A segment without data matters only if it has replaced another. Otherwise its allocation may have failed.
+        if first in found or first > oldest.get(segment.index, first):
+            found[first] = layout.claimed.get(first, segment)
+            if len(allocated[first] | stored) < CHUNKS_PER_SEGMENT:
+                incomplete.add(first)
+    history: defaultdict[int, list[SegmentRecord]] = defaultdict(list)
+    for first in sorted(found):
+        history[found[first].index].append(found[first])
+    return history, incomplete
+
+
+def reconcile(
+    tables: Tables, entry: EntryRecord, traces: VolumeTraces, unreached: Collection[CopysetKey], now_ms: int
+) -> list[EtcdRecord]:
+    """Return the changed records of a volume and its snapshots. Its segments must have been recovered already.
+
+    Snapshots that were deleted after the backup become hidden, and the cleaner removes them when nothing uses them.
+    """
+    known, live = tables.snapshots.get(entry.id, {}), surviving_snapshots(tables, entry.id, traces, unreached)
+    found = [
+        SnapshotRecord(
+            volume=entry.id, sn=sn, name=f"found-{sn}", size=entry.size, created_ms=min(sn * 1000, now_ms),
+            hidden=sn not in live, readable=sn in live, implicit=sn not in live,
+        )
+        for sn in sorted((live | traces.cloned_snapshots) - known.keys())
+    ]  # fmt: skip
+    records: list[EtcdRecord] = [_updated_entry(entry, traces, now_ms // 1000 + _MAX_NUMBER_LEAD)]
+    if count := sum(not each.hidden for each in found):
+        records.append(restore_findings.snapshots_found(entry.id, tables.path(entry), count))
+    deleted = [replace(each, hidden=True, readable=False) for sn, each in known.items() if sn not in live]
+    return [*records, *found, *deleted]
+
+
+def surviving_snapshots(
+    tables: Tables, volume: int, traces: VolumeTraces, unreached: Collection[CopysetKey]
+) -> set[int]:
+    """Return the numbers of the snapshots that were completely taken and have not been deleted."""
+    if traces.deleted:
+        return set()
+    known = tables.snapshots.get(volume, {})
+    newest = max(traces.cuts.values(), key=lambda cut: cut.version, default=None)
+    if newest is None or not newest.version:
+        return set(known)
+
+    def is_complete(sn: int) -> bool:
+        segments = tables.segments_at(volume, sn).values()
+        copysets = {(each.pool, copyset) for each in segments for copyset in each.copyset_ids()}
+        return all(key in traces.cuts and sn in traces.cuts[key].live for key in copysets if key not in unreached)
+
+    kept = {sn for sn in known if sn in newest.live or sn >= newest.sn}
+    return kept | {sn for sn in newest.live if sn not in known and is_complete(sn)}
+
+
+def _updated_entry(entry: EntryRecord, traces: VolumeTraces, sn_limit: int) -> EntryRecord:
+    """Return the volume with numbers that no copyset exceeds, with its sources, and with a pending cut."""
+    if entry.pending_clone is not None and not is_still_pending(entry, traces):
+        entry = entry.without_pending_clone()
+    sources = sorted({*entry.sources, *((each.source_volume, each.snapshot) for each in traces.clones)})
+    numbers = (cut.sn if cut.sn <= sn_limit else max(cut.live, default=0) + 1 for cut in traces.cuts.values())
+    origins = (Origin(volume, sn, f"volume {volume}") for volume, sn in sources if volume != entry.id)
+    return replace(
+        entry,
+        sn=max([entry.sn, *numbers]),
+        # The lost metadata was one version ahead of the copysets after each snapshot.
+        cut_version=max([entry.cut_version, *(cut.version for cut in traces.cuts.values())]) + 2,
+        sources=tuple(sources),
+        origin=entry.origin or next(origins, None),
+    )

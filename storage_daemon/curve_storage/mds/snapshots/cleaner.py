@@ -1,0 +1,126 @@
+"""Complete the background work of snapshots and clones. Every step is derived from the records and can be repeated."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from msgspec.structs import replace
+
+from curve_storage.aio.tasks import gather_all
+from curve_storage.errors import CurveError, NotLeader
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.snapshots.clones import Clones
+from curve_storage.mds.snapshots.registry import Snapshots
+from curve_storage.mds.state.records import DELETING, RECYCLE_ID, EntryRecord, HeldSegmentRecord
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.wire.messages import MessageType, group_id
+from curve_storage.wire.snapshots import RetireRequest
+
+INTERVAL_SECONDS = 1.0
+_TIMEOUT_SECONDS = 3.0
+_CONCURRENT_VOLUMES = 16
+
+
+class SnapshotCleaner:
+    """Completes clones, sends pending cuts, drives flattening, and frees what no snapshot uses.
+
+    Attributes:
+        blocked: The error that blocks the work on each volume, by volume ID.
+    """
+
+    def __init__(
+        self, context: MdsContext, caller: CopysetCaller, cuts: Cuts, snapshots: Snapshots, clones: Clones
+    ) -> None:
+        self._context = context
+        self._tables = context.tables
+        self._caller = caller
+        self._cuts = cuts
+        self._snapshots = snapshots
+        self._clones = clones
+        self.blocked: dict[int, str] = {}
+
+    async def run_once(self) -> None:
+        # A cut with a backup's list of snapshots would delete the newer ones.
+        if self._tables.restore is not None:
+            return
+        volumes = [volume for volume in sorted(self._tables.layered) if self._has_work(self._tables.entries[volume])]
+        self.blocked = {volume: self.blocked[volume] for volume in volumes if volume in self.blocked}
+        for start in range(0, len(volumes), _CONCURRENT_VOLUMES):
+            await gather_all([self._attempt(volume) for volume in volumes[start : start + _CONCURRENT_VOLUMES]])
+
+    def _has_work(self, entry: EntryRecord) -> bool:
+        return not self._tables.is_removable(entry) and bool(
+            entry.pending_clone
+            or entry.flattening
+            or entry.final_path
+            or entry.sent_cut_version != entry.cut_version
+            or entry.id in self._tables.held
+            or any(each.hidden for each in self._tables.snapshots.get(entry.id, {}).values())
+        )
+
+    async def _attempt(self, volume: int) -> None:
+        try:
+            await self._clean(volume)
+        except NotLeader:
+            raise
+        except CurveError as error:
+            if self.blocked.get(volume) != str(error):
+                self._context.on_event("snapshot_cleanup_failed_will_retry", {"volume": volume, "why": str(error)})
+            self.blocked[volume] = str(error)
+        else:
+            self.blocked.pop(volume, None)
+
+    async def _clean(self, volume: int) -> None:
+        entries = self._tables.entries
+        await self._clones.complete(volume, _TIMEOUT_SECONDS)
+        async with self._context.locks.hold(volume):
+            if volume not in entries or self._tables.is_removable(entries[volume]):
+                return
+            await self._snapshots.release_hidden(volume)
+        for dependant in self._dependants_of_deleted_sources(volume):
+            await self._clones.start_flattening(dependant)
+        await self._cuts.synchronize(volume, _TIMEOUT_SECONDS)
+        await self._free_held_segments(volume)
+        if (entry := entries.get(volume)) and entry.flattening and not entry.pending_clone:
+            await self._clones.continue_flattening(entry, _TIMEOUT_SECONDS)
+        if (entry := entries.get(volume)) and entry.final_path and not entry.flattening and entry.parent != RECYCLE_ID:
+            await self._clones.publish(entry)
+
+    def _dependants_of_deleted_sources(self, volume: int) -> list[int]:
+        tables = self._tables
+        return [
+            dependant.id
+            for snapshot in tables.snapshots_of(volume)
+            if snapshot.hidden and (not snapshot.implicit or tables.entries[volume].status == DELETING)
+            for dependant in tables.dependants_of(snapshot)
+            if dependant.parent != RECYCLE_ID and not dependant.flattening
+        ]
+
+    async def _free_held_segments(self, volume: int) -> None:
+        """Discard the present contents of replaced segments, and forget the segments that no snapshot uses."""
+        context, tables = self._context, self._tables
+        entry = tables.entries.get(volume)
+        if entry is None or entry.pending_clone or volume not in tables.held:
+            return
+        new = [each for each in tables.held[volume].values() if not each.retired]
+        await self._retire(volume, new)
+        async with context.locks.hold(volume):
+            entry = tables.entries.get(volume)
+            if entry is None or tables.is_removable(entry):
+                return
+            await context.state.commit_in_batches([replace(each, retired=True) for each in new])
+            # A copyset receives cuts only while it has a segment, so it must first learn of every deleted snapshot.
+            if entry.sent_cut_version == entry.cut_version:
+                for held in list(tables.held[volume].values()):
+                    if held.retired and not any(map(held.belongs_to, tables.snapshots.get(volume, ()))):
+                        await context.state.commit(held.segment.as_freed(), delete=[held])
+
+    async def _retire(self, volume: int, held: list[HeldSegmentRecord]) -> None:
+        chunks: defaultdict[CopysetKey, list[int]] = defaultdict(list)
+        for each in held:
+            for chunk, copyset in each.segment.chunks():
+                chunks[each.segment.pool, copyset].append(chunk)
+        requests = {key: RetireRequest(group_id(*key), volume, ids) for key, ids in chunks.items()}
+        await self._caller.request_all(MessageType.RETIRE, requests, _TIMEOUT_SECONDS)

@@ -1,0 +1,307 @@
+"""Clone, roll back and flatten volumes.
+
+A clone and a rollback are the same operation: the volume gets new segments in the copysets of a snapshot's segments,
+and their chunks start with the snapshot's contents. The operation takes effect when `EntryRecord.pending_clone` is
+committed. The volume cannot be used until `Clones.complete` has carried it out, which can be repeated after a crash.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import groupby
+
+from msgspec.structs import replace
+
+from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfRange
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.snapshots.registry import Snapshots
+from curve_storage.mds.snapshots.usage import query_layers
+from curve_storage.mds.state.records import (
+    CLONING,
+    CREATED,
+    DELETING,
+    RECYCLE_ID,
+    EntryRecord,
+    EtcdRecord,
+    HeldSegmentRecord,
+    Origin,
+    PendingClone,
+    SegmentRecord,
+    SnapshotRecord,
+)
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.volumes import chunk_ids, paths
+from curve_storage.mds.volumes.attachment import Attachments
+from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
+from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.mds.volumes.namespace import Namespace
+from curve_storage.mds.volumes.sessions import Sessions
+from curve_storage.objectstore.api import VOLUME_LABEL
+from curve_storage.units import format_quantity, format_size
+from curve_storage.wire.messages import MessageType, group_id
+from curve_storage.wire.snapshots import CloneRequest
+
+STAGING_DIRECTORY = "clone"
+"""The top-level directory that contains non-lazy clones until they are independent."""
+
+
+@dataclass(frozen=True, slots=True)
+class CloneTarget:
+    """The volume to create. A size of 0 and an empty poolset mean those of the source."""
+
+    path: str
+    size: int = 0
+    owner: str = ""
+    poolset: str = ""
+    labels: dict[str, str] = field(default_factory=dict)
+    iops: int = 0
+    bytes_per_second: int = 0
+    create_parents: bool = False
+    non_lazy: bool = False
+
+
+class Clones:
+    """Creates volumes from snapshots, and makes them independent again."""
+
+    def __init__(
+        self,
+        context: MdsContext,
+        caller: CopysetCaller,
+        namespace: Namespace,
+        sessions: Sessions,
+        attachments: Attachments,
+        allocations: ChunkAllocations,
+        cuts: Cuts,
+        snapshots: Snapshots,
+    ) -> None:
+        self._context = context
+        self._tables = context.tables
+        self._caller = caller
+        self._namespace = namespace
+        self._sessions = sessions
+        self._attachments = attachments
+        self._allocations = allocations
+        self._cuts = cuts
+        self._snapshots = snapshots
+
+    # ---- Cloning and rollback
+
+    async def clone(self, volume: int, sn: int, target: CloneTarget, timeout: float) -> EntryRecord:
+        """Create a volume from snapshot `sn` of a volume or, if `sn` is 0, from its present contents.
+
+        Raises:
+            AlreadyExists: The path belongs to something other than this clone.
+            OutOfRange: The size is smaller than that of the source.
+            Unavailable: A copyset did not answer in time. The clone may be completed in the background.
+        """
+        self._snapshots.require_feature()
+        entry = self._find_existing(volume, sn, target)
+        if entry is None:
+            flushed = not sn and await self._snapshots.flush(volume)
+            # The source's lock keeps the snapshot from being deleted until the clone's record refers to it.
+            async with self._context.locks.hold(volume):
+                entry = self._find_existing(volume, sn, target) or await self._add(volume, sn, target, flushed, timeout)
+        await self.complete(entry.id, timeout)
+        return self._namespace.find_volume("", entry.id)
+
+    def _find_existing(self, volume: int, sn: int, target: CloneTarget) -> EntryRecord | None:
+        names = paths.split_new(target.path)
+        entry = self._namespace.lookup(names)
+        if entry is None and (staging := self._namespace.lookup([STAGING_DIRECTORY])) is not None:
+            staged = (self._tables.entries[each] for each in self._tables.children.get(staging.id, {}).values())
+            entry = next((each for each in staged if each.final_path and paths.split(each.final_path) == names), None)
+        if entry is None or (
+            entry.origin is not None
+            and (entry.origin.volume, entry.origin.sn, entry.owner) == (volume, sn, target.owner)
+            and target.size in (0, entry.size)
+            and target.poolset in ("", entry.poolset)
+        ):
+            return entry
+        raise AlreadyExists(
+            "cannot create the clone: the path exists with another source, size, poolset or owner",
+            where=target.path,
+            todo="Choose another path, or delete that volume first",
+        )
+
+    async def _add(self, volume: int, sn: int, target: CloneTarget, flushed: bool, timeout: float) -> EntryRecord:
+        context, tables = self._context, self._tables
+        snapshot = self._snapshots.find("", volume, sn) if sn else None
+        source = tables.entries[volume] if snapshot else self._namespace.find_complete_volume(volume)
+        origin = Origin(volume, sn, tables.snapshot_name(snapshot) if snapshot else tables.path(source))
+        size = self._check_target(target, source.poolset, (snapshot or source).size)
+        names = paths.split_new(target.path)
+        with context.reserve_space(source.poolset, size):
+            parent = await self._namespace.resolve_parent(names, target.create_parents, target.owner)
+            entry_id = await context.state.reserve("entry")
+            if target.non_lazy:
+                names = [STAGING_DIRECTORY, str(entry_id)]
+                parent = await self._namespace.resolve_parent(names, True, "")
+            if snapshot is None:
+                draft = SnapshotRecord(
+                    volume=volume, name=f"clone-{entry_id}", flushed=flushed, hidden=True, implicit=True
+                )
+                (snapshot,) = await self._snapshots.take([draft], timeout)
+            entry = EntryRecord(
+                id=entry_id, parent=parent.id, name=names[-1], owner=target.owner, created_ms=context.now_ms(),
+                size=size, poolset=source.poolset, labels=target.labels, iops=target.iops,
+                bytes_per_second=target.bytes_per_second, status=CLONING, origin=origin,
+                flattening=target.non_lazy, final_path=target.path if target.non_lazy else "",
+            )  # fmt: skip
+            entry = await self._with_pending_clone(entry, snapshot)
+            await self._namespace.insert(entry, parent, target.path)
+        context.on_event("volume_cloned", {"volume": entry.id, "path": target.path, "origin": origin.name})
+        return entry
+
+    def _check_target(self, target: CloneTarget, poolset: str, source_size: int) -> int:
+        """Return the size of the clone, or raise an error if the target does not suit the source."""
+        if target.poolset not in ("", poolset):
+            raise InvalidArgument(
+                f"cannot create the clone in poolset {target.poolset}: its source is in poolset {poolset}",
+                where=target.path,
+                todo=f"Make a full copy instead: curve volume clone SOURCE PATH --poolset {target.poolset}",
+            )
+        size = target.size or source_size
+        if size < source_size:
+            raise OutOfRange(
+                f"cannot create a clone of {format_size(size)}: its source has {format_size(source_size)}",
+                where=target.path,
+                todo=f"Ask for {format_quantity(source_size)} or more",
+            )
+        paths.check_size(size, self._context.config, where=target.path)
+        return size
+
+    async def rollback(self, volume: int, sn: int, request_id: str, timeout: float) -> EntryRecord:
+        """Replace a volume's contents with those of its snapshot `sn`. Its size and all snapshots are kept.
+
+        Raises:
+            InUse: The volume is attached or open for writing.
+            FailedPrecondition: The volume holds the objects of a file system.
+            Unavailable: A copyset did not answer in time. The rollback may be completed in the background.
+        """
+        context = self._context
+        async with context.locks.hold(volume):
+            if not request_id or request_id != self._namespace.find_volume("", volume).rollback_id:
+                entry = self._namespace.find_complete_volume(volume)
+                snapshot, where = self._snapshots.find("", volume, sn), self._tables.path(entry)
+                if VOLUME_LABEL in entry.labels:
+                    raise FailedPrecondition(
+                        "cannot roll back a volume that holds the objects of a file system, "
+                        "because they would no longer match its metadata",
+                        where=where,
+                        todo="To examine the snapshot, clone it: curve volume clone",
+                    )
+                self._namespace.check_unused(entry, where)
+                # Clients that have the volume open know only the old segments, so a new epoch must fence them.
+                entry = replace(
+                    entry, epoch=context.next_epoch(entry.epoch), generation=0, hosts=(), attach_epoch=0,
+                    status=CLONING, rollback_id=request_id,
+                )  # fmt: skip
+                await self._sessions.commit_epoch(await self._with_pending_clone(entry, snapshot))
+                context.on_event("volume_rolled_back", {"snapshot": self._tables.snapshot_name(snapshot)})
+        await self.complete(volume, timeout)
+        return self._namespace.find_volume("", volume)
+
+    async def _with_pending_clone(self, entry: EntryRecord, snapshot: SnapshotRecord) -> EntryRecord:
+        serial = await chunk_ids.reserve_for_clone(self._context, entry.size, max(entry.sn, snapshot.sn + 1))
+        return replace(
+            entry,
+            pending_clone=PendingClone(snapshot.volume, snapshot.sn, serial),
+            sources=tuple(sorted({*entry.sources, (snapshot.volume, snapshot.sn)})),
+            sn=chunk_ids.birth_of(serial),
+            cut_version=self._context.next_epoch(entry.cut_version),
+        )
+
+    async def complete(self, volume: int, timeout: float) -> None:
+        """Carry out the volume's pending clone or rollback, if it has one."""
+        context, tables = self._context, self._tables
+        timeout = min(timeout, context.config.fence_timeout)
+        async with context.locks.hold(volume):
+            entry = tables.entries.get(volume)
+            if entry is None or (pending := entry.pending_clone) is None or entry.status == DELETING:
+                return
+            entry = await self._attachments.fence(entry, timeout)
+            sources = tables.segments_at(pending.volume, pending.sn)
+            await context.state.commit_in_batches(self._new_segments(volume, pending, sources))
+            segments, copysets = tables.segments.get(volume, {}), tables.copysets_with_layers(volume)
+            if entry.epoch > 1:
+                await self._caller.fence(volume, entry.epoch, copysets, timeout)
+            await self._cuts.send(self._cuts.current(entry), copysets, timeout)
+            # After a restore of the metadata, the clone may be complete already and its source deleted.
+            if tables.snapshots[pending.volume][pending.sn].readable:
+                await self._caller.request_all(MessageType.CLONE, _clone_requests(volume, pending, sources), timeout)
+            empty = [each for index, each in segments.items() if index not in sources]
+            async with self._allocations.recording(empty, timeout):
+                await context.state.commit(replace(entry.without_pending_clone(), sent_cut_version=entry.cut_version))
+
+    def _new_segments(self, volume: int, pending: PendingClone, sources: dict[int, SegmentRecord]) -> list[EtcdRecord]:
+        """Return the records that are still missing, in an order in which any prefix can be committed.
+
+        A segment that the snapshot lacks is replaced by an empty one instead of being dropped, so that the copysets
+        have evidence of the rollback if the metadata is restored from a backup.
+        """
+        present, born = self._tables.segments.get(volume, {}), chunk_ids.birth_of(pending.serial)
+        records: list[EtcdRecord] = []
+        for index, template in sorted((present | sources).items()):
+            first = chunk_ids.first_chunk(pending.serial, index)
+            if (old := present.get(index)) is not None:
+                if old.first_chunk == first:
+                    continue
+                records.append(HeldSegmentRecord(segment=old, died=born))
+            records.append(replace(template, volume=volume, first_chunk=first, born=born))
+        return records
+
+    # ---- Flattening
+
+    async def start_flattening(self, volume: int) -> EntryRecord:
+        """Mark a volume to be made independent of the snapshots that it shares data with."""
+        async with self._context.locks.hold(volume):
+            entry = self._namespace.find_volume("", volume)
+            if entry.sources and not entry.flattening:
+                entry = replace(entry, flattening=True)
+                await self._context.state.commit(entry)
+            return entry
+
+    async def continue_flattening(self, entry: EntryRecord, timeout: float) -> None:
+        """Have the copysets flatten the volume, and end its dependencies if they have all finished."""
+        context = self._context
+        segments = dict(self._tables.segments.get(entry.id, {}))
+        replies = await query_layers(self._tables, self._caller, entry.id, MessageType.FLATTEN, timeout)
+        if left := sum(each.dependent_chunks for each in replies):
+            total = max(left, context.flatten_progress.get(entry.id, (0, 0))[1])
+            context.flatten_progress[entry.id] = (total - left, total)
+            return
+        async with context.locks.hold(entry.id):
+            now = self._tables.entries.get(entry.id)
+            # The replies do not cover a rollback that began in the meantime.
+            if now is None or now.pending_clone or self._tables.segments.get(entry.id, {}) != segments:
+                return
+            await context.state.commit(replace(now, sources=(), flattening=False))
+        context.flatten_progress.pop(entry.id, None)
+        context.on_event("volume_flattened", {"volume": entry.id})
+
+    async def publish(self, entry: EntryRecord) -> None:
+        """Move a flattened non-lazy clone to its path. If that has been taken, it becomes usable where it is."""
+        with suppress(AlreadyExists, NotFound, InvalidArgument):
+            await self._namespace.rename("", entry.id, entry.final_path)
+        async with self._context.locks.hold(entry.id):
+            now = self._tables.entries.get(entry.id)
+            if now is not None and now.parent != RECYCLE_ID:
+                await self._context.state.commit(replace(now, status=CREATED, final_path=""))
+                self._context.on_event("clone_published", {"path": self._tables.path(now), "wanted": now.final_path})
+
+
+def _clone_requests(
+    volume: int, pending: PendingClone, sources: dict[int, SegmentRecord]
+) -> dict[CopysetKey, CloneRequest]:
+    ranges: defaultdict[CopysetKey, list[tuple[int, int, int]]] = defaultdict(list)
+    for index, source in sorted(sources.items()):
+        first, position = chunk_ids.first_chunk(pending.serial, index), 0
+        for copyset, run in groupby(source.copyset_ids()):
+            count = len(list(run))
+            ranges[source.pool, copyset].append((first + position, count, source.first_chunk + position))
+            position += count
+    born = chunk_ids.birth_of(pending.serial)
+    return {key: CloneRequest(group_id(*key), volume, born, pending.volume, pending.sn, ranges[key]) for key in ranges}

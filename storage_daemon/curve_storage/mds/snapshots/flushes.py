@@ -1,0 +1,80 @@
+"""Ask the machine that writes to a volume to write back its cache. Volume hosts collect the requests by long polls."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+
+from curve_storage.mds.state.records import EntryRecord
+
+FLUSH_TIMEOUT_SECONDS = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    entry: EntryRecord
+    result: asyncio.Future[bool]
+
+    def is_visible_to(self, node: str) -> bool:
+        return node in ("", self.entry.attached_node)
+
+
+class Flushes:
+    """The flush requests in progress. `node` is the node in the caller's certificate, or "" for an administrator."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
+        self._requests: dict[int, _Request] = {}
+        self._polls: dict[asyncio.Event, str] = {}
+
+    async def flush(self, entry: EntryRecord) -> bool:
+        """Return whether the volume's machine wrote back its cache in time.
+
+        The caller must not hold the volume's lock, because the writes may allocate segments.
+        """
+        if not entry.attached_node or not entry.hosts:
+            return False
+        number = self._rng.getrandbits(64)
+        request = self._requests[number] = _Request(entry, asyncio.get_running_loop().create_future())
+        for wake, host in self._polls.items():
+            if host == entry.hosts[-1]:
+                wake.set()
+        try:
+            return await asyncio.wait_for(request.result, FLUSH_TIMEOUT_SECONDS)
+        except TimeoutError:
+            return False
+        finally:
+            del self._requests[number]
+
+    async def poll(self, host: str, node: str, seen: Collection[int], timeout: float) -> dict[int, int]:
+        """Wait until a machine has a request that is not in `seen`, and return its volume IDs by request ID."""
+        if all(number in seen for number in self._requests_of(host, node)):
+            wake = asyncio.Event()
+            self._polls[wake] = host
+            try:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(wake.wait(), timeout)
+            finally:
+                del self._polls[wake]
+        return self._requests_of(host, node)
+
+    def _requests_of(self, host: str, node: str) -> dict[int, int]:
+        return {
+            number: request.entry.id
+            for number, request in self._requests.items()
+            if request.entry.hosts[-1] == host and request.is_visible_to(node)
+        }
+
+    def finish(self, number: int, node: str, *, flushed: bool) -> None:
+        """Record the result of a request, unless it has timed out."""
+        request = self._requests.get(number)
+        if request is not None and request.is_visible_to(node) and not request.result.done():
+            request.result.set_result(flushed)
+
+    def end_polls(self) -> None:
+        """Answer all polls, so that the volume hosts find the next leader."""
+        for wake in self._polls:
+            wake.set()

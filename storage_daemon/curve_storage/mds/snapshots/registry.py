@@ -1,0 +1,269 @@
+"""Take, find and delete snapshots.
+
+A snapshot is taken under its volume's lock, in three steps:
+
+1. The volume's new snapshot number is committed to etcd, with a pending cut of version v + 1 that lacks the snapshot.
+2. Every copyset commits a cut of version v that includes the snapshot.
+3. The snapshot's record is committed, and the cut is no longer pending.
+
+If the third step is never reached, the cleaner sends the pending cut, which removes the snapshot from the copysets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from curve_storage.aio.tasks import gather_all
+from curve_storage.errors import (
+    AlreadyExists,
+    CurveError,
+    FailedPrecondition,
+    InUse,
+    InvalidArgument,
+    NotFound,
+    ResourceExhausted,
+    Unavailable,
+)
+from curve_storage.feature_level import Feature, FeatureLevel
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.health import join_truncated
+from curve_storage.mds.snapshots.flushes import Flushes
+from curve_storage.mds.state.records import EntryRecord, SnapshotRecord
+from curve_storage.mds.state.store import MAX_CHANGES
+from curve_storage.mds.volumes import paths
+from curve_storage.mds.volumes.cuts import Cut, Cuts, supports_snapshots
+from curve_storage.mds.volumes.namespace import Namespace
+from curve_storage.mds.volumes.sessions import Sessions
+
+MAX_SNAPSHOTS_PER_VOLUME = 250
+MAX_GROUP_SIZE = 32
+"""The records of a group and of its volumes must fit into one etcd transaction."""
+HOLD_SECONDS = 1.0
+"""The longest time for which a group snapshot holds writes."""
+_USABLE_PART_OF_HOLD = 0.9
+"""Leaves a margin for chunkservers whose clocks run faster than that of the MDS."""
+_DELETE_TIMEOUT_SECONDS = 1.0
+
+
+class Snapshots:
+    """The snapshots of all volumes."""
+
+    def __init__(
+        self, context: MdsContext, namespace: Namespace, sessions: Sessions, cuts: Cuts, flushes: Flushes
+    ) -> None:
+        self._context = context
+        self._tables = context.tables
+        self._namespace = namespace
+        self._sessions = sessions
+        self._cuts = cuts
+        self._flushes = flushes
+        self._names_being_taken: set[str] = set()
+
+    # ---- Lookup
+
+    def find(self, path: str, entry_id: int, sn: int, name: str = "") -> SnapshotRecord:
+        """Return a snapshot by its number or, if that is 0, by its name. Raise NotFound if it is missing or hidden."""
+        for snapshot in self.select(self._namespace.find_with_deleted(path, entry_id)):
+            if snapshot.sn == sn if sn else snapshot.name == name:
+                return snapshot
+        raise NotFound(
+            "no such snapshot", where=f"{path or entry_id}@{sn or name}", todo="List the snapshots: curve snapshot list"
+        )
+
+    def select(
+        self, volumes: Sequence[int] | None = None, *, name: str = "", group: str = "", include_hidden: bool = False
+    ) -> list[SnapshotRecord]:
+        """Return the snapshots that match all given criteria, by volume and number."""
+        return [
+            each
+            for volume in (sorted(self._tables.snapshots) if volumes is None else volumes)
+            for each in self._tables.snapshots_of(volume)
+            if name in ("", each.name) and group in ("", each.group) and (include_hidden or not each.hidden)
+        ]
+
+    # ---- Creation
+
+    def require_feature(self) -> None:
+        FeatureLevel(self._tables.level).require(Feature.SNAPSHOTS)
+
+    async def create(
+        self,
+        volumes: Sequence[int],
+        name: str,
+        *,
+        timeout: float,
+        group: bool = False,
+        unique_name: bool = False,
+        skip_flush: bool = False,
+        labels: dict[str, str] | None = None,
+    ) -> list[SnapshotRecord]:
+        """Take a snapshot of each volume at the same instant, or return the snapshots that have this name already.
+
+        Raises:
+            AlreadyExists: The name must be unique, and other snapshots have it.
+            FailedPrecondition: A daemon or a volume's writer is too old.
+            Unavailable: A copyset did not answer in time. No snapshot remains.
+        """
+        self.require_feature()
+        paths.check_snapshot_name(name)
+        if not 0 < len(volumes) == len(set(volumes)) <= MAX_GROUP_SIZE:
+            raise InvalidArgument(
+                f"a snapshot request must name 1 to {MAX_GROUP_SIZE} volumes, and none of them twice",
+                where=name,
+                todo="Correct the list of volumes",
+            )
+        group_name = name if group or len(volumes) > 1 else ""
+        unique_name = unique_name or bool(group_name)
+        if existing := self._find_existing(volumes, name, group_name, unique_name):
+            return existing
+        flushed = await gather_all([self.flush(volume, skip=skip_flush) for volume in volumes])
+        drafts = [
+            SnapshotRecord(volume=volume, name=name, group=group_name, flushed=done, labels=labels or {})
+            for volume, done in zip(volumes, flushed, strict=True)
+        ]
+        async with self._context.locks.hold(*volumes):
+            if existing := self._find_existing(volumes, name, group_name, unique_name):
+                return existing
+            if not unique_name:
+                return await self.take(drafts, timeout)
+            if name in self._names_being_taken:
+                raise Unavailable("another snapshot with this name is being taken", where=name, todo="Retry")
+            self._names_being_taken.add(name)
+            try:
+                return await self.take(drafts, timeout)
+            finally:
+                self._names_being_taken.remove(name)
+
+    def _find_existing(self, volumes: Sequence[int], name: str, group: str, unique_name: bool) -> list[SnapshotRecord]:
+        found = self.select(None if unique_name else volumes, name=name)
+        if found and {(each.volume, each.group) for each in found} != {(volume, group) for volume in volumes}:
+            raise AlreadyExists(
+                "cannot take the snapshot: the name is used by "
+                f"{'the group of ' if found[0].group else ''}"
+                f"{join_truncated([self._tables.snapshot_name(each) for each in found])}",
+                where=name,
+                todo="Choose another name",
+            )
+        return sorted(found, key=lambda each: volumes.index(each.volume))
+
+    async def flush(self, volume: int, *, skip: bool = False) -> bool:
+        """Have the volume's cache written back, and return whether no earlier write can still be in a cache."""
+        entry = self._check_ready(volume)
+        if not self._sessions.live_writers(volume) and (entry.read_only_attach or not entry.attached_node):
+            return True
+        return not skip and await self._flushes.flush(entry)
+
+    def _check_ready(self, volume: int) -> EntryRecord:
+        """Return the volume, or raise the reason why no snapshot of it can be taken."""
+        entry = self._namespace.find_complete_volume(volume)
+        where = self._tables.path(entry)
+        for writer in self._sessions.live_writers(volume):
+            if not supports_snapshots(writer.level):
+                raise FailedPrecondition(
+                    f"cannot take a snapshot: the volume's writer {writer.client} is too old for snapshots",
+                    where=where,
+                    todo=f"Upgrade Curve on {entry.attached_node or 'its node'}, or detach the volume",
+                )
+        if len(self.select([volume])) >= MAX_SNAPSHOTS_PER_VOLUME:
+            raise ResourceExhausted(
+                f"cannot take a snapshot: the volume has the maximum of {MAX_SNAPSHOTS_PER_VOLUME} snapshots",
+                where=where,
+                todo=f"Delete some of them. To list them: curve snapshot list {where}",
+            )
+        return entry
+
+    async def take(self, drafts: Sequence[SnapshotRecord], timeout: float) -> list[SnapshotRecord]:
+        """Take the snapshots, and store them with their number, size and time. The caller holds the volumes' locks."""
+        context = self._context
+        entries, snapshots, cuts = [], [], []
+        for draft in drafts:
+            entry = self._check_ready(draft.volume)
+            sn, version = context.next_epoch(max(entry.sn, 1) - 1), context.next_epoch(entry.cut_version)
+            entries.append(replace(entry, sn=sn + 1, cut_version=version + 1))
+            snapshots.append(replace(draft, sn=sn, size=entry.size, created_ms=context.now_ms()))
+            cuts.append(Cut(entry.id, version, sn + 1, [*self._cuts.current(entry).live, sn]))
+        names = join_truncated([self._tables.snapshot_name(each) for each in snapshots])
+        await context.state.commit(*entries)
+        try:
+            if len(cuts) > 1:
+                await self._cut_with_hold(cuts)
+            else:
+                copysets = self._tables.copysets_with_layers(cuts[0].volume)
+                await self._cuts.send(cuts[0], copysets, min(timeout, context.config.fence_timeout))
+        except CurveError as error:
+            context.on_event("snapshot_failed", {"snapshots": names, "why": str(error)})
+            raise Unavailable(
+                f"cannot take the snapshot: {error}",
+                where=names,
+                todo="Retry. If `curve status` reports chunkservers as down, start them first",
+            ) from error
+        await context.state.commit(*snapshots, *(replace(each, sent_cut_version=each.cut_version) for each in entries))
+        context.on_event("snapshot_created", {"snapshots": names})
+        return snapshots
+
+    async def _cut_with_hold(self, cuts: Sequence[Cut]) -> None:
+        """Cut several volumes so that no write is acknowledged after one cut and before another."""
+        clock, limit = self._context.clock, HOLD_SECONDS * _USABLE_PART_OF_HOLD
+        targets = [(cut, self._tables.copysets_with_layers(cut.volume)) for cut in cuts]
+        # This releases nothing yet. It proves that every copyset can commit, so that no writer is held in vain.
+        await gather_all([self._cuts.release(cut, copysets, HOLD_SECONDS) for cut, copysets in targets])
+        began, began_wall = clock.monotonic(), clock.wall()
+        try:
+            hold_ms = int(HOLD_SECONDS * 1000)
+            await gather_all([self._cuts.send(cut, copysets, limit, hold_ms) for cut, copysets in targets])
+            # The monotonic clock stops while the machine is suspended.
+            if max(clock.monotonic() - began, clock.wall() - began_wall) > limit:
+                raise Unavailable(f"the copysets did not all answer within {limit:g} s")
+        finally:
+            # A hold that is not released ends by itself.
+            with suppress(CurveError):
+                await gather_all([self._cuts.release(cut, copysets, HOLD_SECONDS) for cut, copysets in targets])
+
+    # ---- Deletion
+
+    async def delete(self, snapshots: Sequence[SnapshotRecord], *, defer: bool) -> None:
+        """Delete one snapshot, or those of a group. One that volumes still use is hidden until they are flattened.
+
+        Raises:
+            InUse: A snapshot has clones outside the recycle bin, and `defer` is not set.
+        """
+        context, tables = self._context, self._tables
+        volumes = [each.volume for each in snapshots]
+        async with context.locks.hold(*volumes):
+            present = [each for each in snapshots if tables.find(each) == each]
+            for snapshot in () if defer else present:
+                if clones := [tables.path(each) for each in tables.live_clones(snapshot)]:
+                    raise InUse(
+                        f"cannot delete the snapshot: its data is used by {join_truncated(clones)}",
+                        where=tables.snapshot_name(snapshot),
+                        todo=f"Delete each clone first, or make it independent: curve volume flatten {clones[0]}",
+                    )
+            await context.state.commit(*(replace(each, hidden=True) for each in present))
+            for snapshot in present:
+                context.on_event("snapshot_deleted", {"snapshot": tables.snapshot_name(snapshot)})
+                await self.release_hidden(snapshot.volume)
+        # The cleaner would do this too, but a restore of the metadata before then would bring the snapshot back.
+        with suppress(CurveError):
+            await gather_all([self._cuts.synchronize(volume, _DELETE_TIMEOUT_SECONDS) for volume in volumes])
+
+    async def release_hidden(self, volume: int) -> None:
+        """Remove hidden snapshots from the volume's cut, and forget those that no volume uses.
+
+        The copysets keep the data that clones need. The caller must hold the volume's lock.
+        """
+        context, tables = self._context, self._tables
+        unused, unreadable = list[SnapshotRecord](), list[SnapshotRecord]()
+        for snapshot in tables.snapshots_of(volume):
+            if snapshot.hidden and len(unused) + len(unreadable) < MAX_CHANGES - 1:
+                dependants = tables.dependants_of(snapshot)
+                if not dependants:
+                    unused.append(snapshot)
+                elif snapshot.readable and not any(each.pending_clone for each in dependants):
+                    unreadable.append(replace(snapshot, readable=False))
+        if unused or unreadable:
+            entry = tables.entries[volume]
+            entry = replace(entry, cut_version=context.next_epoch(entry.cut_version))
+            await context.state.commit(entry, *unreadable, delete=unused)

@@ -1,0 +1,73 @@
+"""Send cuts: a volume's snapshot number and the complete list of its snapshots.
+
+A copyset keeps the cut with the highest version, so one cut makes up for all earlier ones that were lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from curve_storage.feature_level import Feature, supported_level
+from curve_storage.mds.context import MdsContext
+from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.state.records import EntryRecord
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.wire.messages import MessageType, group_id
+from curve_storage.wire.snapshots import CutRequest, ReleaseRequest
+
+
+def supports_snapshots(client_level: int) -> bool:
+    """Return whether a client can write to a volume with snapshots. An older one would retry its writes forever."""
+    return supported_level(client_level) >= Feature.SNAPSHOTS.level
+
+
+@dataclass(frozen=True, slots=True)
+class Cut:
+    """What the copysets know about a volume's snapshots. See `wire.snapshots.CutRequest`."""
+
+    volume: int
+    version: int
+    sn: int
+    live: list[int]
+
+
+class Cuts:
+    """Sends the cuts of volumes to their copysets. Methods raise Unavailable if a copyset does not answer in time."""
+
+    def __init__(self, context: MdsContext, caller: CopysetCaller) -> None:
+        self._context = context
+        self._caller = caller
+
+    def current(self, entry: EntryRecord) -> Cut:
+        """Return the cut that the records describe. The caller must hold the volume's lock."""
+        live = [each.sn for each in self._context.tables.snapshots_of(entry.id) if each.readable]
+        return Cut(entry.id, entry.cut_version, entry.sn, live)
+
+    async def send(self, cut: Cut, copysets: Iterable[CopysetKey], timeout: float, hold_ms: int = 0) -> None:
+        requests = {
+            key: CutRequest(group_id(*key), cut.volume, cut.version, cut.sn, cut.live, hold_ms) for key in copysets
+        }
+        await self._caller.request_all(MessageType.CUT, requests, timeout)
+
+    async def release(self, cut: Cut, copysets: Iterable[CopysetKey], timeout: float) -> None:
+        """Let the writes continue that a cut has held."""
+        requests = {key: ReleaseRequest(group_id(*key), cut.volume, cut.version) for key in copysets}
+        await self._caller.request_all(MessageType.RELEASE, requests, timeout)
+
+    async def synchronize(self, volume: int, timeout: float) -> None:
+        """Send the volume's current cut if a copyset may lack it. The caller must not hold the volume's lock."""
+        context, tables = self._context, self._context.tables
+        async with context.locks.hold(volume):
+            entry = tables.entries.get(volume)
+            if entry is None or entry.sent_cut_version == entry.cut_version:
+                return
+            cut = self.current(entry)
+        # The lock is not held while waiting, so that an unreachable copyset does not block the volume's sessions.
+        await self.send(cut, tables.copysets_with_layers(volume), timeout)
+        async with context.locks.hold(volume):
+            entry = tables.entries.get(volume)
+            if entry is not None and entry.sent_cut_version < cut.version:
+                await context.state.commit(replace(entry, sent_cut_version=cut.version))

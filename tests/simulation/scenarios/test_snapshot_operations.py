@@ -1,0 +1,400 @@
+"""Test snapshots, clones and rollback with the real MDS, chunkservers and client, also with a fault at every step."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from typing import Any
+
+import pytest
+
+from curve_storage.errors import Fenced, InUse, SnapshotGone
+from curve_storage.mds.api import snapshot_service
+from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.state.records import CounterRecord
+from curve_storage.mds.state.tables import ClusterState
+from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.proto import mds_pb2
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
+from curve_storage.wire.messages import MessageType
+from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_scenario
+from tests.simulation.runtime.loop import RUNNING
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def simulated(scenario: Callable[[Administrator], Awaitable[None]]) -> Callable[[], None]:
+    def test() -> None:
+        run_scenario(scenario)
+
+    return test
+
+
+@simulated
+async def test_clones_of_clones_outlive_their_flattened_sources(admin: Administrator) -> None:
+    await admin.create("/v", "aaa.")
+    await admin.snapshot("/v@s")
+    await admin.write("/v", "b..b")
+    await admin.clone("/v@s", "/c")
+    await admin.write("/c", ".c.c")
+    await admin.clone("/c", "/d")
+    await admin.write("/c", "e...")
+    await admin.expect({"/v@s": "aaa.", "/v": "baab", "/c": "ecac", "/d": "acac"})
+    for source in ("/v@s", "/v", "/c"):
+        with pytest.raises(InUse):
+            await admin.delete(source)
+    await admin.flatten("/c")
+    await admin.delete("/v@s")
+    await admin.delete("/v")
+    await admin.settle()
+    await admin.expect({"/c": "ecac", "/d": "acac"})
+    await admin.flatten("/d")
+    await admin.delete("/c")
+    await admin.settle()
+    await admin.expect({"/d": "acac"})
+    await admin.check_nothing_leaks()
+
+
+@simulated
+async def test_non_lazy_clone_appears_at_its_path_only_when_independent(admin: Administrator) -> None:
+    await admin.create("/v", "aaaa")
+    clone = await admin.clone("/v", "/c", non_lazy=True)
+    assert (clone.path, clone.status) == (f"/clone/{clone.id}", mds_pb2.VOLUME_STATUS_CLONING)
+    assert (await admin.clone("/v", "/c", non_lazy=True)).id == clone.id
+    await admin.until("it appears", lambda: admin.world.term().namespace.lookup(["c"]))
+    await admin.delete("/v")
+    await admin.settle()
+    await admin.expect({"/c": "aaaa"})
+
+
+@simulated
+async def test_hidden_sources_serve_clones_and_are_removed_after_flattening(admin: Administrator) -> None:
+    await admin.create("/v", "aaaa")
+    source = (await admin.snapshot("/v@s")).volume_id
+    await admin.delete("/v", hide=True)
+    await asyncio.sleep(10)
+    await admin.clone("/v@s", "/c")
+    await admin.delete("/v@s", hide=True)
+    assert await admin.snapshots() == []
+    await admin.until("the source is removed", lambda: source not in admin.tables.entries)
+    await admin.expect({"/c": "aaaa"})
+
+
+@simulated
+async def test_rollback_keeps_older_and_newer_snapshots_and_fences_readers(admin: Administrator) -> None:
+    await admin.create("/v", "aa..")
+    await admin.snapshot("/v@old")
+    await admin.write("/v", ".bbb")
+    await admin.snapshot("/v@new")
+    await admin.write("/v", "x..x")
+    reader = await admin.open("/v", read_only=True)
+    await reader.read(0, BLOCK_SIZE)
+    await admin.rollback("/v@old")
+    with pytest.raises(Fenced):
+        await reader.read(0, BLOCK_SIZE)
+    await reader.close()
+    await admin.write("/v", "c...")
+    await admin.snapshot("/v@last")
+    await admin.settle()
+    await admin.expect({"/v": "ca..", "/v@old": "aa..", "/v@new": "abbb"})
+    await admin.rollback("/v@new")
+    for name in ("/v@new", "/v@old"):
+        await admin.delete(name)
+    await admin.settle()
+    await admin.expect({"/v": "abbb", "/v@last": "ca.."})
+    await admin.delete("/v@last")
+    await admin.until("the replaced segments are freed", lambda: not admin.tables.held)
+    await admin.expect({"/v": "abbb"})
+    await admin.check_nothing_leaks()
+
+
+def test_changed_blocks_are_listed_between_snapshots_and_across_a_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_service, "SEGMENTS_PER_PAGE", 1)
+
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "aaa.")
+        first = await admin.snapshot("/v@1")
+        await admin.write("/v", ".b.b")
+        second = await admin.snapshot("/v@2")
+        assert await admin.extents("/v@1") == [(0, 2 * BLOCK_SIZE), (CHUNK_SIZE, BLOCK_SIZE)]
+        assert await admin.extents("/v@1", offset=BLOCK_SIZE) == [(BLOCK_SIZE, BLOCK_SIZE), (CHUNK_SIZE, BLOCK_SIZE)]
+        assert await admin.extents("/v@2", first.sn) == [(BLOCK_SIZE, BLOCK_SIZE), (GiB, BLOCK_SIZE)]
+        await admin.rollback("/v@1")
+        await admin.snapshot("/v@3")
+        assert await admin.extents("/v@3", second.sn) == await admin.extents("/v@2")
+        await admin.delete("/v@2")
+        with pytest.raises(SnapshotGone):
+            await admin.extents("/v@3", second.sn)
+
+    run_scenario(scenario)
+
+
+class CountingWriter:
+    """Writes 1, 2, 3 and so on to all blocks of some volumes in turn, each after the previous one is acknowledged."""
+
+    def __init__(self, admin: Administrator, volumes: list[str], pause: float) -> None:
+        self._admin, self._volumes, self._pause = admin, volumes, pause
+        self.acknowledged = 0
+        self._stopping = False
+        self._task = asyncio.ensure_future(self._write())
+
+    async def _write(self) -> None:
+        devices = [await self._admin.open(volume) for volume in self._volumes]
+        places = itertools.cycle(itertools.product(OFFSETS, devices))
+        while not self._stopping:
+            offset, device = next(places)
+            await device.write(offset, (self.acknowledged + 1).to_bytes(BLOCK_SIZE))
+            self.acknowledged += 1
+            await asyncio.sleep(self._pause)
+        for device in devices:
+            await device.close()
+
+    async def stop(self) -> None:
+        self._stopping = True
+        await self._task
+
+    async def last_write_in(self, name: str) -> int:
+        """Return the last write in a snapshot, after checking that it has all earlier ones."""
+        numbers = []
+        for volume in self._volumes:
+            async with aclosing(await self._admin.reader(f"{volume}@{name}")) as reader:
+                numbers += [int.from_bytes(await reader.read(offset, BLOCK_SIZE)) for offset in OFFSETS]
+        assert sorted(numbers) == list(range(min(numbers), max(numbers) + 1)), f"{name} is inconsistent: {numbers}"
+        return max(numbers)
+
+    async def take_snapshot(self, name: str) -> int:
+        await self._admin.until("all blocks are written", lambda: self.acknowledged > len(self._volumes) * len(OFFSETS))
+        before = self.acknowledged
+        await self._admin.snapshot(*(f"{volume}@{name}" for volume in self._volumes))
+        after = self.acknowledged
+        last = await self.last_write_in(name)
+        assert before <= last <= after + 1
+        return last
+
+
+def test_group_snapshot_is_consistent_when_one_cut_is_late() -> None:
+    # The second delay exceeds the hold, so that attempt must fail and be repeated.
+    send, delays = Cuts.send, itertools.cycle((0, 0.3, 0, 1.5, 0, 0.1))
+
+    async def send_late(self: Cuts, *arguments: Any) -> None:
+        await asyncio.sleep(next(delays))
+        await send(self, *arguments)
+
+    async def scenario(admin: Administrator) -> None:
+        for volume in ("/data", "/wal"):
+            await admin.create(volume, "aaaa")
+        writer = CountingWriter(admin, ["/data", "/wal"], 0.02)
+        for number in range(5):
+            await writer.take_snapshot(str(number))
+        await writer.stop()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Cuts, "send", send_late)
+        run_scenario(scenario)
+
+
+@pytest.mark.shard(2)
+@simulated
+async def test_deleting_100_snapshots_in_random_order_under_load_frees_all_layers(admin: Administrator) -> None:
+    await admin.create("/v", "aaaa")
+    writer, rng = CountingWriter(admin, ["/v"], 0.1), random.Random(1)
+    taken = {}
+    for number in range(100):
+        taken[str(number)] = await writer.take_snapshot(str(number))
+        await asyncio.sleep(0.2)
+    await admin.until("the layers count as provisioned", lambda: admin.world.term().context.snapshot_bytes("default"))
+    assert sum("." in name for name in admin.chunk_files()) > 300
+    for name in rng.sample(sorted(taken), len(taken)):
+        assert await writer.last_write_in(name) == taken[name]
+        await admin.delete(f"/v@{name}")
+        await asyncio.sleep(0.2)
+    await admin.until("no layer is left", lambda: not any("." in name for name in admin.chunk_files()))
+    assert admin.world.term().context.provisioned_bytes("default") == 2 * GiB
+    await writer.take_snapshot("last")
+    await writer.stop()
+
+
+@simulated
+async def test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback(admin: Administrator) -> None:
+    await admin.create("/v", "aaa.")
+    await admin.snapshot("/v@kept")
+    await admin.snapshot("/v@deleted")
+    backup = admin.back_up_metadata()
+    await admin.delete("/v@deleted")
+    await admin.write("/v", "b..b")
+    newer = f"/v@found-{(await admin.snapshot('/v@newer')).sn}"
+    clone = str((await admin.clone("/v@newer", "/c")).id)
+    await admin.rollback("/v@kept")
+    await admin.flatten("/v")
+    writer = await admin.open("/v")
+    await writer.write(BLOCK_SIZE, b"c" * BLOCK_SIZE)
+
+    findings = await admin.restore_metadata(backup)
+    await admin.snapshot("/v@next")
+    await writer.write(GiB, b"d" * BLOCK_SIZE)
+    await writer.close()
+    await admin.settle()
+    await admin.expect({"/v": "acad", "/v@kept": "aaa.", newer: "baab", clone: "baab", "/v@next": "aca."})
+    assert await admin.snapshots() == ["/v@kept", newer, "/v@next"]
+    assert findings == {"snapshots_found", "volume_found"}
+    with pytest.raises(InUse):
+        await admin.delete(newer)
+    await admin.check_nothing_leaks()
+
+
+# ---- A fault at every step
+
+
+class Steps:
+    """Counts the MDS's transactions and requests to copysets, and calls `action` just before one of them."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.left = -1
+        self.action: Callable[[], Awaitable[None]]
+        commit, call = ClusterState.commit, CopysetCaller.call
+
+        async def counted_commit(state: ClusterState, *puts: Any, **options: Any) -> None:
+            if not all(isinstance(each, CounterRecord) for each in puts) or options:
+                await self._step()
+            await commit(state, *puts, **options)
+
+        async def counted_call(caller: CopysetCaller, key: Any, kind: int, *more: Any) -> bytes:
+            if kind != MessageType.LAYER_STATUS:
+                await self._step()
+            return await call(caller, key, kind, *more)
+
+        patch.setattr(ClusterState, "commit", counted_commit)
+        patch.setattr(CopysetCaller, "call", counted_call)
+
+    async def _step(self) -> None:
+        self.left -= 1
+        if self.left == -1:
+            await self.action()
+
+    def disarm(self) -> bool:
+        """Return whether the action has been called."""
+        was_called, self.left = self.left < 0, -1
+        return was_called
+
+
+BEFORE = {"/v": "baab", "/v@s": "aaa.", "/c": "aca."}
+OPERATIONS: dict[str, tuple[Callable[[Administrator], Awaitable[object]], dict[str, str]]] = {
+    "snapshot": (lambda admin: admin.snapshot("/v@t"), BEFORE | {"/v@t": "baab"}),
+    "group": (lambda admin: admin.snapshot("/v@t", "/c@t"), BEFORE | {"/v@t": "baab", "/c@t": "aca."}),
+    "clone": (lambda admin: admin.clone("/v@s", "/d"), BEFORE | {"/d": "aaa."}),
+    "non-lazy": (lambda admin: admin.clone("/v", "/d", non_lazy=True), BEFORE | {"/d": "baab"}),
+    "rollback": (lambda admin: admin.rollback("/v@s"), BEFORE | {"/v": "aaa."}),
+    "delete-and-flatten": (lambda admin: admin.delete("/v@s", hide=True), {"/v": "baab", "/c": "aca."}),
+}
+
+
+async def prepare(admin: Administrator) -> None:
+    await admin.create("/v", "aaa.")
+    await admin.snapshot("/v@s")
+    await admin.write("/v", "b..b")
+    await admin.clone("/v@s", "/c")
+    await admin.write("/c", ".c..")
+
+
+def at_every_step(patch: pytest.MonkeyPatch, attempt: Callable[[Administrator, Steps], Awaitable[bool]]) -> None:
+    """Run `attempt` with its action at the first step, the second and so on, until it returns False."""
+    steps = Steps(patch)
+
+    async def scenario(admin: Administrator) -> None:
+        for step in itertools.count():
+            print(f"step {step}")
+            await prepare(admin)
+            steps.left = step
+            if not await attempt(admin, steps):
+                break
+            await admin.delete_everything()
+        assert step >= 4
+        await admin.check_nothing_leaks()
+
+    run_scenario(scenario)
+
+
+@pytest.mark.shard(4, "storage_daemon/curve_storage/mds/snapshots")
+@pytest.mark.parametrize("victim", ["mds", "cs1", "cs2", "cs3"])
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_operation_survives_a_crash_at_every_step(name: str, victim: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    operation, expected = OPERATIONS[name]
+
+    async def attempt(admin: Administrator, steps: Steps) -> bool:
+        async def crash() -> None:
+            process = next((each for each in admin.world.daemons() if each.name == victim), RUNNING.process)
+            # The MDS dies after concurrent requests have arrived, and a chunkserver while this one is under way.
+            admin.world.scheduler.later(0.05 if victim == "mds" else 0.001, lambda: admin.crash(process))
+            await asyncio.sleep(0.1 if victim == "mds" else 0)
+
+        steps.action = crash
+        await operation(admin)
+        await admin.settle()
+        has_crashed = steps.disarm()
+        await admin.expect(expected)
+        assert set(await admin.snapshots()) == {each for each in expected if "@" in each}
+        return has_crashed
+
+    at_every_step(monkeypatch, attempt)
+
+
+@pytest.mark.shard(4, "storage_daemon/curve_storage/mds/restore")
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_completed_operation_survives_the_restore_of_a_backup_from_every_step(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    operation, expected = OPERATIONS[name]
+
+    async def attempt(admin: Administrator, steps: Steps) -> bool:
+        backup: dict[str, bytes] = {}
+
+        async def back_up() -> None:
+            backup.update(admin.back_up_metadata())
+
+        steps.action = back_up
+        await operation(admin)
+        await admin.settle()
+        if not steps.disarm():
+            return False
+        await admin.restore_metadata(backup)
+        await admin.settle()
+        # Names that the backup lacks are lost, so only the contents can be compared.
+        volumes = [str(each.id) for each in admin.tables.entries.values() if not each.directory]
+        found = [await admin.read(each) for each in (*volumes, *await admin.snapshots())]
+        assert sorted(found) == sorted(expected.values())
+        return True
+
+    at_every_step(monkeypatch, attempt)
+
+
+@pytest.mark.shard(4, "storage_daemon/curve_storage/mds/restore")
+@pytest.mark.parametrize("name", ["snapshot", "rollback"])
+def test_operation_interrupted_by_the_loss_of_etcd_is_done_or_gone(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    operation, expected = OPERATIONS[name]
+
+    async def attempt(admin: Administrator, steps: Steps) -> bool:
+        backup = admin.back_up_metadata()
+        steps.action = lambda: asyncio.sleep(10_000)
+        running = asyncio.ensure_future(operation(admin))
+        await asyncio.wait([running], timeout=1)
+        running.cancel()
+        if not steps.disarm():
+            return False
+        await admin.restore_metadata(backup)
+        await admin.settle()
+        assert await admin.read("/v") in (BEFORE["/v"], expected["/v"])
+        await admin.write("/v", "xxxx")
+        assert [await admin.read(each) for each in await admin.snapshots()] in (["aaa."], ["aaa.", "baab"])
+        return True
+
+    at_every_step(monkeypatch, attempt)
+
+
+CHECKS = {
+    "group": test_group_snapshot_is_consistent_when_one_cut_is_late,
+    "restore": test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback,
+}
+"""The scenarios that detect mutations."""
