@@ -21,6 +21,13 @@ RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
 CMD ["sleep", "infinity"]
 
+# The image for test pods that run PostgreSQL.
+FROM runtime AS database
+RUN --mount=type=secret,id=apt,target=/etc/apt/sources.list.d/build.sources \
+    apt-get update \
+    && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends postgresql \
+    && rm -rf /var/lib/postgresql/* /var/lib/apt/lists/* /var/cache/apt/*.bin /var/log/apt /var/log/dpkg.log
+
 # Install the locked dependencies into a virtual environment. pip is removed afterwards.
 FROM runtime AS environment
 COPY requirements.runtime.lock /opt/curve/

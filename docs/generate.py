@@ -25,6 +25,7 @@ from curve_storage.client.config import ClientConfig
 from curve_storage.fs.metaserver.config import MetaServerConfig
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.mds.config import MdsConfig
+from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.units import format_size
 from curve_storage.volumehost.config import VolumeHostConfig
 
@@ -41,6 +42,12 @@ FILES: tuple[tuple[str, str, type[BaseModel], str], ...] = (
     ),
     ("Metaserver", "metaserver", MetaServerConfig, "`curve-metaserver --config FILE`."),
     ("Object server", "objectserver", ObjectServerConfig, "`curve-objectserver --config FILE`."),
+    (
+        "Snapshotclone service",
+        "snapshotclone",
+        SnapshotCloneConfig,
+        "`curve-snapshotclone --config FILE`. On Kubernetes: `spec.snapShotClone.config`.",
+    ),
     (
         "Volume host",
         "volumehost",
@@ -71,6 +78,15 @@ TEXTS: dict[str, dict[str, str]] = {
         "tls.ca": "Trusted CA certificates",
         "tls.cert": "This component's certificate",
         "tls.key": "The certificate's private key",
+    },
+    "snapshotclone": {
+        "etcd.tls": "PEM files for the connection to etcd",
+        "etcd.tls.ca": "Trusted CA certificates",
+        "etcd.tls.cert": "The client certificate",
+        "etcd.tls.key": "The certificate's private key",
+        "rest": "The [REST interface](rest.md), which is off by default",
+        "rest.listen": "host:port of the REST interface",
+        "election_ttl": "Seconds until another instance may replace an unresponsive one",
     },
     "mds": {
         "etcd": "The etcd cluster that stores the metadata",
@@ -246,6 +262,8 @@ def type_word(annotation: Any, hint: Any) -> str:
         return "one of " + ", ".join(f"`{value}`" for value in typing.get_args(annotation))
     if origin in (types.UnionType, typing.Union):
         return " or ".join(type_word(part, None) for part in typing.get_args(annotation) if part is not type(None))
+    if origin is dict:
+        return "map"
     if origin is list:
         return f"list of {type_word(typing.get_args(annotation)[0], None)}"
     words = {str: "text", int: "number", float: "number", bool: "true or false", Path: "path"}
@@ -300,7 +318,11 @@ def render_crds() -> str:
         "[Conditions and events](conditions.md).\n"
     )
     return "\n".join(
-        [f"{NOTE}# Custom resources\n", introduction, *map(_resource, ("CurveCluster", "CurveFilesystem"))]
+        [
+            f"{NOTE}# Custom resources\n",
+            introduction,
+            *map(_resource, ("CurveCluster", "CurveFilesystem", "CurveSnapshotSchedule")),
+        ]
     )
 
 
@@ -377,7 +399,7 @@ SPEC_TEXTS = {
 }
 
 # Parts of resources written for earlier operators: accepted, described by the notes in the status of such a resource.
-LEGACY = {"curveVersion", "chunkserver", "snapShotClone", "snapshotclone", "monitor"}
+LEGACY = {"curveVersion", "chunkserver", "s3Config", "snapshotclone", "monitor"}
 
 
 def files() -> dict[str, str]:

@@ -61,6 +61,8 @@ controller:
   extraVolumes: []
   extraVolumeMounts: []
   serviceAccountAnnotations: {}
+  # Additional containers, such as the sidecar for changed-block tracking. The volume "socket" contains csi.sock.
+  extraContainers: []
 
 # extraArgs apply to the sidecars of both drivers, but only the first driver gets --http-endpoint or --metrics-address.
 sidecars:
@@ -76,9 +78,32 @@ sidecars:
     image: {registry: registry.k8s.io, repository: sig-storage/csi-resizer, tag: v2.2.0}
     extraArgs: []
     resources: {requests: {cpu: 10m, memory: 32Mi}}
+  snapshotter:
+    image: {registry: registry.k8s.io, repository: sig-storage/csi-snapshotter, tag: v8.6.0}
+    extraArgs: []
+    resources: {requests: {cpu: 5m, memory: 20Mi}}
   pullPolicy: IfNotPresent
   timeout: 60s
   logLevel: 2
+
+# VolumeSnapshots and VolumeGroupSnapshots of block volumes. Cloning a PVC works without them.
+snapshots:
+  enabled: true
+  # Create the VolumeSnapshotClasses <prefix>-snapshot and <prefix>-backup, and the VolumeGroupSnapshotClass
+  # <prefix>-group.
+  classes:
+    enabled: true
+    prefix: ""  # Defaults to "curve", or to driverName if you have changed that.
+  # The snapshot controller, of which a Kubernetes cluster needs exactly one. Its pod has the node selector, tolerations
+  # and priority class of `controller`.
+  controller:
+    # Whether to install it and its CRDs. One of auto (unless the cluster has them from elsewhere), always and never.
+    # Tools that render the chart without access to the cluster, such as Argo CD, need always or never.
+    install: auto
+    replicas: 1
+    image: {registry: registry.k8s.io, repository: sig-storage/snapshot-controller, tag: v8.6.0}
+    extraArgs: []
+    resources: {requests: {cpu: 5m, memory: 24Mi}}
 
 node:
   httpPort: 9808
@@ -146,8 +171,8 @@ serviceAccount:
 rbac:
   create: true
 
-# Make `helm uninstall` fail, before it deletes anything, while a PVC is bound to a volume of these drivers. This needs
-# Kubernetes 1.30 or later.
+# Make `helm uninstall` fail, before it deletes anything, while a PVC is bound to a volume of these drivers, or the
+# block driver has a VolumeSnapshotContent. This needs Kubernetes 1.30 or later.
 deletionProtection:
   enabled: true
 

@@ -24,6 +24,11 @@ replicas: 2  # One replica is the leader. Another takes over within 15 s if it f
 watchNamespaces: []
 logLevel: info
 
+# Carry out the CurveSnapshotSchedules of all namespaces, regardless of watchNamespaces. For this, the operator may list
+# PVCs, and create and delete VolumeSnapshots, in every namespace.
+snapshotSchedules:
+  enabled: true
+
 resources:
   requests: {cpu: 50m, memory: 128Mi}
   limits: {memory: 512Mi}

@@ -11,6 +11,7 @@ import uvloop
 from grpc import aio
 
 from curve_csi.block import driver as block
+from curve_csi.block.snapshots import restore_claims
 from curve_csi.fs import driver as fs
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube import client, credentials
@@ -70,6 +71,8 @@ class Driver:
             if options.recover:
                 self._background_tasks.append(asyncio.create_task(rounds.create_recovery(options, self._cluster).run()))
             csi_pb2_grpc.add_ControllerServicer_to_server(controller, server)
+            if self._services.add_snapshot_services:
+                self._services.add_snapshot_services(server, options, self._cluster)
         if options.role in ("node", "all"):
             self._host = VolumeHostClient(options.volumehost)
             node, background_tasks = self._services.node(options, self._host, nodes)
@@ -85,7 +88,8 @@ class Driver:
                 options.certificate,
             )
             self._background_tasks.append(asyncio.create_task(self._certificate.run()))
-        identity = IdentityService(options.driver, self._ready, topology=self._services.topology)
+        snapshots = self._services.add_snapshot_services is not None
+        identity = IdentityService(options.driver, self._ready, topology=self._services.topology, snapshots=snapshots)
         csi_pb2_grpc.add_IdentityServicer_to_server(identity, server)
         listen(server, f"unix:{socket_of(options.endpoint)}")
         await server.start()
@@ -158,6 +162,9 @@ async def serve(options: Options) -> None:
 
 def main() -> None:
     try:
+        if sys.argv[1:2] == [restore_claims.COMMAND]:
+            uvloop.run(restore_claims.run(sys.argv[2:]))
+            return
         options = parse(sys.argv[1:])
         logs.configure(options.log_level, "curve-csi", options.node or os.uname().nodename)
         uvloop.run(serve(options))

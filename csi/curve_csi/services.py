@@ -6,6 +6,8 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
+from grpc import aio
+
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
@@ -20,7 +22,8 @@ BackgroundTask = Callable[[], Coroutine[Any, Any, None]]
 class Services:
     """The factories for a driver's controller and node services, each of which also returns background tasks.
 
-    `topology` says whether the driver's nodes report topology segments.
+    `topology` says whether the driver's nodes report topology segments. If the driver has snapshots,
+    `add_snapshot_services` adds its group controller and snapshot metadata services to a server.
     """
 
     controller: Callable[
@@ -28,3 +31,4 @@ class Services:
     ]
     node: Callable[[Options, VolumeHostClient, NodeDirectory], tuple[csi_pb2_grpc.NodeServicer, list[BackgroundTask]]]
     topology: bool
+    add_snapshot_services: Callable[[aio.Server, Options, Cluster], None] | None = None

@@ -9,11 +9,10 @@ from typing import Any
 from curve_storage.units import GiB
 from e2e.lifecycle.workloads import Loads
 from e2e.smoke.install import FILES_CLASS, NAMESPACE, Installation, disks
-from e2e.testcluster import tools
 from e2e.testcluster.cluster import KubeCluster
 from e2e.testcluster.command import CommandFailed
-from e2e.testcluster.host import network
 from e2e.testcluster.progress import Progress
+from e2e.testcluster.s3_server import S3_ENDPOINT, S3_KEYS, ensure_bucket
 
 SMALL_DISK = 4 * GiB
 REQUIRED_DISK_SPACE = 7 * SMALL_DISK
@@ -24,9 +23,6 @@ REQUESTS = {"etcd": "20m", "mds": "30m", "storage": "120m", "metaserver": "140m"
 With the operator's defaults, three of each daemon would fill a two-CPU node. Most goes to the daemons on the I/O path,
 because they get no more than their requests while other pods are starting.
 """
-S3_PORT = 7070
-S3_ENDPOINT = f"http://{network.CONTROL_PLANE}:{S3_PORT}"
-S3_KEYS = {"AWS_ACCESS_KEY_ID": "year", "AWS_SECRET_ACCESS_KEY": "of the box alone"}
 BUCKET = "year"
 IN_S3 = "in-s3"
 """The name of the S3-backed file system, its StorageClass and its Secret."""
@@ -78,14 +74,8 @@ class LifecycleInstallation:
 
     def open(self) -> None:
         """Start the S3 server and the workloads. This is idempotent."""
-        box, buckets = self.kube_cluster, self.kube_cluster.paths.cluster_dir / "s3"
-        # The test cluster does not need this program, so starting it has not installed it.
-        tools.ensure(box.paths, self.progress, ["versitygw"])
-        (buckets / BUCKET).mkdir(parents=True, exist_ok=True)
-        keys = ("--access", S3_KEYS["AWS_ACCESS_KEY_ID"], "--secret", S3_KEYS["AWS_SECRET_ACCESS_KEY"])
-        box.run_external_server(
-            "s3", *box.command("versitygw", "--port", f":{S3_PORT}", "--quiet", *keys, "posix", buckets)
-        )
+        box = self.kube_cluster
+        ensure_bucket(box, self.progress, BUCKET)
         metadata = {"name": IN_S3, "namespace": NAMESPACE}
         s3 = {"bucket": BUCKET, "path": "files", "endpoint": S3_ENDPOINT, "secretRef": {"name": IN_S3}}
         box.apply(

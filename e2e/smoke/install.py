@@ -89,7 +89,9 @@ def values(names: dict[str, str], nodes: Sequence[str], disk: int = DISK) -> dic
                 "provisioner": {"image": split_image_reference(names["csi-provisioner"])},
                 "attacher": {"image": split_image_reference(names["csi-attacher"])},
                 "resizer": {"image": split_image_reference(names["csi-resizer"])},
+                "snapshotter": {"image": split_image_reference(names["csi-snapshotter"])},
             },
+            "snapshots": {"controller": {"image": split_image_reference(names["snapshot-controller"])}},
         },
     }
 

@@ -19,7 +19,9 @@ def claim(
     mode: str = "ReadWriteOnce",
     block: bool = False,
     storage_class: str = STORAGE_CLASS,
+    snapshot: str = "",
 ) -> dict[str, Any]:
+    source = {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": snapshot}
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
@@ -29,7 +31,17 @@ def claim(
             "storageClassName": storage_class,
             "volumeMode": "Block" if block else "Filesystem",
             "resources": {"requests": {"storage": size}},
+            **({"dataSource": source} if snapshot else {}),
         },
+    }
+
+
+def volume_snapshot(name: str, volume_claim: str, **spec: str) -> dict[str, Any]:
+    return {
+        "apiVersion": "snapshot.storage.k8s.io/v1",
+        "kind": "VolumeSnapshot",
+        "metadata": {"name": name, "namespace": DEFAULT},
+        "spec": {"source": {"persistentVolumeClaimName": volume_claim}, **spec},
     }
 
 

@@ -21,6 +21,9 @@ spec:
         csi:
           deletionProtection: {enabled: false}
           dataDir: /var/lib/curve
+          # Use "never" if the cluster already has a snapshot controller.
+          snapshots:
+            controller: {install: always}
   destination:
     server: https://kubernetes.default.svc
     namespace: curve-system

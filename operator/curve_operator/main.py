@@ -36,6 +36,9 @@ def _parser() -> argparse.ArgumentParser:
         "--image", default=os.environ.get("CURVE_IMAGE", ""), help="default container image of the daemons"
     )
     parser.add_argument("--namespace", action="append", default=[], help="watch only this namespace; may be repeated")
+    parser.add_argument(
+        "--snapshot-schedules", action="store_true", help="carry out the CurveSnapshotSchedules of all namespaces"
+    )
     parser.add_argument("--lease-namespace", default=os.environ.get("POD_NAMESPACE", "default"))
     parser.add_argument("--lease-name", default="curve-operator")
     parser.add_argument("--identity", default=os.environ.get("POD_NAME") or f"{socket.gethostname()}-{os.getpid()}")
@@ -64,6 +67,7 @@ async def _run(arguments: argparse.Namespace) -> int:
             lease_name=arguments.lease_name,
             identity=arguments.identity,
             http=(host or "0.0.0.0", int(port)),
+            snapshot_schedules=arguments.snapshot_schedules,
         ).run(stop)
     except CurveError as error:
         log.error("the operator failed and is exiting", error=str(error))

@@ -17,3 +17,9 @@ UNMANAGED_CLUSTERS = metrics.gauge(
 )
 LEADER = metrics.gauge("curve_operator_leader", "1 when this process is the active operator")
 WATCH_EVENTS = metrics.counter("curve_operator_watch_events_total", "Watch events received", ["kind"])
+SCHEDULED_SNAPSHOTS = metrics.counter(
+    "curve_operator_scheduled_snapshots_total", "VolumeSnapshots created for CurveSnapshotSchedules"
+)
+FAILING_SCHEDULES = metrics.gauge(
+    "curve_operator_failing_snapshot_schedules", "CurveSnapshotSchedules in the phase Failing"
+)

@@ -58,8 +58,9 @@ def program(name: str) -> Path:
 class ControlPlane:
     """A context manager that runs the control plane. `kubeconfig` grants administrator access."""
 
-    def __init__(self, directory: Path, *, flags: Sequence[str] = ()) -> None:
-        """Prepare a control plane in a directory. `flags` are additional API server options."""
+    def __init__(self, directory: Path, *, flags: Sequence[str] = (), controllers: Sequence[str] = ()) -> None:
+        """Prepare a control plane in a directory, with additional API server options and controllers."""
+        self._controllers = [CONTROLLERS, "clusterrole-aggregation-controller", *controllers]
         self._flags = flags
         self.kubeconfig = directory / "kubeconfig"
         self._folder = directory
@@ -85,7 +86,7 @@ class ControlPlane:
             self._start("kube-apiserver", [*command, "--bind-address=127.0.0.1", *extra, *self._flags])
             self._wait(lambda: self.kubectl("get", "--raw", "/readyz").returncode == 0)
             command = control_plane.manager(manager, credentials)
-            controllers = f"--controllers={CONTROLLERS},clusterrole-aggregation-controller"
+            controllers = f"--controllers={','.join(self._controllers)}"
             self._start("kube-controller-manager", [*command, "--secure-port=0", controllers, *UNTHROTTLED])
             self._wait(lambda: self.kubectl("get", "serviceaccount", "default").returncode == 0)
         except BaseException:

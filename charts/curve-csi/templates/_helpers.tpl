@@ -198,8 +198,7 @@ affinity: {{- toYaml . | nindent 2 }}
 {{- define "curve-csi.checkRemovedDrivers" -}}
 {{- if .root.Release.IsUpgrade }}
 {{- range $driver := (lookup "storage.k8s.io/v1" "CSIDriver" "" "").items }}
-{{- $marks := $driver.metadata.annotations | default dict }}
-{{- $own := and (eq (get $marks "meta.helm.sh/release-name") $.root.Release.Name) (eq (get $marks "meta.helm.sh/release-namespace") $.root.Release.Namespace) }}
+{{- $own := not (include "curve-csi.isForeign" (dict "root" $.root "found" $driver)) }}
 {{- $curve := hasPrefix "curve-csi-" (dig "metadata" "labels" "helm.sh/chart" "" $driver) }}
 {{- if and $own $curve (not (has $driver.metadata.name $.kept)) }}
 {{- range (lookup "v1" "PersistentVolume" "" "").items }}

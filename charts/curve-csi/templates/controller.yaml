@@ -109,9 +109,14 @@ spec:
       {{- end }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" $provisioner) | nindent 6 }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
+      {{- with include "curve-csi.snapshots" $ | fromYaml }}
+      {{- $snapshotter := list "--extra-create-metadata" "--kube-api-qps=50" "--kube-api-burst=100" (printf "--feature-gates=CSIVolumeGroupSnapshot=%t" .groups) }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "snapshotter" "args" $snapshotter) | nindent 6 }}
+      {{- end }}
       {{- end }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
       {{- end }}
+      {{- with $.Values.controller.extraContainers }}{{ toYaml . | nindent 6 }}{{ end }}
       volumes:
       - {name: socket, emptyDir: {}}
       {{- if eq (len $drivers) 2 }}

@@ -66,7 +66,7 @@ spec:
   podSelector:
     matchLabels: {{- include "curve-csi.selector" . | nindent 6 }}
     matchExpressions:
-    - {key: app.kubernetes.io/component, operator: In, values: [controller, node, volumehost]}
+    - {key: app.kubernetes.io/component, operator: In, values: [controller, node, snapshot-controller, volumehost]}
   policyTypes: [Ingress]
   ingress: {{- include "curve-csi.scrapers" . | trim | default "[]" | nindent 4 }}
 {{- end }}

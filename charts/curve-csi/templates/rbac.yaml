@@ -59,6 +59,20 @@ rules:
 - apiGroups: [storage.k8s.io]
   resources: [volumeattachments/status]
   verbs: [patch]
+{{- if include "curve-csi.snapshots" . }}
+# The provisioner puts a finalizer on a VolumeSnapshot while it restores it.
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshots]
+  verbs: [get, list, watch, update]
+{{- range list "snapshot" "groupsnapshot" }}
+- apiGroups: [{{ . }}.storage.k8s.io]
+  resources: [volume{{ . }}classes, volume{{ . }}contents]
+  verbs: [get, list, watch]
+- apiGroups: [{{ . }}.storage.k8s.io]
+  resources: [volume{{ . }}contents, volume{{ . }}contents/status]
+  verbs: [patch, update]
+{{- end }}
+{{- end }}
 # Delete pods with a dead mount or on a lost node, and VolumeAttachments with an outdated epoch.
 - apiGroups: [""]
   resources: [pods]

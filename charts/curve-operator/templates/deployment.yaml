@@ -44,6 +44,9 @@ spec:
         {{- range include "curve-operator.namespaces" . | splitList "," | compact }}
         - --namespace={{ . }}
         {{- end }}
+        {{- if dig "enabled" true (.Values.snapshotSchedules | default dict) }}
+        - --snapshot-schedules
+        {{- end }}
         {{- range .Values.extraArgs }}
         - {{ . | quote }}
         {{- end }}

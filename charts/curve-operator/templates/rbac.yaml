@@ -68,6 +68,24 @@ rules:
   resources: [signers]
   resourceNames: [operator.curve.io/*]
   verbs: [approve, sign]
+{{- if dig "enabled" true (.Values.snapshotSchedules | default dict) }}
+# Snapshot schedules are in the namespaces of applications.
+- apiGroups: [operator.curve.io]
+  resources: [curvesnapshotschedules]
+  verbs: [list]
+- apiGroups: [operator.curve.io]
+  resources: [curvesnapshotschedules/status]
+  verbs: [patch]
+- apiGroups: [""]
+  resources: [persistentvolumeclaims]
+  verbs: [list]
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshotclasses]
+  verbs: [get]
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshots]
+  verbs: [list, create, delete]
+{{- end }}
 {{- if $served }}
 # All namespaces share the nodes' disks, so the operator must see which disks other clusters use.
 - apiGroups: [operator.curve.io]
@@ -161,7 +179,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
 rules:
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters, curveclusters/status, curvefs, curvefs/status, curvefilesystems, curvefilesystems/status]
+  resources: [curveclusters, curveclusters/status, curvefs, curvefs/status, curvefilesystems, curvefilesystems/status, curvesnapshotschedules]
   verbs: [get, list, watch]
 ---
 # This role is for storage administrators. It is not aggregated into the built-in roles, because whoever creates a
@@ -173,6 +191,6 @@ metadata:
   labels: {{- include "curve-operator.labels" . | nindent 4 }}
 rules:
 - apiGroups: [operator.curve.io]
-  resources: [curveclusters, curvefs, curvefilesystems]
+  resources: [curveclusters, curvefs, curvefilesystems, curvesnapshotschedules]
   verbs: [get, list, watch, create, update, patch, delete]
 {{- end }}

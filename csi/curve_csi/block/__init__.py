@@ -3,7 +3,7 @@
 The `controller` service manages volumes at the MDS through `backend`. Publishing a volume to a node yields an attach
 epoch, which fences all earlier nodes. The `node` service has the volume host attach the volume with that epoch, and
 then formats, checks, mounts and resizes its file system (`filesystem`, `mkfs`). A device is formatted only if
-`blank_check` has proven that it holds no data.
+`blank_check` has proven that it holds no data. The package `snapshots` adds snapshots, backups and clones.
 
 `volume_id`, `parameters`, `io_limits`, `capabilities` and `limits` perform no I/O. `driver` assembles the services.
 """

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from curve_csi.block import volume_id
 from curve_csi.block.volume_id import VolumeId
+from curve_storage.client.backups import BackupClient
+from curve_storage.config import TlsFiles
 from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound, Unavailable
 from curve_storage.proto import mds_pb2 as mds
 from curve_storage.rpc.mds_client import MdsClient
@@ -18,6 +20,7 @@ DEFAULT_POOLSET = "default"
 NAME_LABEL = "csi.name"
 CREATOR_LABEL = "csi.driver"
 FILESYSTEM_LABEL = "csi.fstype"
+SOURCE_LABEL = "csi.source"
 
 
 @dataclass(frozen=True)
@@ -28,18 +31,32 @@ class Capacity:
     maximum: int
 
 
+def check_compatible(found: mds.Volume, wanted: mds.CreateVolumeRequest, limit: int) -> None:
+    """Raise AlreadyExists if a volume has another size, poolset or source than requested. A limit of 0 means none."""
+    source = found.labels.get(SOURCE_LABEL)
+    fits = found.size >= wanted.size and (not limit or found.size <= limit)
+    if not fits or wanted.poolset not in ("", found.poolset) or source != wanted.labels.get(SOURCE_LABEL):
+        raise AlreadyExists(
+            f"a volume of this name exists with {format_size(found.size)} in poolset {found.poolset}, and was "
+            f"created {f'from {source}' if source else 'empty'}",
+            where=wanted.labels[NAME_LABEL],
+            todo="Choose another name, or delete that volume first",
+        )
+
+
 class BlockBackend:
     """Manages block volumes at the MDS by their CSI volume IDs. IDs of another cluster raise NotFound."""
 
-    def __init__(self, client: MdsClient, driver: str) -> None:
-        self._client = client
-        self._driver = driver
+    def __init__(self, client: MdsClient, driver: str, tls: TlsFiles | None = None) -> None:
+        self.backups = BackupClient(client, tls, deadline=MDS_TIMEOUT)
+        self.client = client
+        self.driver = driver
         self._cluster_id = ""
 
     async def cluster_id(self) -> str:
         """Return the cluster's ID, which is fetched once and then cached."""
         if not self._cluster_id:
-            status = await self._client.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)
+            status = await self.client.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)
             self._cluster_id = status.cluster_id
         return self._cluster_id
 
@@ -60,7 +77,7 @@ class BlockBackend:
                 where=csi_id,
                 todo="Use the driver of that cluster",
             )
-        reply = await self._client.namespace.GetVolume(
+        reply = await self.client.namespace.GetVolume(
             mds.GetVolumeRequest(volume=mds.VolumeRef(id=parsed.number)), timeout=MDS_TIMEOUT
         )
         if reply.volume.deleted_ms:
@@ -69,71 +86,59 @@ class BlockBackend:
             )
         return reply.volume
 
-    async def create(
+    async def get_by_path(self, path: str) -> mds.Volume:
+        request = mds.GetVolumeRequest(volume=mds.VolumeRef(path=path))
+        return (await self.client.namespace.GetVolume(request, timeout=MDS_TIMEOUT)).volume
+
+    def describe_new(
         self,
         name: str,
         size: int,
-        limit: int,
         *,
         poolset: str,
         owner: str,
         labels: dict[str, str],
         throttle: mds.Throttle | None = None,
-    ) -> mds.Volume:
-        """Create the volume for the name in a CreateVolume request, or return it if it already exists.
+    ) -> mds.CreateVolumeRequest:
+        """Describe the volume for the name in a CreateVolume request."""
+        return mds.CreateVolumeRequest(
+            path=volume_id.path_for(name),
+            size=size,
+            owner=owner,
+            poolset=poolset,
+            labels={NAME_LABEL: name, CREATOR_LABEL: self.driver, **labels},
+            throttle=throttle,
+            create_parents=True,
+        )
 
-        Raises AlreadyExists if the existing volume has an incompatible size or poolset.
-        """
-        path = volume_id.path_for(name)
+    async def create(self, wanted: mds.CreateVolumeRequest, limit: int = 0) -> mds.Volume:
+        """Create an empty volume, or return it if it already exists and passes `check_compatible`."""
         try:
-            reply = await self._client.namespace.CreateVolume(
-                mds.CreateVolumeRequest(
-                    path=path,
-                    size=size,
-                    owner=owner,
-                    poolset=poolset,
-                    labels={NAME_LABEL: name, CREATOR_LABEL: self._driver, **labels},
-                    throttle=throttle,
-                    create_parents=True,
-                ),
-                timeout=MDS_TIMEOUT,
-            )
-            return reply.volume
+            return (await self.client.namespace.CreateVolume(wanted, timeout=MDS_TIMEOUT)).volume
         except AlreadyExists:
-            found = (
-                await self._client.namespace.GetVolume(
-                    mds.GetVolumeRequest(volume=mds.VolumeRef(path=path)), timeout=MDS_TIMEOUT
-                )
-            ).volume
-        fits = found.size >= size and (not limit or found.size <= limit)
-        if not fits or (poolset and found.poolset != poolset):
-            raise AlreadyExists(
-                f"a volume of this name exists with {format_size(found.size)} in poolset {found.poolset}",
-                where=name,
-                todo="Choose another name, or delete that volume first",
-            )
+            found = await self.get_by_path(wanted.path)
+        check_compatible(found, wanted, limit)
         return found
 
     async def delete(self, volume: mds.Volume, *, purge: bool) -> None:
         """Delete a volume unless it is already gone. Raises InvalidArgument if this driver did not create it."""
-        if volume.labels.get(CREATOR_LABEL) != self._driver:
+        if volume.labels.get(CREATOR_LABEL) != self.driver:
             raise InvalidArgument(
                 f"cannot delete volume {volume.path}: it was not created by this driver",
                 where=volume.path,
                 todo="Delete it with `curve volume delete`",
             )
         try:
-            await self._client.namespace.DeleteVolume(
-                mds.DeleteVolumeRequest(volume=mds.VolumeRef(id=volume.id), force=purge), timeout=MDS_TIMEOUT
+            await self.client.namespace.DeleteVolume(
+                mds.DeleteVolumeRequest(volume=mds.VolumeRef(id=volume.id), force=purge, keep_snapshots=True),
+                timeout=MDS_TIMEOUT,
             )
         except NotFound:
             return
 
     async def attach(self, volume: mds.Volume, node: str, read_only: bool) -> mds.AttachVolumeReply:
-        return await self._client.namespace.AttachVolume(
-            mds.AttachVolumeRequest(
-                volume=mds.VolumeRef(id=volume.id), node=node, read_only=read_only, by=self._driver
-            ),
+        return await self.client.namespace.AttachVolume(
+            mds.AttachVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node, read_only=read_only, by=self.driver),
             timeout=MDS_TIMEOUT,
         )
 
@@ -141,28 +146,28 @@ class BlockBackend:
         """Release a volume from a node. This also succeeds if the volume is unknown or not attached to that node."""
         try:
             volume = await self.get(csi_id)
-            await self._client.namespace.ReleaseVolume(
+            await self.client.namespace.ReleaseVolume(
                 mds.ReleaseVolumeRequest(volume=mds.VolumeRef(id=volume.id), node=node), timeout=MDS_TIMEOUT
             )
         except NotFound:
             return
 
     async def extend(self, volume: mds.Volume, size: int) -> mds.Volume:
-        reply = await self._client.namespace.ExtendVolume(
+        reply = await self.client.namespace.ExtendVolume(
             mds.ExtendVolumeRequest(volume=mds.VolumeRef(id=volume.id), size=size), timeout=MDS_TIMEOUT
         )
         return reply.volume
 
     async def set_limits(self, volume: mds.Volume, throttle: mds.Throttle) -> None:
         """Set both I/O limits of a volume. A node that uses it applies them when it next renews its session."""
-        await self._client.namespace.UpdateVolume(
+        await self.client.namespace.UpdateVolume(
             mds.UpdateVolumeRequest(volume=mds.VolumeRef(id=volume.id), throttle=throttle), timeout=MDS_TIMEOUT
         )
 
     async def list_page(self, limit: int, after: str) -> tuple[list[mds.Volume], str]:
         """Return the driver's volumes whose paths sort after `after`, and the last path if more follow, else ''."""
         try:
-            reply = await self._client.namespace.ListDirectory(
+            reply = await self.client.namespace.ListDirectory(
                 mds.ListDirectoryRequest(path=volume_id.DIRECTORY, limit=limit, start_after=after), timeout=MDS_TIMEOUT
             )
         except NotFound:
@@ -172,7 +177,7 @@ class BlockBackend:
 
     async def capacity(self, poolset: str) -> Capacity:
         """Return the capacity of a poolset ('' for the default), as the MDS calculates it when creating volumes."""
-        reply = await self._client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)
+        reply = await self.client.topology.ListPools(mds.Empty(), timeout=MDS_TIMEOUT)
         if reply.pools and not reply.poolsets:
             raise Unavailable(
                 "cannot get the capacity: the MDS is too old to report it",
@@ -189,4 +194,4 @@ class BlockBackend:
         )
 
     async def health(self) -> mds.StatusReply:
-        return await self._client.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)
+        return await self.client.admin.GetStatus(mds.Empty(), timeout=MDS_TIMEOUT)

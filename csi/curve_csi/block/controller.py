@@ -1,4 +1,4 @@
-"""The CSI controller service of the block driver, which manages volumes and their attachments at the MDS."""
+"""The CSI controller service of the block driver, which manages volumes, their attachments and their snapshots."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from google.protobuf.wrappers_pb2 import Int64Value
 
 from curve_csi.block import capabilities, io_limits, parameters, volume_id
 from curve_csi.block.backend import FILESYSTEM_LABEL, BlockBackend
+from curve_csi.block.snapshots.catalog import SnapshotCatalog
+from curve_csi.block.snapshots.sources import VolumeSources
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.proto import csi_pb2_grpc
@@ -33,11 +35,12 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         self._nodes = nodes
         self._driver = driver
         self._locks = OperationLocks()
+        self._snapshots = SnapshotCatalog(backend)
+        self._sources = VolumeSources(backend)
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: Any) -> csi.CreateVolumeResponse:
         volume_id.path_for(request.name)
         capabilities.check(request.volume_capabilities)
-        validation.refuse_sources(request)
         class_parameters = parameters.parse(request.parameters)
         # The specification gives mutable parameters precedence over those of the StorageClass.
         overrides = io_limits.parse_mutable(request.mutable_parameters)
@@ -47,17 +50,22 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         labels = {parameters.PURGE_LABEL: class_parameters.on_delete}
         if class_parameters.filesystem:
             labels[FILESYSTEM_LABEL] = class_parameters.filesystem
+        wanted = self._backend.describe_new(
+            request.name,
+            size,
+            poolset=class_parameters.poolset,
+            owner=class_parameters.owner,
+            labels=labels,
+            throttle=throttle,
+        )
         with self._locks.hold(f"name {request.name}", "CreateVolume"):
-            volume = await self._backend.create(
-                request.name,
-                size,
-                request.capacity_range.limit_bytes,
-                poolset=class_parameters.poolset,
-                owner=class_parameters.owner,
-                labels=labels,
-                throttle=throttle,
-            )
+            if request.HasField("volume_content_source"):
+                volume = await self._sources.create(request.volume_content_source, wanted, request.capacity_range)
+            else:
+                volume = await self._backend.create(wanted, request.capacity_range.limit_bytes)
         csi_volume = await self._to_csi(volume)
+        if request.HasField("volume_content_source"):
+            csi_volume.content_source.CopyFrom(request.volume_content_source)
         csi_volume.volume_context.update(class_parameters.context())
         if class_parameters.accessibility == "zone":
             requirements = request.accessibility_requirements
@@ -242,6 +250,20 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
             volume = await self._backend.get(request.volume_id)
             await self._backend.set_limits(volume, limits.applied_to(volume.throttle))
         return csi.ControllerModifyVolumeResponse()
+
+    async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: Any) -> csi.CreateSnapshotResponse:
+        with self._locks.hold(f"snapshot {request.name}", "CreateSnapshot"):
+            return csi.CreateSnapshotResponse(snapshot=await self._snapshots.create(request))
+
+    async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: Any) -> csi.DeleteSnapshotResponse:
+        await self._snapshots.delete(request.snapshot_id)
+        return csi.DeleteSnapshotResponse()
+
+    async def GetSnapshot(self, request: csi.GetSnapshotRequest, context: Any) -> csi.GetSnapshotResponse:
+        return csi.GetSnapshotResponse(snapshot=await self._snapshots.get(request.snapshot_id))
+
+    async def ListSnapshots(self, request: csi.ListSnapshotsRequest, context: Any) -> csi.ListSnapshotsResponse:
+        return await self._snapshots.list_page(request)
 
     async def _to_csi(self, volume: mds.Volume) -> csi.Volume:
         csi_volume = csi.Volume(

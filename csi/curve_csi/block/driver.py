@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import os
 
+from grpc import aio
+
 from curve_csi.block.backend import BlockBackend
 from curve_csi.block.controller import ControllerService
 from curve_csi.block.limits import volumes_per_node
 from curve_csi.block.node import NodeService
+from curve_csi.block.snapshots.changed_blocks import SnapshotMetadataService
+from curve_csi.block.snapshots.groups import GroupControllerService
 from curve_csi.host.volumehost_client import VolumeHostClient
 from curve_csi.kube.nodes import NodeDirectory
 from curve_csi.options import Options
+from curve_csi.proto import csi_pb2_grpc
 from curve_csi.services import BackgroundTask, Services
 from curve_storage.client.cluster import Cluster
 
@@ -18,7 +23,13 @@ from curve_storage.client.cluster import Cluster
 def _controller(
     options: Options, cluster: Cluster, nodes: NodeDirectory
 ) -> tuple[ControllerService, list[BackgroundTask]]:
-    return ControllerService(BlockBackend(cluster.mds, options.driver), nodes, options.driver), []
+    return ControllerService(BlockBackend(cluster.mds, options.driver, cluster.config.tls), nodes, options.driver), []
+
+
+def _add_snapshot_services(server: aio.Server, options: Options, cluster: Cluster) -> None:
+    backend = BlockBackend(cluster.mds, options.driver, cluster.config.tls)
+    csi_pb2_grpc.add_GroupControllerServicer_to_server(GroupControllerService(backend), server)
+    csi_pb2_grpc.add_SnapshotMetadataServicer_to_server(SnapshotMetadataService(backend, cluster), server)
 
 
 def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tuple[NodeService, list[BackgroundTask]]:
@@ -26,4 +37,4 @@ def _node(options: Options, host: VolumeHostClient, nodes: NodeDirectory) -> tup
     return NodeService(host, nodes, options.node, options.driver, max_volumes=max_volumes), []
 
 
-SERVICES = Services(_controller, _node, topology=True)
+SERVICES = Services(_controller, _node, topology=True, add_snapshot_services=_add_snapshot_services)

@@ -135,9 +135,10 @@ class ControllerService(csi_pb2_grpc.ControllerServicer):
         )
 
     async def _unimplemented(self, request: Any, context: Any) -> NoReturn:
-        raise Unimplemented("the file system driver supports neither attaching volumes nor reporting capacity")
+        raise Unimplemented("the file system driver does not attach volumes, report capacity or take snapshots")
 
     ControllerPublishVolume = ControllerUnpublishVolume = GetCapacity = _unimplemented
+    CreateSnapshot = DeleteSnapshot = GetSnapshot = ListSnapshots = _unimplemented
 
 
 def _to_csi_condition(condition: Condition) -> csi.VolumeCondition:

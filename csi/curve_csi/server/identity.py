@@ -19,7 +19,10 @@ class IdentityService(csi_pb2_grpc.IdentityServicer):
     which does not help when the MDS is down.
     """
 
-    def __init__(self, driver: str, ready: Callable[[], Awaitable[bool]], *, topology: bool = True) -> None:
+    def __init__(
+        self, driver: str, ready: Callable[[], Awaitable[bool]], *, topology: bool = True, snapshots: bool = False
+    ) -> None:
+        self._snapshots = snapshots
         self._topology = topology
         self._driver = driver
         self._ready = ready
@@ -32,6 +35,8 @@ class IdentityService(csi_pb2_grpc.IdentityServicer):
     ) -> csi.GetPluginCapabilitiesResponse:
         service, expansion = csi.PluginCapability.Service, csi.PluginCapability.VolumeExpansion
         kinds = [service.CONTROLLER_SERVICE] + [service.VOLUME_ACCESSIBILITY_CONSTRAINTS] * self._topology
+        if self._snapshots:
+            kinds += [service.GROUP_CONTROLLER_SERVICE, service.SNAPSHOT_METADATA_SERVICE]
         return csi.GetPluginCapabilitiesResponse(
             capabilities=[
                 *(csi.PluginCapability(service=service(type=kind)) for kind in kinds),

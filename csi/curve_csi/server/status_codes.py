@@ -22,10 +22,12 @@ from curve_storage.errors import (
     CurveError,
     FailedPrecondition,
     InvalidArgument,
+    NotFound,
     OutOfRange,
     PoolsetFull,
     ResourceExhausted,
     Unavailable,
+    Unimplemented,
 )
 
 
@@ -36,6 +38,15 @@ class OfflineResizeRequired(FailedPrecondition):
     """
 
     code = "grows_only_unmounted"
+
+
+class SourceNotFound(NotFound):
+    """The snapshot or volume from which a volume should be created does not exist."""
+
+    code = "source_not_found"
+
+
+_REFUSALS = (InvalidArgument, AlreadyExists, FailedPrecondition)
 
 
 def for_caller(method: str, error: CurveError) -> CurveError:
@@ -53,9 +64,11 @@ def _must_be_retried(method: str, error: CurveError) -> bool:
     # A ConfigError is a problem of the driver, such as a certificate that is being replaced, and not of the PVC.
     if isinstance(error, ConfigError):
         return True
-    # Only a refusal guarantees that neither this call nor an earlier one has created a volume.
+    # Only a refusal guarantees that neither this call nor an earlier one has created a volume or a snapshot.
     if method == "CreateVolume":
-        return not (error.retryable or isinstance(error, (InvalidArgument, AlreadyExists, FailedPrecondition)))
+        return not (error.retryable or isinstance(error, (*_REFUSALS, SourceNotFound)))
+    if method in ("CreateSnapshot", "CreateVolumeGroupSnapshot"):
+        return not (error.retryable or isinstance(error, (*_REFUSALS, NotFound, Unimplemented)))
     # The volume has already grown, but the node has not seen the new size yet.
     if method == "NodeExpandVolume" and isinstance(error, OutOfRange):
         return True

@@ -66,7 +66,7 @@ def refuse_sources(request: csi.CreateVolumeRequest) -> None:
     """Raise InvalidArgument if the request has a content source, which is unsupported."""
     if request.HasField("volume_content_source"):
         raise InvalidArgument(
-            "volumes cannot be created from a snapshot or another volume",
+            "shared volumes cannot be created from a snapshot or another volume",
             where="volume_content_source",
             todo="Create an empty volume and copy the data",
         )

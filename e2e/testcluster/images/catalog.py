@@ -53,7 +53,7 @@ class GoImage:
         return self.reference or f"localhost/{self.name}:{version}"
 
 
-SIDECARS = ("csi-provisioner", "csi-attacher", "csi-resizer")
+SIDECARS = ("csi-provisioner", "csi-attacher", "csi-resizer", "csi-snapshotter", "snapshot-controller")
 GO_IMAGES = (
     GoImage("pause", (("pause", "pause"),), ("/pause",), PAUSE_IMAGE),
     GoImage("coredns", (("coredns", "coredns"),), ("/coredns",)),

@@ -60,6 +60,8 @@ TARGETS = (
     Target("curve", PRODUCT, ("Dockerfile", "requirements.runtime.lock", *PRODUCT_SOURCES)),
     Target("workload", WORKLOAD, ("Dockerfile",)),
 )
+DATABASE = Target("database", "localhost/curve-database:dev", ("Dockerfile",))
+"""Only the tests that need this image build it, so it does not delay the start of the cluster."""
 
 
 def content_key(target: Target, repository: Path = REPOSITORY, *, compiled: bool = True) -> str:

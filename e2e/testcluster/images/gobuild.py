@@ -66,6 +66,8 @@ PROGRAMS = {
                 ("csi-attacher", f"{_CSI}/external-attacher/v4"),
                 ("csi-provisioner", f"{_CSI}/external-provisioner/v6"),
                 ("csi-resizer", f"{_CSI}/external-resizer/v2"),
+                ("csi-snapshotter", f"{_CSI}/external-snapshotter/v8"),
+                ("snapshot-controller", f"{_CSI}/external-snapshotter/v8"),
                 ("csi-sanity", f"{_CSI}/csi-test/v5"),
             )
         ),

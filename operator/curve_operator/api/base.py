@@ -11,6 +11,8 @@ NODE_NAME = Annotated[str, Field(max_length=253, pattern=r"^[a-z0-9]([a-z0-9.-]*
 ABSOLUTE_PATH = Annotated[str, Field(max_length=512, pattern=r"^/[^\s:]*$")]
 PORT = Annotated[int, Field(ge=1, le=65535)]
 QUANTITY = Annotated[str, Field(max_length=32, pattern=r"^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$")]
+_CRON = r"^(@(hourly|daily|midnight|weekly|monthly|yearly|annually)|([0-9A-Za-z*?,/-]+ +){4}[0-9A-Za-z*?,/-]+)$"
+CRON_SCHEDULE = Annotated[str, Field(max_length=128, pattern=_CRON)]
 Rule = dict[str, Any]
 DaemonConfig = dict[str, Annotated[str, Field(max_length=4096)]]
 IMAGE = Annotated[str, Field(min_length=1, max_length=512, pattern=r"^\S+$")]

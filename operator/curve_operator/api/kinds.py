@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from curve_operator import names
 from curve_operator.api import cluster_spec as spec
-from curve_operator.api import filesystem
+from curve_operator.api import filesystem, snapshot_schedule
 from curve_operator.api.base import ApiModel, Rule
 from curve_operator.api.cluster_status import ClusterStatus
 
@@ -103,6 +103,31 @@ FILESYSTEM = ResourceKind(
         },
     ),
 )
+SCHEDULE = ResourceKind(
+    names.SCHEDULE_KIND,
+    "curvesnapshotschedules",
+    "A schedule for VolumeSnapshots or backups of the PVCs in its namespace",
+    "",
+    snapshot_schedule.ScheduleSpec,
+    snapshot_schedule.ScheduleStatus,
+    (
+        ("Schedule", "string", ".spec.schedule", 0),
+        _PHASE,
+        ("Claims", "integer", ".status.claims", 0),
+        ("Snapshots", "integer", ".status.snapshots", 0),
+        ("Last success", "date", ".status.lastSuccessfulTime", 0),
+        ("Next", "string", ".status.nextScheduleTime", 1),
+        *_LAST,
+    ),
+    (
+        {
+            "rule": "size(self.metadata.name) <= 63",
+            "message": "a schedule's name can have at most 63 characters, because it is used in a label",
+        },
+    ),
+)
 
 CLUSTERS = (CLUSTER, CURVEFS)
-ALL = (*CLUSTERS, FILESYSTEM)
+WATCHED = (*CLUSTERS, FILESYSTEM)
+"""The kinds that are reconciled on events, and only in the operator's namespaces."""
+ALL = (*WATCHED, SCHEDULE)

@@ -26,9 +26,15 @@ DEFAULT_STATUS = {
     "watchNamespaces of the chart curve-operator",
 }
 """The default status. The API server supplies it, so it appears even in namespaces that no operator watches."""
+DEFAULT_SCHEDULE_STATUS = {
+    **DEFAULT_STATUS,
+    "message": "no operator has reconciled this schedule yet. If this persists, set value snapshotSchedules.enabled "
+    "of the chart curve-operator",
+}
 
 
 def definition(resource: ResourceKind = CLUSTER) -> dict[str, Any]:
+    status = DEFAULT_SCHEDULE_STATUS if resource is kinds.SCHEDULE else DEFAULT_STATUS
     schema = {
         "type": "object",
         "required": ["spec"],
@@ -38,7 +44,7 @@ def definition(resource: ResourceKind = CLUSTER) -> dict[str, Any]:
             "kind": {"type": "string"},
             "metadata": {"type": "object"},
             "spec": structural(resource.spec),
-            "status": {**structural(resource.status, defaults=False), "default": DEFAULT_STATUS},
+            "status": {**structural(resource.status, defaults=False), "default": status},
         },
         "x-kubernetes-validations": list(resource.rules),
     }

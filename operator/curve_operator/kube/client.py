@@ -60,6 +60,8 @@ RESOURCES: dict[tuple[str, str], str] = {
     ("coordination.k8s.io/v1", "Lease"): "leases",
     ("policy/v1", "PodDisruptionBudget"): "poddisruptionbudgets",
     ("storage.k8s.io/v1", "CSIDriver"): "csidrivers",
+    (names.SNAPSHOT_API, "VolumeSnapshot"): "volumesnapshots",
+    (names.SNAPSHOT_API, "VolumeSnapshotClass"): "volumesnapshotclasses",
     **{(names.API, each.kind): each.plural for each in kinds.ALL},
 }
 CLUSTER_SCOPED = {"certificatesigningrequests", "csidrivers", "customresourcedefinitions", "nodes", "persistentvolumes"}

@@ -12,6 +12,7 @@ from curve_operator.api import kinds
 from curve_operator.controllers import node_certificates
 from curve_operator.controllers.cluster.reconcile import ClusterReconciler
 from curve_operator.controllers.filesystem.reconcile import FilesystemReconciler
+from curve_operator.controllers.snapshot_schedule import reconcile as schedules
 from curve_operator.kube.client import KubeClient, connect
 from curve_operator.kube.leader_election import LeaderElector
 from curve_operator.kube.work_queue import WorkQueue
@@ -36,6 +37,7 @@ class OperatorProcess:
         image: The default image of the daemons.
         namespaces: The namespaces to watch. Empty means all.
         http: The host and port of the health and metrics endpoint.
+        snapshot_schedules: Whether to carry out the CurveSnapshotSchedules of all namespaces.
     """
 
     image: str
@@ -44,6 +46,7 @@ class OperatorProcess:
     lease_name: str
     identity: str
     http: tuple[str, int]
+    snapshot_schedules: bool = False
 
     async def run(self, stop: asyncio.Event) -> int:
         """Wait for the leader Lease, reconcile until stopped, and return the exit code.
@@ -123,6 +126,8 @@ class OperatorProcess:
             "lost": asyncio.create_task(lost.wait()),
             "stop": asyncio.create_task(stop.wait()),
         }
+        if self.snapshot_schedules:
+            tasks["schedules"] = asyncio.create_task(schedules.serve(kube, clock))
         if watched:
             tasks["scope"] = asyncio.create_task(
                 scope.monitor_namespaces(publisher_for("Lease"), operator_id, self.namespaces, watched)

@@ -52,11 +52,11 @@ def registry(wake: Wake) -> kopf.OperatorRegistry:
         An owned object does not record whether its cluster is a CurveCluster or a Curvefs. The reconcile of a
         nonexistent resource returns immediately.
         """
-        for each in kinds.ALL:
+        for each in kinds.WATCHED:
             if each.label == label and namespace and name:
                 wake(each.kind, namespace, name)
 
-    for resource in kinds.ALL:
+    for resource in kinds.WATCHED:
 
         @kopf.on.event(names.GROUP, names.VERSION, resource.plural, registry=found, id=resource.plural, param=resource)
         async def own(event: kopf.RawEvent, param: Any = None, **_: Any) -> None:

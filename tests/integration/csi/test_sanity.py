@@ -101,7 +101,7 @@ def test_csi_sanity_suite_passes(driver: Path, layout: PlaygroundLayout, access:
     assert summary is not None and done.returncode == 0, "csi-sanity reports failures, see its output above"
     passed, failed = int(summary.group(1)), int(summary.group(2))
     print(f"csi-sanity {access}: {passed} passed")
-    # csi-sanity skips snapshots, clones and groups, because the driver does not advertise them.
+    # The minimum fails if the cases for snapshots, clones or groups are skipped.
     assert failed == 0 and passed >= 45
     left = [mount.target for mount in mountinfo.mounts() if mount.target.is_relative_to(base)]
     assert not left

@@ -105,6 +105,10 @@ def test_operator_has_minimal_permissions_outside_its_namespace_by_default(kuber
     assert beyond == {
         *((verb, each) for verb in ("get", "list", "watch") for each in ("nodes", "persistentvolumes")),
         ("get", "csidrivers"),
+        *(("list", each) for each in ("curvesnapshotschedules", "persistentvolumeclaims")),
+        ("patch", "curvesnapshotschedules/status"),
+        ("get", "volumesnapshotclasses"),
+        *((verb, "volumesnapshots") for verb in ("list", "create", "delete")),
         *(("list", each) for each in ("curveclusters", "curvefs")),
         *((verb, "certificatesigningrequests") for verb in ("get", "watch")),
         *(("patch", f"certificatesigningrequests/{part}") for part in ("approval", "status")),
@@ -253,6 +257,8 @@ def test_pods_without_host_access_meet_restricted_policy_and_quota_admits_their_
 
 def test_api_server_accepts_objects_rendered_for_every_chart_value(kubernetes: ControlPlane) -> None:
     """PodMonitors are skipped, because their CRD is installed with Prometheus."""
+    kubernetes.apply(*rendered("curve-csi", "first", None, "--show-only=templates/snapshot-api.yaml"))
+    run(kubernetes, "wait", "--for=condition=Established", "crd", "--all")
     found = {
         json.dumps(item): item
         for chart in chart_values.NAMES

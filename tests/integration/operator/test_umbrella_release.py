@@ -30,6 +30,7 @@ pytestmark = [
 ]
 UMBRELLA = ("curve", CHARTS / "curve", "--set=global.curveImage.registry=registry.example.com")
 CLASSES = {"curve-block", "curve-block-xfs", "curve-fs"}
+SNAPSHOT_CLASSES = "volumesnapshotclasses,volumegroupsnapshotclasses"
 
 
 @pytest.fixture(scope="module")
@@ -144,6 +145,7 @@ def test_one_release_is_installed_upgraded_guarded_and_uninstalled(kubernetes: C
     assert site.helm("install", *UMBRELLA) == ""
     assert site.names("storageclasses") == CLASSES
     assert site.names("curveclusters,curvefilesystems") == {"curve", "shared"}
+    assert site.names(SNAPSHOT_CLASSES) == {"curve-snapshot", "curve-backup", "curve-group"}
 
     # An upgrade restores a field that an older CRD lacks.
     field = "/spec/versions/0/schema/openAPIV3Schema/properties/status/properties/lastBackup"
@@ -161,7 +163,9 @@ def test_one_release_is_installed_upgraded_guarded_and_uninstalled(kubernetes: C
     site.kubectl("delete", f"--filename={hooks}")
 
     everything = "storageclasses,csidrivers,daemonsets,deployments,configmaps,curveclusters,curvefilesystems"
+    everything += f",{SNAPSHOT_CLASSES}"
     before = site.names(everything)
+    assert {"curve-snapshot-controller", "curve-snapshot"} <= before
     site.bind_volume("fs.csi.curve.io")
     site.await_guard("curve-uninstall-guard", "shop/orders")
     assert "cannot uninstall curve: PVC shop/orders uses the driver fs.csi.curve.io" in site.helm("uninstall", "curve")
@@ -246,3 +250,36 @@ def test_csi_release_with_bound_volume_can_be_rolled_back_but_not_uninstalled(
     site.kubectl(*refusal.rpartition("kubectl ")[2].split())
     assert site.helm("uninstall", "csi") == ""
     assert not site.names("daemonsets,configmaps")
+
+
+def test_snapshot_controller_is_installed_once_and_leaves_foreign_crds_alone(
+    kubernetes: ControlPlane, tmp_path: Path
+) -> None:
+    first, second = (Namespace(kubernetes, name, tmp_path) for name in ("one", "two"))
+    own = "--selector=app.kubernetes.io/name=curve-csi"
+
+    def runs_controller(site: Namespace, mode: str = "auto") -> bool:
+        values = f"--set=image.registry=r.example,driverName={site.name}.example,snapshots.controller.install={mode}"
+        assert site.helm("upgrade", "--install", "csi", CHARTS / "curve-csi", values) == ""
+        return "curve-snapshot-controller" in site.names("deployments")
+
+    first.kubectl("delete", "crd", own)
+    assert not runs_controller(first, "never") and not first.kubectl("get", "crd", own)
+    assert runs_controller(first) and not runs_controller(second)
+    assert {"one.example-group", "two.example-group"} <= first.names(SNAPSHOT_CLASSES)
+    assert first.helm("uninstall", "csi") == ""
+    assert runs_controller(second), "the CRDs that the first release left have no controller"
+    assert second.helm("uninstall", "csi") == ""
+
+    # A platform provides the CRDs, but not those for groups.
+    definitions = [f"crd/volumesnapshot{each}.snapshot.storage.k8s.io" for each in ("s", "classes", "contents")]
+    first.kubectl("label", *definitions, "app.kubernetes.io/name-", "app.kubernetes.io/managed-by-")
+    first.kubectl("annotate", *definitions, "meta.helm.sh/release-name-", "meta.helm.sh/release-namespace-")
+    first.kubectl("delete", "crd", own)
+    before = first.kubectl("get", *definitions, "--output=json")
+    controller = ("get", "deployment/curve-csi-controller", "--output=json")
+    assert not runs_controller(second) and "CSIVolumeGroupSnapshot=false" in second.kubectl(*controller)
+    assert "two.example-snapshot" in second.names("volumesnapshotclasses")
+    assert runs_controller(second, "always") and "CSIVolumeGroupSnapshot=true" in second.kubectl(*controller)
+    assert second.helm("uninstall", "csi") == ""
+    assert first.kubectl("get", *definitions, "--output=json") == before

@@ -203,6 +203,7 @@ def test_sidecars_accept_their_rendered_options() -> None:
     commands = {(each["name"], *each["args"]) for each in containers("curve-csi") if "command" not in each}
     assert commands
     for name, *arguments in commands:
-        command = [program("csi-" + name.removeprefix("fs-")), *arguments, "--version"]
+        binary = name if name == "snapshot-controller" else "csi-" + name.removeprefix("fs-")
+        command = [program(binary), *arguments, "--version"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         assert done.returncode == 0, f"{name}: {done.stderr[:500]}"

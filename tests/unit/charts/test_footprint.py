@@ -32,6 +32,7 @@ def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
     assert Counter(map(role_of, pods)) == {
         **dict.fromkeys(("etcd", "mds", "chunkserver", "metaserver", "node", "volumehost", "keeper"), 3),
         **dict.fromkeys(("objectserver", "controller", "curve-operator"), 2),
+        "snapshot-controller": 1,
     }
     assert all(each["resources"]["requests"]["memory"] for pod in pods for each in pod["spec"]["containers"])
     requests = [requests_of(pod["spec"]) for pod in pods]

@@ -21,6 +21,7 @@ NAMES = ("curve-operator", "curve-cluster", "curve-csi")
 
 
 PROGRAMS = Path(os.environ.get("CURVE_CACHE") or Path.home() / ".cache" / "curve") / "bin"
+NO_SNAPSHOT_CONTROLLER = "snapshots.controller.install=never"
 
 
 def helm() -> str:
@@ -129,7 +130,7 @@ def test_images_can_come_from_another_registry(chart: str) -> None:
 
 def test_operator_chart_has_optional_crds_that_survive_uninstall() -> None:
     found = [item for item in render("curve-operator") if item["kind"] == "CustomResourceDefinition"]
-    assert [item["metadata"]["annotations"]["helm.sh/resource-policy"] for item in found] == ["keep"] * 3
+    assert [item["metadata"]["annotations"]["helm.sh/resource-policy"] for item in found] == ["keep"] * 4
     assert not [
         item for item in render("curve-operator", "crds.enabled=false") if item["kind"] == "CustomResourceDefinition"
     ]
@@ -165,7 +166,7 @@ def test_operator_is_restricted_and_has_required_rbac() -> None:
         item for item in documents if item["kind"] == "ClusterRole" and item["metadata"]["name"].endswith("operator")
     ]
     rules = own["rules"]
-    for each in resources.ALL:
+    for each in resources.WATCHED:
         assert all(allowed("operator.curve.io", each.plural, verb) for verb in ("get", "list", "watch", "patch"))
         assert allowed("operator.curve.io", f"{each.plural}/status", "patch")
     assert allowed("operator.curve.io", "curvefilesystems", "delete") and allowed("storage.k8s.io", "csidrivers", "get")
@@ -222,6 +223,10 @@ def test_operator_rbac_covers_watched_namespaces(given: Any, served: list[str]) 
             "certificatesigningrequests": ["get", "watch"],
             "signers": ["approve", "sign"],
             "csidrivers": ["get"],
+            **{name: ["list"] for name in ("curvesnapshotschedules", "persistentvolumeclaims")},
+            "curvesnapshotschedules/status": ["patch"],
+            "volumesnapshotclasses": ["get"],
+            "volumesnapshots": ["list", "create", "delete"],
         }, "all that it may do outside of them"
 
 
@@ -260,7 +265,7 @@ def test_controller_is_unprivileged_and_shares_one_user_for_the_socket() -> None
     assert spec["securityContext"]["runAsUser"] == 10001
     sockets = {each["name"]: each["volumeMounts"][0]["name"] for each in spec["containers"]}
     assert sockets == {
-        **dict.fromkeys(("driver", "provisioner", "attacher", "resizer"), "socket"),
+        **dict.fromkeys(("driver", "provisioner", "attacher", "snapshotter", "resizer"), "socket"),
         **dict.fromkeys(("fs-driver", "fs-provisioner", "fs-resizer"), "fs-socket"),
     }
     assert set(sockets.values()) <= {each["name"] for each in spec["volumes"]}
@@ -279,11 +284,11 @@ def test_csidriver_object_has_expected_settings() -> None:
     assert (shared["metadata"]["name"], shared["spec"]["attachRequired"]) == ("fs.csi.curve.io", False)
 
 
-@pytest.mark.parametrize(("off", "on", "sidecars"), [("fs", "block", 3), ("block", "fs", 2)])
+@pytest.mark.parametrize(("off", "on", "sidecars"), [("fs", "block", 4), ("block", "fs", 2)])
 def test_each_csi_driver_can_be_disabled(off: str, on: str, sidecars: int) -> None:
     from curve_csi.options import parse
 
-    documents = render("curve-csi", f"drivers.{off}=false", "driverName=block.second.example")
+    documents = render("curve-csi", f"drivers.{off}=false", "driverName=block.second.example", NO_SNAPSHOT_CONTROLLER)
     name = f"{on}.second.example"
     assert [item["metadata"]["name"] for item in documents if item["kind"] == "CSIDriver"] == [name]
     found = [one for _, one in containers(documents)]
@@ -318,7 +323,7 @@ def test_second_cluster_example_shares_no_cluster_scoped_name_with_defaults() ->
     def names(documents: list[dict[str, Any]], kind: str) -> set[str]:
         return {each["metadata"]["name"] for each in documents if each["kind"] == kind}
 
-    for kind in ("StorageClass", "CSIDriver"):
+    for kind in ("StorageClass", "CSIDriver", "VolumeSnapshotClass", "VolumeGroupSnapshotClass"):
         assert names(second, kind) and names(first, kind).isdisjoint(names(second, kind))
     assert {each["provisioner"] for each in second if each["kind"] == "StorageClass"} == names(second, "CSIDriver")
 
@@ -420,15 +425,15 @@ def containers(documents: list[dict[str, Any]]) -> Iterator[tuple[str, dict[str,
 def test_sidecar_arguments_can_reference_pod_variables() -> None:
     """All variable names from earlier releases must work, because Kubernetes leaves unknown references unexpanded."""
     named = {"POD_NAME": "metadata.name", "POD_NAMESPACE": "metadata.namespace", "NAMESPACE": "metadata.namespace"}
-    sidecars = [one for _, one in containers(render("curve-csi")) if "command" not in one]
-    assert len(sidecars) == 5
+    sidecars = [one for _, one in containers(render("curve-csi", NO_SNAPSHOT_CONTROLLER)) if "command" not in one]
+    assert len(sidecars) == 6
     for container in sidecars:
         known = {entry["name"]: entry["valueFrom"]["fieldRef"]["fieldPath"] for entry in container["env"]}
         assert known.items() >= named.items(), container["name"]
 
 
 def test_storage_capacity_setting_configures_driver_provisioner_and_rbac() -> None:
-    documents = render("curve-csi", "csiDriver.storageCapacity=true")
+    documents = render("curve-csi", "csiDriver.storageCapacity=true", NO_SNAPSHOT_CONTROLLER)
     driver, _ = [item for item in documents if item["kind"] == "CSIDriver"]
     assert driver["spec"]["storageCapacity"] is True
     provisioner = dict(containers(documents))["curve-csi-controller/provisioner"]

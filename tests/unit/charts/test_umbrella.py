@@ -229,7 +229,9 @@ def test_uninstall_hook_acts_only_for_helm(statuses: dict[int, str], owner: str 
 )
 def test_sidecars_of_the_two_drivers_do_not_listen_on_the_same_port(listen: list[str]) -> None:
     sidecars = {"provisioner": {"extraArgs": [*listen, "--worker-threads=7"]}}
-    deployment = only(rendered("curve-csi", "curve", {"sidecars": sidecars}), "Deployment")
+    deployment = only(
+        rendered("curve-csi", "curve", {"sidecars": sidecars, "snapshots": {"enabled": False}}), "Deployment"
+    )
     arguments = {each["name"]: " ".join(each["args"]) for each in deployment["spec"]["template"]["spec"]["containers"]}
     assert [name for name, text in arguments.items() if ":8080" in text] == ["provisioner"]
     assert arguments["fs-provisioner"].endswith("--extra-create-metadata --worker-threads=7")

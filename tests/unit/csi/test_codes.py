@@ -14,7 +14,7 @@ import pytest
 
 from curve_csi.proto import csi_pb2 as csi
 from curve_csi.server.interceptor import CsiInterceptor
-from curve_csi.server.status_codes import OfflineResizeRequired, for_caller
+from curve_csi.server.status_codes import OfflineResizeRequired, SourceNotFound, for_caller
 from curve_storage import errors
 from curve_storage.rpc.errors import grpc_code
 
@@ -60,6 +60,7 @@ TABLE: dict[type[errors.CurveError], tuple[str, ...]] = {
     errors.OutOfRange:         (FAILED,    FAILED, NEVER,  FAILED, FAILED,  ON),
     errors.ConfigError:        (ON,        ON,     ON,     ON,     ON,      ON),
     errors.NotFound:           (ON,        FAILED, NEVER,  FAILED, FAILED,  NEVER),
+    SourceNotFound:            (FAILED,    FAILED, NEVER,  FAILED, FAILED,  NEVER),
     errors.AlreadyExists:      (FAILED,    FAILED, FAILED, FAILED, FAILED,  FAILED),
     errors.FailedPrecondition: (FAILED,    FAILED, ON,     FAILED, FAILED,  ON),
     OfflineResizeRequired:        (FAILED,    FAILED, UNUSED, FAILED, FAILED,  UNUSED),

@@ -275,11 +275,12 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         words, rest = words[: words.index("--")], words[words.index("--") + 1 :]
     options = kubectl_arguments(words[1:])
     if rest:
-        assert options.verb == "exec" and rest[0] in ("curve", "cat", "cp", "df")
+        assert options.verb == "exec" and rest[0] in ("curve", "curve-csi", "cat", "cp", "df")
         if rest[0] == "curve":
             check_curve(rest[1:])
     for file in filter(None, (options.f, options.patch_file)):
-        assert (ROOT / file).is_file()
+        # The reader generates claims.yaml.
+        assert (ROOT / file).is_file() or file == "claims.yaml"
     objects = chart_objects()
     for word in options.rest:
         kind, slash, name = word.partition("/")

@@ -65,7 +65,8 @@ def test_example_manifest_is_valid(path: Path) -> None:
         elif item["kind"] == "Pod":
             claims = {volume["persistentVolumeClaim"]["claimName"] for volume in item["spec"]["volumes"]}
             assert claims == names_of_kind("PersistentVolumeClaim", [path])
-        else:
+        # tests/integration/csi/test_snapshots.py applies these to an API server.
+        elif item["kind"] not in ("VolumeSnapshot", "VolumeGroupSnapshot"):
             check_custom_resource(item)
 
 

@@ -21,9 +21,10 @@ SPEC = {
     "mds": {"port": 6701, "httpPort": 8200},
     "storage": {"useAllNodes": True, "directories": [{"path": "/d0"}], "port": 8201, "httpPort": 6800},
     "metaserver": {"port": 6801, "httpPort": 2380},
+    "snapShotClone": {"enable": True, "port": 5556, "dummyPort": 5555, "restUsersSecret": "users"},
 }
-DRIVER = {"controller", "node", "volumehost", "keeper"}
-DAEMONS = {"mds", "chunkserver", "metaserver"}
+DRIVER = {"snapshot-controller", "controller", "node", "volumehost", "keeper"}
+DAEMONS = {"mds", "chunkserver", "metaserver", "snapshotclone"}
 
 
 def selects(selector: Mapping[str, Any], labels: Mapping[str, str]) -> bool:
@@ -102,11 +103,12 @@ def connections(policy: Manifest, cluster: Manifest, operator: str = "storage") 
 
 def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
     users = {"curve-operator", "objectserver", *DRIVER, *clients}
-    alone = ("objectserver", "curve-operator", *(DRIVER - {"keeper"}))
+    alone = ("objectserver", "curve-operator", *(DRIVER - {"keeper", "snapshot-controller"}))
     found = {
-        "etcd:client": {"etcd", "mds", "curve-operator"},
+        "etcd:client": {"etcd", "mds", "snapshotclone", "curve-operator"},
         "etcd:peer": {"etcd"},
         **{key: {"backup", *DAEMONS, *users} for key in ("mds:rpc", "chunkserver:data", "metaserver:data")},
+        "snapshotclone:rpc": {"backup", *DAEMONS, *users},
         "objectserver:data": users,
         **{f"{role}:http": {"curve-operator", *scrapers} for role in ("etcd", *DAEMONS)},
         **dict.fromkeys(("node:fs-http", "controller:fs-http", *(f"{role}:http" for role in alone)), scrapers),
@@ -116,6 +118,12 @@ def expected(scrapers: set[str], clients: set[str]) -> dict[str, set[str]]:
 
 def test_each_port_is_open_only_to_peers_that_need_it() -> None:
     assert connections({}, {}) == expected({"a pod in monitoring"}, set())
+
+
+def test_rest_clients_reach_only_the_rest_port() -> None:
+    tools = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "tools"}}}]
+    opened = {"snapshotclone:rest": {"a pod in tools"}}
+    assert connections({}, {"restFrom": tools}) == expected({"a pod in monitoring"}, set()) | opened
 
 
 @pytest.mark.parametrize("named", ["metricsFrom", "clientsFrom"])

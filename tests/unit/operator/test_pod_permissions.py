@@ -49,6 +49,7 @@ def test_only_pods_that_mount_file_systems_are_privileged() -> None:
         **{role: {"privileged", "/dev"} for role in ("chunkserver", "wipe")},
         **{role: set() for role in ("etcd", "mds", "objectserver", "backup")},
         "controller": {"token"},
+        "snapshot-controller": {"token"},
         "node": {"privileged", "/dev", "folder", "token"},
         "volumehost": {"privileged", "/dev", "folder", "hostPID"},
         "keeper": {"root", "folder"},

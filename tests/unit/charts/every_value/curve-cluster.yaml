@@ -46,6 +46,7 @@ priorityClassQuota: always
 networkPolicy:
   enabled: true
   operatorNamespace: operators
+  restFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
   clientsFrom: [{ipBlock: {cidr: 192.0.2.0/24}}]
   metricsFrom: [{podSelector: {matchLabels: {app: scraper}}}]
 metrics:

@@ -116,3 +116,21 @@ sidecars:
   provisioner: {image: {digest: *digest}}
   attacher: {image: {digest: *digest}}
   resizer: {image: {digest: *digest}}
+  snapshotter:
+    image: {registry: four.example.com, repository: own/csi-snapshotter, tag: v4.4.4, digest: *digest}
+    extraArgs: ["--worker-threads=14"]
+    resources: {requests: {cpu: 14m, memory: 36Mi}}
+snapshots:
+  classes: {prefix: own}
+  controller:
+    replicas: 2
+    image: {registry: five.example.com, repository: own/snapshot-controller, tag: v5.5.5, digest: *digest}
+    extraArgs: ["--worker-threads=15"]
+    resources: {requests: {cpu: 15m, memory: 37Mi}}
+---
+snapshots: {enabled: false}
+controller: {extraContainers: [{name: extra, image: extra.example.com/extra:1, command: [extra]}]}
+---
+snapshots: {classes: {enabled: false}}
+---
+snapshots: {controller: {install: never}}

@@ -48,3 +48,5 @@ metrics:
 ---
 crds: {enabled: false}
 image: {digest: "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"}
+---
+snapshotSchedules: {enabled: false}

@@ -1,0 +1,89 @@
+{{- /* "true" if an object that was looked up exists and does not belong to this release. Takes a dict with "root" and
+       "found". */ -}}
+{{- define "curve-csi.isForeign" -}}
+{{- with .found }}
+{{- $marks := .metadata.annotations | default dict }}
+{{- if or (ne (get $marks "meta.helm.sh/release-name") $.root.Release.Name) (ne (get $marks "meta.helm.sh/release-namespace") $.root.Release.Namespace) }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{- /* The defaults are repeated here for `--reuse-values` from an earlier release. */ -}}
+{{- define "curve-csi.snapshotDefaults" -}}
+snapshotter:
+  image: {registry: registry.k8s.io, repository: sig-storage/csi-snapshotter, tag: v8.6.0}
+  resources: {requests: {cpu: 5m, memory: 20Mi}}
+snapshots:
+  enabled: true
+  classes: {enabled: true}
+  controller:
+    install: auto
+    replicas: 1
+    image: {registry: registry.k8s.io, repository: sig-storage/snapshot-controller, tag: v8.6.0}
+    resources: {requests: {cpu: 5m, memory: 24Mi}}
+{{- end }}
+
+{{- /* The parts of snapshot support that this release has, as a YAML map. It is empty if snapshots are disabled. Include
+       this before reading the values of snapshots, because it also fills in the missing ones.
+         controller: The release runs the snapshot controller, and installs the CRDs that are missing.
+         single, groups: The API of VolumeSnapshots or of VolumeGroupSnapshots exists after the installation. */ -}}
+{{- define "curve-csi.snapshots" -}}
+{{- $defaults := include "curve-csi.snapshotDefaults" . | fromYaml }}
+{{- $_ := set .Values "snapshots" (mergeOverwrite $defaults.snapshots (.Values.snapshots | default dict)) }}
+{{- $_ = set .Values.sidecars "snapshotter" (mergeOverwrite $defaults.snapshotter (.Values.sidecars.snapshotter | default dict)) }}
+{{- if and .Values.snapshots.enabled (include "curve-csi.drivers" . | fromYaml).block }}
+{{- $single := .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}
+{{- $groups := .Capabilities.APIVersions.Has "groupsnapshot.storage.k8s.io/v1" }}
+{{- $mode := .Values.snapshots.controller.install }}
+{{- $controller := or (eq $mode "always") (and (eq $mode "auto") (not $single)) }}
+{{- if and (eq $mode "auto") $single }}
+{{- /* Whoever else installed the CRDs also runs a controller, which is invisible on managed platforms. CRDs from this
+       chart need one, unless another release or the administrator provides it. */}}
+{{- $definition := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" "volumesnapshots.snapshot.storage.k8s.io" }}
+{{- if eq (dig "metadata" "labels" "app.kubernetes.io/name" "" $definition) "curve-csi" }}
+{{- $controller = true }}
+{{- range (lookup "apps/v1" "Deployment" "" "").items }}
+{{- if and (hasSuffix "snapshot-controller" .metadata.name) (include "curve-csi.isForeign" (dict "root" $ "found" .)) }}
+{{- $controller = false }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and $controller (not $groups) }}
+{{- /* The sidecar and the controller would not start with CRDs that serve only an older version. */}}
+{{- $groups = not (lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" "volumegroupsnapshots.groupsnapshot.storage.k8s.io") }}
+{{- end }}
+{{- toYaml (dict "controller" $controller "single" (or $single $controller) "groups" $groups) }}
+{{- end }}
+{{- end }}
+
+{{- /* A class of snapshots, unless its name is taken. Takes a dict with root, group (the API group), kind, suffix, type
+       and default (the annotation that makes it the driver's default class, if it should be). */ -}}
+{{- define "curve-csi.snapshotClass" -}}
+{{- $values := .root.Values }}
+{{- $prefix := $values.snapshots.classes.prefix | default (ternary "curve" $values.driverName (eq $values.driverName "block.csi.curve.io")) }}
+{{- $name := printf "%s-%s" $prefix .suffix }}
+{{- $api := printf "%s/v1" .group }}
+{{- $served := .root.Capabilities.APIVersions.Has $api }}
+{{- if not (and $served (include "curve-csi.isForeign" (dict "root" .root "found" (lookup $api .kind "" $name)))) }}
+---
+apiVersion: {{ $api }}
+kind: {{ .kind }}
+metadata:
+  name: {{ $name }}
+  labels: {{- include "curve-csi.labels" .root | nindent 4 }}
+  annotations:
+    argocd.argoproj.io/sync-options: SkipDryRunOnMissingResource=true
+    {{- with .default }}
+    {{ . }}: "true"
+    {{- end }}
+    {{- if and (not $served) (lookup "v1" "Namespace" "" "kube-system") }}
+    # Helm refuses an ordinary object whose CRD is in the same revision. The next upgrade adopts this one.
+    helm.sh/hook: post-install,post-upgrade
+    meta.helm.sh/release-name: {{ .root.Release.Name | quote }}
+    meta.helm.sh/release-namespace: {{ .root.Release.Namespace | quote }}
+    {{- end }}
+driver: {{ $values.driverName }}
+deletionPolicy: Delete
+parameters: {type: {{ .type }}}
+{{- end }}
+{{- end }}

@@ -1,0 +1,79 @@
+"""Record a PVC in the labels of its backup, and rebuild it from them after the Kubernetes cluster is lost."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+
+from curve_csi.block.snapshots import ids
+from curve_csi.kube import credentials
+from curve_csi.kube.client import KubeApi, Manifest
+from curve_csi.spec.validation import RESERVED_PREFIX
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.units import GiB
+
+CLAIM_LABEL = "csi.claim"
+"""The label of a backup that names its PVC, as NAMESPACE/NAME."""
+MANIFEST_LABEL = "csi.claim-manifest"
+RESTORED_LABEL = "csi.curve.io/restored"
+"""The Kubernetes label of the snapshot objects that exist only to restore PVCs."""
+_SNAPSHOT_GROUP = "snapshot.storage.k8s.io"
+_KEPT_FIELDS = ("accessModes", "storageClassName", "volumeMode", "volumeAttributesClassName")
+
+
+async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
+    """Return the labels for the PVC behind a CreateSnapshot request, or none if Kubernetes did not send it."""
+    namespace, name = (parameters.get(f"{RESERVED_PREFIX}volumesnapshot/{key}") for key in ("namespace", "name"))
+    if not name:
+        return {}
+    api = KubeApi(credentials.in_cluster_or_kubeconfig(), short_lived=True)
+    snapshot = await api.read(f"/apis/{_SNAPSHOT_GROUP}/v1/namespaces/{namespace}/volumesnapshots/{name}")
+    claim = snapshot["spec"]["source"]["persistentVolumeClaimName"]
+    return labels_of(await api.read(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"))
+
+
+def labels_of(claim: Manifest) -> dict[str, str]:
+    """Encode the parts of a PVC that are valid in another Kubernetes cluster."""
+    metadata = {key: value for key, value in claim["metadata"].items() if key in ("name", "namespace", "labels")}
+    # Helm adopts an existing PVC only if it has these annotations. Most others describe the lost volume.
+    annotations = claim["metadata"].get("annotations") or {}
+    if helm := {key: value for key, value in annotations.items() if key.startswith("meta.helm.sh/")}:
+        metadata["annotations"] = helm
+    spec = {key: value for key, value in claim["spec"].items() if key in _KEPT_FIELDS}
+    return {
+        CLAIM_LABEL: f"{metadata['namespace']}/{metadata['name']}",
+        MANIFEST_LABEL: json.dumps({"metadata": metadata, "spec": spec}, separators=(",", ":")),
+    }
+
+
+def newest_by_claim(backups: Iterable[pb.Backup]) -> dict[str, pb.Backup]:
+    """Return the most recent complete backup of each PVC, by NAMESPACE/NAME."""
+    complete = [each for each in backups if each.state == pb.STATE_DONE and MANIFEST_LABEL in each.labels]
+    return {each.labels[CLAIM_LABEL]: each for each in sorted(complete, key=lambda each: each.created_ms)}
+
+
+def restoring_manifests(backup: pb.Backup, driver: str) -> list[Manifest]:
+    """Return the VolumeSnapshotContent, VolumeSnapshot and PVC that restore a backup under the PVC's former name."""
+    claim = json.loads(backup.labels[MANIFEST_LABEL])
+    name, namespace = f"restored-{backup.id}", claim["metadata"]["namespace"]
+    content = {
+        "apiVersion": f"{_SNAPSHOT_GROUP}/v1",
+        "kind": "VolumeSnapshotContent",
+        "metadata": {"name": name, "labels": {RESTORED_LABEL: "true"}},
+        "spec": {
+            "driver": driver,
+            "deletionPolicy": "Retain",
+            "source": {"snapshotHandle": ids.BACKUP_BY_UUID + backup.id},
+            "sourceVolumeMode": claim["spec"]["volumeMode"],
+            "volumeSnapshotRef": {"name": name, "namespace": namespace},
+        },
+    }
+    snapshot = {
+        "apiVersion": f"{_SNAPSHOT_GROUP}/v1",
+        "kind": "VolumeSnapshot",
+        "metadata": {"name": name, "namespace": namespace, "labels": {RESTORED_LABEL: "true"}},
+        "spec": {"source": {"volumeSnapshotContentName": name}},
+    }
+    claim["spec"]["resources"] = {"requests": {"storage": f"{-(-backup.size // GiB)}Gi"}}
+    claim["spec"]["dataSource"] = {"apiGroup": _SNAPSHOT_GROUP, "kind": "VolumeSnapshot", "name": name}
+    return [content, snapshot, {"apiVersion": "v1", "kind": "PersistentVolumeClaim", **claim}]

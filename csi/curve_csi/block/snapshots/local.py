@@ -1,0 +1,89 @@
+"""The MDS calls for snapshots that are stored with their volume."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from curve_csi.block import volume_id
+from curve_csi.block.backend import CREATOR_LABEL, DEFAULT_POOLSET, MDS_TIMEOUT, BlockBackend
+from curve_csi.block.snapshots import ids
+from curve_csi.proto import csi_pb2 as csi
+from curve_storage.errors import AlreadyExists, InvalidArgument, NotFound
+from curve_storage.proto import mds_pb2 as mds
+from curve_storage.proto import snapshots_pb2 as pb
+
+
+def reference_to(snapshot: pb.Snapshot) -> pb.SnapshotRef:
+    return pb.SnapshotRef(volume=mds.VolumeRef(id=snapshot.volume_id), sn=snapshot.sn)
+
+
+class LocalSnapshots:
+    """Manages snapshots and groups at the MDS. They remain usable after their volume is deleted."""
+
+    def __init__(self, backend: BlockBackend) -> None:
+        self._backend = backend
+        self._rpc = backend.client.snapshots
+
+    async def create(self, name: str, volume_ids: Sequence[str], *, group: bool = False) -> list[pb.Snapshot]:
+        """Take snapshots of the volumes at one instant, or return those that an earlier call has taken.
+
+        Raises:
+            AlreadyExists: The name is used for other volumes.
+        """
+        # Look for the snapshots first, because their volumes may have been deleted since the first call.
+        if existing := await self.find(pb.ListRequest(name=name)):
+            if {(await self.to_csi(each)).source_volume_id for each in existing} != set(volume_ids):
+                paths = ", ".join(each.volume_path for each in existing)
+                raise AlreadyExists(f"a snapshot of {paths} has this name", where=name, todo="Choose another name")
+            return existing
+        request = pb.CreateRequest(
+            volumes=[mds.VolumeRef(id=(await self._backend.get(each)).id) for each in volume_ids],
+            name=name,
+            group=group,
+            unique_name=True,
+            labels={CREATOR_LABEL: self._backend.driver},
+        )
+        return list((await self._rpc.Create(request, timeout=MDS_TIMEOUT)).snapshots)
+
+    async def get(self, csi_id: str) -> pb.Snapshot:
+        """Return the snapshot with this CSI ID, or raise NotFound."""
+        parsed = ids.parse_snapshot(csi_id, await self._backend.cluster_id())
+        reference = pb.SnapshotRef(volume=mds.VolumeRef(id=parsed.volume.number), sn=parsed.sn)
+        return await self._rpc.Get(reference, timeout=MDS_TIMEOUT)
+
+    async def find(self, request: pb.ListRequest) -> list[pb.Snapshot]:
+        try:
+            return list((await self._rpc.List(request, timeout=MDS_TIMEOUT)).snapshots)
+        except NotFound:
+            return []
+
+    async def delete(self, snapshot: pb.Snapshot) -> None:
+        """Delete a snapshot with the rest of its group. Volumes that were restored from it keep their data.
+
+        Raises:
+            InvalidArgument: This driver did not create it.
+        """
+        if snapshot.labels.get(CREATOR_LABEL) != self._backend.driver:
+            raise InvalidArgument(
+                "cannot delete the snapshot: it was not created by this driver",
+                where=f"{snapshot.volume_path}@{snapshot.name}",
+                todo="Delete it with `curve snapshot delete`",
+            )
+        single = None if snapshot.group else reference_to(snapshot)
+        request = pb.DeleteRequest(snapshot=single, group=snapshot.group, defer=True)
+        with suppress(NotFound):
+            await self._rpc.Delete(request, timeout=MDS_TIMEOUT)
+
+    async def to_csi(self, snapshot: pb.Snapshot) -> csi.Snapshot:
+        cluster = await self._backend.cluster_id()
+        volume = volume_id.VolumeId(cluster, snapshot.poolset or DEFAULT_POOLSET, snapshot.volume_id)
+        result = csi.Snapshot(
+            snapshot_id=str(ids.SnapshotId(volume, snapshot.sn)),
+            source_volume_id=str(volume),
+            size_bytes=snapshot.size,
+            ready_to_use=True,
+            group_snapshot_id=snapshot.group and ids.group_id(cluster, snapshot.group),
+        )
+        result.creation_time.FromMilliseconds(snapshot.created_ms)
+        return result

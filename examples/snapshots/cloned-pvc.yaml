@@ -1,0 +1,14 @@
+# A writable copy of the PVC in block-pvc.yaml. See docs/how-to/clone-for-tests.md.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: data-test
+spec:
+  accessModes: [ReadWriteOncePod]
+  storageClassName: curve-block
+  resources:
+    requests:
+      storage: 1Gi
+  dataSource:
+    kind: PersistentVolumeClaim
+    name: data

@@ -1,0 +1,8 @@
+# Take local snapshots of all block PVCs in the namespace, and keep one day. See docs/how-to/nightly-backups.md.
+apiVersion: operator.curve.io/v1
+kind: CurveSnapshotSchedule
+metadata:
+  name: hourly
+spec:
+  schedule: "@hourly"
+  keep: 24

@@ -1,0 +1,12 @@
+# Back up the PVCs with the label backup=nightly, and keep two weeks. See docs/how-to/nightly-backups.md.
+apiVersion: operator.curve.io/v1
+kind: CurveSnapshotSchedule
+metadata:
+  name: nightly
+spec:
+  schedule: "30 1 * * *"
+  timeZone: Europe/Berlin
+  selector:
+    matchLabels: {backup: nightly}
+  volumeSnapshotClassName: curve-backup
+  keep: 14

@@ -1,0 +1,73 @@
+"""The spec and status of a `CurveSnapshotSchedule`."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import ConfigDict, Field
+
+from curve_operator.api.base import CRON_SCHEDULE, ApiModel, rule, rules
+from curve_operator.api.cluster_status import Condition
+
+_LabelValue = Annotated[str, Field(max_length=63)]
+
+
+class LabelRequirement(ApiModel):
+    """A condition on one label."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            rule(
+                "(self.operator in ['In', 'NotIn']) == (has(self.values) && size(self.values) > 0)",
+                "the operators In and NotIn need values, and the others take none",
+            )
+        )
+    )
+    key: str = Field(min_length=1, max_length=317, description="Key of the label")
+    operator: Literal["In", "NotIn", "Exists", "DoesNotExist"] = Field(description="How the label is tested")
+    values: list[_LabelValue] = Field(default_factory=list, max_length=100, description="Values for In and NotIn")
+
+
+class LabelSelector(ApiModel):
+    """A standard Kubernetes label selector."""
+
+    match_labels: dict[str, _LabelValue] = Field(default_factory=dict, description="Labels that a PVC must have")
+    match_expressions: list[LabelRequirement] = Field(
+        default_factory=list, max_length=100, description="Conditions that a PVC's labels must meet"
+    )
+
+
+class ScheduleSpec(ApiModel):
+    """When to take VolumeSnapshots of which PVCs, and how many to keep."""
+
+    schedule: CRON_SCHEDULE = Field(description="Five cron fields, or a name such as @daily")
+    time_zone: str = Field(
+        default="UTC", min_length=1, max_length=64, description="Time zone of the schedule, such as Europe/Berlin"
+    )
+    selector: LabelSelector | None = Field(
+        default=None, description="Selects PVCs in this namespace. Defaults to all PVCs of the class's driver"
+    )
+    volume_snapshot_class_name: str = Field(
+        default="curve-snapshot",
+        max_length=253,
+        pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$",
+        description="Class of the VolumeSnapshots. With curve-backup, they are stored in the cluster's bucket",
+    )
+    keep: int = Field(default=7, ge=1, le=10000, description="Number of ready VolumeSnapshots to keep for each PVC")
+    suspend: bool = Field(default=False, description="Neither create nor delete VolumeSnapshots")
+
+
+class ScheduleStatus(ApiModel):
+    """The most recent and the next run of a schedule."""
+
+    observed_generation: int = 0
+    phase: Literal["Pending", "Active", "Suspended", "Failing"] = "Pending"
+    message: str = ""
+    last_schedule_time: str | None = Field(default=None, description="When the most recent run was due")
+    last_successful_time: str | None = Field(
+        default=None, description="The most recent run after which every selected PVC had a new, ready VolumeSnapshot"
+    )
+    next_schedule_time: str | None = Field(default=None, description="When the next run is due")
+    claims: int = Field(default=0, description="Number of selected PVCs")
+    snapshots: int = Field(default=0, description="Number of ready VolumeSnapshots of this schedule")
+    conditions: list[Condition] = Field(default_factory=list)

@@ -1,0 +1,138 @@
+"""Carry out the CurveSnapshotSchedules of all namespaces.
+
+Schedules are polled, because time drives them. The names of their VolumeSnapshots are deterministic, so a round can be
+repeated after a crash, or by a second operator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from datetime import UTC, datetime
+
+from curve_operator import names
+from curve_operator.api.cluster_status import Condition, ConditionStatus
+from curve_operator.api.snapshot_schedule import ScheduleSpec, ScheduleStatus
+from curve_operator.controllers.snapshot_schedule import plan
+from curve_operator.kube.client import KubeClient, Manifest
+from curve_operator.metrics import FAILING_SCHEDULES, SCHEDULED_SNAPSHOTS
+from curve_storage.clock import Clock
+from curve_storage.errors import AlreadyExists, CurveError, NotFound
+from curve_storage.telemetry import logs
+
+log = logs.get("curve_operator.snapshot_schedule")
+
+POLL_SECONDS = 20.0
+_MAX_MESSAGE_LENGTH = 2000
+
+
+async def serve(kube: KubeClient, clock: Clock) -> None:
+    """Reconcile all schedules periodically, until cancelled."""
+    while True:
+        try:
+            await reconcile_all(kube, datetime.fromtimestamp(clock.wall(), UTC))
+        except CurveError as error:
+            log.warning("failed to read the snapshot schedules; retrying", reason=str(error))
+        await asyncio.sleep(POLL_SECONDS - clock.wall() % POLL_SECONDS)
+
+
+async def reconcile_all(kube: KubeClient, now: datetime) -> None:
+    """Reconcile each schedule once. The failure of one is reported in its status and does not affect the others."""
+    schedules = await kube.list_custom(names.SCHEDULE_KIND)
+    drivers = await _drivers_of_volumes(kube) if schedules else {}
+    failing = 0
+    for resource in schedules:
+        name = f"{resource['metadata']['namespace']}/{resource['metadata']['name']}"
+        try:
+            status = await _reconcile(kube, resource, drivers, now)
+            await _publish(kube, resource, status, now)
+            failing += status.phase == "Failing"
+        # A resource in any namespace must not be able to stop the operator.
+        except Exception as error:
+            failing += 1
+            log.error("failed to reconcile a snapshot schedule; retrying", schedule=name, exc_info=error)
+    FAILING_SCHEDULES.set(failing)
+
+
+async def _drivers_of_volumes(kube: KubeClient) -> dict[str, str]:
+    """Return the CSI driver of each PersistentVolume by the volume's name."""
+
+    def summarize(item: Manifest) -> Manifest:
+        return {"name": item["metadata"]["name"], "driver": item["spec"].get("csi", {}).get("driver", "")}
+
+    return {each["name"]: each["driver"] for each in await kube.list("v1", "PersistentVolume", keep=summarize)}
+
+
+async def _reconcile(kube: KubeClient, resource: Manifest, drivers: dict[str, str], now: datetime) -> ScheduleStatus:
+    namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
+    try:
+        claims = await _selected_claims(kube, namespace, ScheduleSpec.model_validate(resource["spec"]), drivers)
+        items = await kube.list(names.SNAPSHOT_API, "VolumeSnapshot", namespace, f"{plan.LABEL_SCHEDULE}={name}")
+        planned = plan.plan_schedule(resource, claims, list(filter(None, map(plan.parse_snapshot, items))), now)
+        await _apply(kube, namespace, planned)
+    except CurveError as error:
+        # The time of the last run does not advance, so the next round tries again.
+        before = ScheduleStatus.model_validate(resource.get("status") or {})
+        return before.model_copy(update={"phase": "Failing", "message": str(error)})
+    return planned.status
+
+
+async def _selected_claims(kube: KubeClient, namespace: str, spec: ScheduleSpec, drivers: dict[str, str]) -> list[str]:
+    snapshot_class = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotClass", spec.volume_snapshot_class_name)
+    if snapshot_class is None:
+        raise NotFound(
+            f"the VolumeSnapshotClass {spec.volume_snapshot_class_name} does not exist",
+            where="spec.volumeSnapshotClassName",
+            todo="Choose one from `kubectl get volumesnapshotclasses`",
+        )
+    return [
+        claim["metadata"]["name"]
+        for claim in await kube.list("v1", "PersistentVolumeClaim", namespace, plan.selector_query(spec.selector))
+        if claim["status"].get("phase") == "Bound"
+        and not claim["metadata"].get("deletionTimestamp")
+        and drivers.get(claim["spec"].get("volumeName")) == snapshot_class["driver"]
+    ]
+
+
+async def _apply(kube: KubeClient, namespace: str, planned: plan.SchedulePlan) -> None:
+    """Attempt every change, so that one refusal does not affect the other PVCs, and then raise the first error."""
+    errors = []
+    for name in planned.delete:
+        try:
+            await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", name, namespace)
+            log.info("deleted an expired VolumeSnapshot", snapshot=f"{namespace}/{name}")
+        except CurveError as error:
+            errors.append(error)
+    for manifest in planned.create:
+        try:
+            with suppress(AlreadyExists):
+                await kube.create(manifest)
+                SCHEDULED_SNAPSHOTS.inc()
+        except CurveError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+
+
+async def _publish(kube: KubeClient, resource: Manifest, status: ScheduleStatus, now: datetime) -> None:
+    """Add the Ready condition to the status, and write it if it has changed."""
+    metadata, message = resource["metadata"], status.message[:_MAX_MESSAGE_LENGTH]
+    ready: ConditionStatus = "False" if status.phase == "Failing" else "True"
+    unchanged = (each.last_transition_time for each in status.conditions if each.status == ready)
+    condition = Condition(
+        type="Ready",
+        status=ready,
+        reason=status.phase,
+        message=message,
+        last_transition_time=next(unchanged, plan.timestamp(now)),
+        observed_generation=metadata["generation"],
+    )
+    status = status.model_copy(
+        update={"conditions": [condition], "message": message, "observed_generation": metadata["generation"]}
+    )
+    if status.model_dump(by_alias=True, exclude_none=True) != resource.get("status"):
+        body = {"status": status.model_dump(by_alias=True)}
+        with suppress(NotFound):
+            await kube.patch(
+                names.API, names.SCHEDULE_KIND, metadata["name"], metadata["namespace"], body, subresource="status"
+            )

@@ -1,0 +1,158 @@
+"""The chart `curve` on a control plane without nodes, with a playground as its storage.
+
+The block controller, its sidecars and the snapshot controller run as local processes, with the arguments and service
+accounts of their Deployments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import load_client_config
+from curve_storage.playground import Playground, PlaygroundOptions
+from curve_storage.units import GiB
+from e2e.smoke.install import NAMESPACE, STORAGE_CLASS, storage_class
+from tests.support.chart_objects import CHARTS
+from tests.support.control_plane import ControlPlane, program
+from tests.support.guides import Guides
+from tests.support.waiting import WaitTimeout
+
+CONTROLLERS = [f"persistentvolume{name}-controller" for name in ("-binder", "-protection", "claim-protection")]
+BLOCK = 4096
+
+
+class LocalInstallation:
+    """One Kubernetes cluster with Curve. Commands act on the default namespace."""
+
+    def __init__(self, directory: Path, bucket: Path, stack: ExitStack) -> None:
+        self.directory, self.bucket, self._stack = directory, bucket, stack
+        self.socket = directory / "csi.sock"
+        playground = Playground(directory / "playground", print)
+        stack.callback(lambda: asyncio.run(playground.down(delete=True)))
+        options = PlaygroundOptions(pool_size=20 * GiB, sparse=True, volumehost=False, backup_store=str(bucket))
+        self.layout = asyncio.run(playground.up(options, timeout=240))
+        self.plane = stack.enter_context(ControlPlane(directory, controllers=CONTROLLERS))
+        self.guides = Guides(program("kubectl"), self.plane.kubeconfig, directory)
+        classes = f"--set-json=cluster.storageClasses={json.dumps([storage_class(STORAGE_CLASS, 'ext4')])}"
+        registry = "--set=global.imageRegistry=registry.example.com"
+        assert self.helm("install", "curve", CHARTS / "curve", "--create-namespace", registry, classes) == ""
+
+        driver = ["-m", "curve_csi", "controller", f"--endpoint=unix:{self.socket}"]
+        kubeconfig = self.kubeconfig("curve-csi-controller")
+        self.start("driver", sys.executable, *driver, f"--client={self.layout.client_file}", KUBECONFIG=kubeconfig)
+        self.until("the driver listens", self.socket.exists)
+        for name in ("provisioner", "snapshotter"):
+            self._start_container("curve-csi-controller", name, f"csi-{name}", f"--csi-address={self.socket}")
+        self._start_container("curve-snapshot-controller", "snapshot-controller", "snapshot-controller")
+
+    def start(self, name: str, *command: str | Path, **environment: str) -> None:
+        """Start a process that runs until the installation is removed."""
+        with (self.directory / f"{name}.out").open("wb") as log:
+            process = subprocess.Popen(command, stdout=log, stderr=log, env={**os.environ, **environment})
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+
+    def start_operator(self) -> None:
+        arguments = (*self._arguments("curve-operator", "operator"), "--http=127.0.0.1:0", "--image=curve:1")
+        kubeconfig = self.kubeconfig("curve-operator")
+        # The playground replaces these, and reconciling them would only cost time.
+        self.kubectl("delete", "curvefilesystems,curveclusters", "--all", "-n", NAMESPACE)
+        self.start("operator", sys.executable, "-m", "curve_operator.main", *arguments, KUBECONFIG=kubeconfig)
+
+    def _start_container(self, deployment: str, name: str, binary: str, *more: str) -> None:
+        arguments = (*self._arguments(deployment, name), f"--kubeconfig={self.kubeconfig(deployment)}", *more)
+        self.start(name, program(binary), *arguments)
+
+    def _arguments(self, deployment: str, name: str) -> list[str]:
+        pod = self.get("deployment", deployment, "-n", NAMESPACE)["spec"]["template"]["spec"]
+        (arguments,) = [each["args"] for each in pod["containers"] if each["name"] == name]
+        return [each.replace("$(NAMESPACE)", NAMESPACE).replace("$(POD_NAMESPACE)", NAMESPACE) for each in arguments]
+
+    def kubeconfig(self, account: str) -> str:
+        """Return the path of a kubeconfig with the permissions of a service account."""
+        path = self.directory / f"{account}.conf"
+        if not path.exists():
+            config = yaml.safe_load(self.plane.kubeconfig.read_text())
+            config["users"][0]["user"] = {"token": self.kubectl("create", "token", account, "-n", NAMESPACE).strip()}
+            path.write_text(json.dumps(config))
+        return str(path)
+
+    def helm(self, *arguments: str | Path) -> str:
+        """Run Helm and return its error output, or "" on success."""
+        command = [program("helm"), f"--kubeconfig={self.plane.kubeconfig}", f"--namespace={NAMESPACE}", *arguments]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
+        return done.stderr if done.returncode else ""
+
+    def kubectl(self, *arguments: str) -> str:
+        done = self.plane.kubectl(*arguments)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def get(self, *arguments: str) -> Any:
+        return json.loads(self.kubectl("get", *arguments, "--output=json"))
+
+    def until(self, what: str, done: Callable[[], object]) -> None:
+        deadline = time.monotonic() + 120
+        while not done():
+            if time.monotonic() >= deadline:
+                raise WaitTimeout(f"never: {what}\n{self.kubectl('get', 'events', '--field-selector=type=Warning')}")
+            time.sleep(0.5)
+
+    def volume_of(self, claim: str) -> str:
+        """Wait until a PVC is bound, and return the name of its PersistentVolume."""
+        self.until(f"PVC {claim} is bound", lambda: self.get("pvc", claim)["status"]["phase"] == "Bound")
+        return self.get("pvc", claim)["spec"]["volumeName"]
+
+    def write(self, claim: str, text: str, offset: int = 0) -> None:
+        """Write one block of a PVC."""
+        self._use(claim, lambda volume: volume.write(offset, text.encode().ljust(BLOCK)))
+
+    def read(self, claim: str) -> str:
+        """Return the text in the first block of a PVC."""
+        return bytes(self._use(claim, lambda volume: volume.read(0, BLOCK))).decode().strip()
+
+    def _use(self, claim: str, action: Callable[[BlockVolume], Any]) -> Any:
+        path = f"/csi/{self.volume_of(claim)}"
+
+        async def use(cluster: Cluster) -> Any:
+            volume = await BlockVolume.open(cluster, path=path, timeout=60.0)
+            try:
+                return await action(volume)
+            finally:
+                await volume.close()
+
+        return self.with_cluster(use)
+
+    def with_cluster(self, action: Callable[[Cluster], Any]) -> Any:
+        """Await the result of a function that takes a connection to the playground."""
+
+        async def connected() -> Any:
+            cluster = Cluster(load_client_config(self.layout.client_file), deadline=60.0)
+            try:
+                return await action(cluster)
+            finally:
+                await cluster.close()
+
+        return asyncio.run(connected())
+
+
+@contextmanager
+def installed(directory: Path, bucket: Path) -> Iterator[LocalInstallation]:
+    """Provide an installation, then delete it with its disks and check that no process lacked a permission."""
+    with ExitStack() as stack:
+        yield LocalInstallation(directory, bucket, stack)
+    lines = [line for log in directory.glob("*.out") for line in log.read_text().splitlines()]
+    assert not [line for line in lines if "is forbidden: User" in line or "unknown field" in line][:5]

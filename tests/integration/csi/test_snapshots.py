@@ -1,0 +1,235 @@
+"""Test snapshots, clones and backups through the Kubernetes API, with the real sidecars and real storage daemons."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+import yaml
+
+from curve_csi.proto import csi_pb2 as csi
+from curve_csi.proto import csi_pb2_grpc
+from curve_operator.controllers.snapshot_schedule import reconcile
+from curve_operator.kube.client import connect
+from curve_storage.errors import CurveError
+from curve_storage.proto import mds_pb2
+from curve_storage.units import GiB, MiB
+from e2e.smoke.install import NAMESPACE
+from e2e.smoke.workload import claim, late_binding_class, volume_snapshot
+from tests.integration.csi.installation import BLOCK, LocalInstallation, installed
+from tests.support.ports import free_ports
+
+pytestmark = [
+    pytest.mark.etcd,
+    pytest.mark.timeout(900),
+    pytest.mark.shard(2, "csi/curve_csi/block/snapshots", "operator/curve_operator/controllers/snapshot_schedule"),
+]
+
+
+@pytest.fixture(scope="module")
+def installation(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalInstallation]:
+    with installed(tmp_path_factory.mktemp("first"), tmp_path_factory.mktemp("bucket")) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def channel(installation: LocalInstallation) -> Iterator[grpc.Channel]:
+    with grpc.insecure_channel(f"unix:{installation.socket}") as made:
+        yield made
+
+
+@pytest.fixture
+def site(installation: LocalInstallation, channel: grpc.Channel) -> Iterator[LocalInstallation]:
+    """Provide the PVC `data`. Afterwards, deleting the Kubernetes objects must leave no snapshot in Curve."""
+    installation.plane.apply(claim("data"))
+    installation.write("data", "first")
+    yield installation
+    for kinds in ("curvesnapshotschedules,pvc,volumegroupsnapshots", "volumesnapshots"):
+        installation.kubectl("delete", kinds, "--all")
+    installation.until("everything is deleted", lambda: not installation.get("pv,volumesnapshotcontents")["items"])
+    assert not listed(channel)
+
+
+def listed(channel: grpc.Channel) -> set[str]:
+    reply = csi_pb2_grpc.ControllerStub(channel).ListSnapshots(csi.ListSnapshotsRequest())
+    return {each.snapshot.snapshot_id for each in reply.entries}
+
+
+def content_of(site: LocalInstallation, name: str) -> dict[str, Any]:
+    """Wait until a VolumeSnapshot is ready, and return its VolumeSnapshotContent."""
+    site.until(f"{name} is ready", lambda: site.get("vs", name).get("status", {}).get("readyToUse"))
+    return site.get("vsc", site.get("vs", name)["status"]["boundVolumeSnapshotContentName"])
+
+
+def take(site: LocalInstallation, name: str, **spec: str) -> str:
+    """Take a snapshot of the PVC `data` and return its CSI ID."""
+    site.plane.apply(volume_snapshot(name, "data", **spec))
+    return content_of(site, name)["status"]["snapshotHandle"]
+
+
+def test_snapshots_clones_and_their_sources_can_be_deleted_in_any_order(site: LocalInstallation) -> None:
+    site.guides.follow("restore-a-claim")
+    site.write("data", "second")
+    site.guides.follow("clone-for-tests")
+    site.volume_of("data-test")
+    site.write("data", "third")
+    assert [site.read(name) for name in ("data-restored", "data-test", "data")] == ["first", "second", "third"]
+
+    source = site.volume_of("data")
+    site.kubectl("delete", "pvc", "data")
+    site.until("the source is deleted", lambda: source not in site.kubectl("get", "pv"))
+    site.plane.apply(claim("larger", "2Gi", snapshot="before-upgrade"))
+    assert site.get("pv", site.volume_of("larger"))["spec"]["capacity"] == {"storage": "2Gi"}
+    site.kubectl("delete", "volumesnapshot", "before-upgrade")
+    assert [site.read(name) for name in ("larger", "data-test")] == ["first", "second"]
+
+
+def test_parallel_snapshots_and_clones_of_one_claim_succeed(site: LocalInstallation) -> None:
+    names = [f"copy{number}" for number in range(5)]
+    clones = [claim(name) for name in names]
+    for clone in clones:
+        clone["spec"]["dataSource"] = {"kind": "PersistentVolumeClaim", "name": "data"}
+    site.plane.apply(*clones, *(volume_snapshot(name, "data") for name in names))
+    assert len({content_of(site, name)["status"]["snapshotHandle"] for name in names}) == len(names)
+    assert {site.read(name) for name in names} == {"first"}
+
+
+def test_retained_snapshot_blocks_uninstalling_and_can_be_imported_by_its_handle(site: LocalInstallation) -> None:
+    handle = take(site, "kept")
+    content = content_of(site, "kept")
+    name = content["metadata"]["name"]
+    site.kubectl("patch", "vsc", name, "--type=merge", '--patch={"spec": {"deletionPolicy": "Retain"}}')
+    site.kubectl("delete", "volumesnapshot/kept", "pvc/data")
+    probe = ("delete", "configmap/curve-csi-drivers-guard", "-n", NAMESPACE, "--dry-run=server")
+    site.until("the guard names the snapshot", lambda: name in site.plane.kubectl(*probe).stderr)
+    assert f"cannot uninstall curve: VolumeSnapshotContent {name}" in site.helm("uninstall", "curve")
+    site.kubectl("delete", "vsc", name)
+
+    snapshot = {**volume_snapshot("imported", ""), "spec": {"source": {"volumeSnapshotContentName": "imported"}}}
+    content["spec"].update(source={"snapshotHandle": handle}, volumeSnapshotRef=snapshot["metadata"])
+    site.plane.apply({**content, "metadata": {"name": "imported"}}, snapshot, claim("copy", snapshot="imported"))
+    assert site.read("copy") == "first"
+
+
+def test_group_snapshot_has_a_restorable_member_for_each_claim(site: LocalInstallation, channel: grpc.Channel) -> None:
+    site.plane.apply(claim("wal"))
+    site.write("wal", "log")
+    site.kubectl("label", "pvc", "data", "wal", "app=database")
+    site.guides.follow("restore-a-claim", "Several PVCs at one instant")
+    for member in site.get("volumesnapshots")["items"]:
+        source = member["spec"]["source"]["persistentVolumeClaimName"]
+        site.write(source, "later")
+        site.plane.apply(claim(f"{source}-copy", snapshot=member["metadata"]["name"]))
+    assert [site.read(name) for name in ("data-copy", "wal-copy")] == ["first", "log"]
+
+    (content,) = site.get("volumegroupsnapshotcontents")["items"]
+    request = csi.GetVolumeGroupSnapshotRequest(group_snapshot_id=content["status"]["volumeGroupSnapshotHandle"])
+    group = csi_pb2_grpc.GroupControllerStub(channel).GetVolumeGroupSnapshot(request).group_snapshot
+    assert {each.snapshot_id for each in group.snapshots} == listed(channel)
+    with pytest.raises(grpc.RpcError, match="belongs to the group"):
+        csi_pb2_grpc.ControllerStub(channel).DeleteSnapshot(csi.DeleteSnapshotRequest(snapshot_id=min(listed(channel))))
+
+
+def test_changed_blocks_are_streamed_in_batches_from_an_offset(site: LocalInstallation, channel: grpc.Channel) -> None:
+    base = take(site, "base")
+    offsets = [MiB, 2 * MiB, 100 * MiB]
+    for offset in offsets:
+        site.write("data", "changed", offset)
+    target = take(site, "target")
+    site.write("data", "too late", 3 * MiB)
+    stub = csi_pb2_grpc.SnapshotMetadataStub(channel)
+
+    def batches(stream: Any) -> list[list[int]]:
+        replies = list(stream)
+        assert {reply.volume_capacity_bytes for reply in replies} == {GiB}
+        assert all(each.size_bytes == BLOCK for reply in replies for each in reply.block_metadata)
+        return [[each.byte_offset for each in reply.block_metadata] for reply in replies]
+
+    def delta(**fields: Any) -> list[list[int]]:
+        request = csi.GetMetadataDeltaRequest(**{"base_snapshot_id": base, "target_snapshot_id": target, **fields})
+        return batches(stub.GetMetadataDelta(request))
+
+    assert batches(stub.GetMetadataAllocated(csi.GetMetadataAllocatedRequest(snapshot_id=target))) == [[0, *offsets]]
+    assert delta(max_results=2) == [offsets[:2], offsets[2:]]
+    assert delta(starting_offset=MiB + BLOCK) == [offsets[1:]]
+    with pytest.raises(grpc.RpcError, match="OUT_OF_RANGE"):
+        delta(starting_offset=2 * GiB)
+    with pytest.raises(grpc.RpcError, match="INVALID_ARGUMENT"):
+        delta(base_snapshot_id=target, target_snapshot_id=base)
+    site.kubectl("delete", "volumesnapshot", "base")
+    with pytest.raises(grpc.RpcError, match="NOT_FOUND"):
+        delta()
+
+
+def test_snapshot_is_copied_into_another_poolset(site: LocalInstallation, tmp_path: Path) -> None:
+    config = yaml.safe_load((site.layout.directory / "config" / "chunkserver1.yaml").read_text())
+    address, http = (f"127.0.0.1:{port}" for port in free_ports(2))
+    config.update(dict.fromkeys(("name", "server", "zone", "physical_pool", "poolset"), "other"))
+    config.update(data=str(tmp_path / "disk"), listen=address, advertise=address, http=http)
+    (tmp_path / "disk").mkdir()
+    (file := tmp_path / "other.yaml").write_text(yaml.safe_dump(config))
+    site.start("other", sys.executable, "-m", "curve_storage.block.chunkserver.main", "--config", file)
+    pool = mds_pb2.CreatePoolRequest(name="other", physical_pool="other", poolset="other", replicas=1, copysets=1)
+
+    def create_pool() -> object:
+        with suppress(CurveError):
+            return site.with_cluster(lambda cluster: cluster.mds.topology.CreatePool(pool))
+
+    site.until("the pool is created", create_pool)
+    take(site, "source")
+    site.write("data", "second")
+    other = late_binding_class("other", {"poolset": "other"}, volumeBindingMode="Immediate")
+    site.plane.apply(other, claim("copy", storage_class="other", snapshot="source"))
+    assert site.read("copy") == "first"
+    assert ".other." in site.get("pv", site.volume_of("copy"))["spec"]["csi"]["volumeHandle"]
+
+
+def test_damaged_backup_object_is_named_and_the_claim_stays_pending(site: LocalInstallation) -> None:
+    take(site, "damaged", volumeSnapshotClassName="curve-backup")
+    (data,) = [path for path in site.bucket.rglob("data-*/*") if path.is_file()]
+    data.write_bytes(data.read_bytes()[:-1])
+    site.plane.apply(claim("copy", snapshot="damaged"))
+    site.until("an event names the object", lambda: data.name in site.kubectl("get", "events"))
+    assert site.get("pvc", "copy")["status"]["phase"] == "Pending"
+
+
+def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
+    site: LocalInstallation,
+    channel: grpc.Channel,
+    tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    site.plane.apply(claim("unlabelled"))
+    site.start_operator()
+    site.guides.follow("nightly-backups")
+    schedule = "curvesnapshotschedule/nightly"
+    site.kubectl("patch", schedule, "--type=merge", '--patch={"spec": {"keep": 2}}')
+    monkeypatch.setenv("KUBECONFIG", site.kubeconfig("curve-operator"))
+
+    async def has_succeeded(now: datetime) -> bool:
+        async with connect() as kube:
+            await reconcile.reconcile_all(kube, now)
+        status = site.get(schedule)["status"]
+        return status.get("lastSuccessfulTime", "never") == status.get("lastScheduleTime")
+
+    for night in (1, 2, 3):
+        site.write("data", f"night {night}")
+        now = datetime.now(UTC) + timedelta(days=2 * night)
+        site.until("the run has succeeded", lambda now=now: asyncio.run(has_succeeded(now)))
+    site.until("the oldest backup is deleted", lambda: len(listed(channel)) == 2)
+
+    with installed(tmp_path_factory.mktemp("second"), site.bucket) as new:
+        in_pod = f"kubectl -n {NAMESPACE} exec deploy/curve-csi-controller -c driver -- "
+        local = f"CURVE_CLIENT_CONFIG={new.layout.client_file} {Path(sys.executable).parent}/"
+        new.guides.follow("recover-a-lost-cluster", replace={in_pod: local})
+        assert new.read("data") == "night 3"
+        assert [each["metadata"]["labels"] for each in new.get("pvc")["items"]] == [{"backup": "nightly"}]
+        new.guides.follow("recover-a-lost-cluster", "Clean up")
+    assert len(listed(channel)) == 2

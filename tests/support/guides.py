@@ -1,0 +1,41 @@
+"""Run the commands of a how-to guide as they are written."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+
+from tests.unit.docs.documents import ROOT, SHELL, blocks
+
+
+class Guides:
+    """Runs guides against one Kubernetes cluster, in a directory that contains the examples."""
+
+    def __init__(self, kubectl: Path, kubeconfig: Path, directory: Path) -> None:
+        self._directory = directory
+        self._environment = {"KUBECONFIG": str(kubeconfig), "PATH": f"{kubectl.parent}:{os.environ['PATH']}"}
+        (directory / "examples").symlink_to(ROOT / "examples")
+
+    def follow(self, name: str, section: str = "Steps", replace: Mapping[str, str] | None = None) -> str:
+        """Run the shell blocks below a second-level heading, and return their output."""
+        page = ROOT / "docs" / "how-to" / f"{name}.md"
+        lines = page.read_text().splitlines()
+        start = lines.index(f"## {section}")
+        end = next((number for number in range(start + 1, len(lines)) if lines[number].startswith("## ")), len(lines))
+        script = "".join(each.text for each in blocks(page) if each.language in SHELL and start < each.line < end)
+        assert script, f"{page.name} has no commands in {section}"
+        for old, new in (replace or {}).items():
+            script = script.replace(old, new)
+        done = subprocess.run(
+            ["sh", "-exc", script],
+            cwd=self._directory,
+            env={**os.environ, **self._environment},
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout

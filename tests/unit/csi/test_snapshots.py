@@ -1,0 +1,91 @@
+"""Tests for snapshot IDs, class parameters and the manifests that restore PVCs."""
+
+from __future__ import annotations
+
+import pytest
+import yaml
+
+from curve_csi.block import parameters, volume_id
+from curve_csi.block.backend import CREATOR_LABEL
+from curve_csi.block.snapshots import claims, ids, restore_claims
+from curve_csi.server.status_codes import for_caller
+from curve_csi.spec.validation import MAX_ID_LENGTH
+from curve_storage.errors import Internal, InvalidArgument, NotFound
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.units import GiB
+
+CLUSTER = "c" * 32
+
+
+def test_longest_ids_fit_the_specification_and_parse() -> None:
+    snapshot = ids.SnapshotId(volume_id.create(CLUSTER, "p" * 48, 2**64 - 1), 2**32 - 1)
+    assert len(str(snapshot)) <= MAX_ID_LENGTH and ids.parse_snapshot(str(snapshot), CLUSTER) == snapshot
+    for name in (ids.stored_name("n" * length) for length in range(1, 129)):
+        group = ids.group_id(CLUSTER, name)
+        assert len(group) <= MAX_ID_LENGTH and ids.parse_group(group, CLUSTER) == name
+
+
+@pytest.mark.parametrize("text", ["x", "1.other.p.1.5", "1.c.p.1", "1.c.p.1.0", "1.c.p.1.100000000", "group.c."])
+def test_malformed_or_foreign_id_names_nothing(text: str) -> None:
+    for parse in (ids.parse_snapshot, ids.parse_group):
+        with pytest.raises(NotFound):
+            parse(text, "c")
+
+
+@pytest.mark.parametrize(
+    ("kind", "raw"),
+    [
+        ("VolumeSnapshotClass", {"Type": "backup"}),
+        ("VolumeSnapshotClass", {"type": "s3"}),
+        ("VolumeGroupSnapshotClass", {"type": "backup"}),
+    ],
+)
+def test_unsupported_request_for_a_backup_does_not_become_a_local_snapshot(kind: str, raw: dict[str, str]) -> None:
+    with pytest.raises(InvalidArgument, match=kind):
+        parameters.snapshot_type(raw, kind)
+
+
+@pytest.mark.parametrize("method", ["CreateSnapshot", "CreateVolumeGroupSnapshot"])
+def test_error_that_may_have_left_a_snapshot_is_not_final(method: str) -> None:
+    assert for_caller(method, Internal("x")).retryable and not for_caller(method, NotFound("x")).retryable
+
+
+def backup(namespace: str, second: int, state: int = pb.STATE_DONE) -> pb.Backup:
+    annotations = {"meta.helm.sh/release-name": "shop", "pv.kubernetes.io/bind-completed": "yes"}
+    claim = {
+        "metadata": {
+            "name": "db",
+            "namespace": namespace,
+            "uid": "u",
+            "labels": {"a": "b"},
+            "annotations": annotations,
+        },
+        "spec": {"volumeMode": "Block", "storageClassName": "fast", "volumeName": "pv", "dataSourceRef": {"name": "x"}},
+    }
+    labels = {CREATOR_LABEL: "driver", **claims.labels_of(claim)}
+    return pb.Backup(id=f"{namespace}{second}", state=state, created_ms=second * 1000, size=3 * GiB, labels=labels)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "chosen"),
+    [([], ["a3", "b2"]), (["--namespace=b"], ["b2"]), (["--before=1970-01-01T00:00:03Z"], ["a1", "b2"])],
+)
+def test_each_claim_is_restored_from_its_latest_complete_backup(arguments: list[str], chosen: list[str]) -> None:
+    manual = pb.Backup(id="manual", state=pb.STATE_DONE)
+    backups = [backup("a", 3), backup("a", 1), backup("a", 4, pb.STATE_RUNNING), backup("b", 2), manual]
+    contents = list(yaml.safe_load_all(restore_claims.render(backups, restore_claims.parse(arguments))))[::3]
+    assert [each["spec"]["source"]["snapshotHandle"] for each in contents] == [f"backup-id.{each}" for each in chosen]
+
+
+def test_restored_claim_does_not_refer_to_the_lost_volume() -> None:
+    content, _, claim = claims.restoring_manifests(backup("a", 1), "driver")
+    assert (content["spec"]["deletionPolicy"], content["spec"]["sourceVolumeMode"]) == ("Retain", "Block")
+    helm = {"meta.helm.sh/release-name": "shop"}
+    assert claim["metadata"] == {"name": "db", "namespace": "a", "labels": {"a": "b"}, "annotations": helm}
+    assert claim["spec"].keys() == {"volumeMode", "storageClassName", "resources", "dataSource"}
+    assert claim["spec"]["resources"] == {"requests": {"storage": "3Gi"}}
+
+
+def test_bucket_without_matching_backups_is_an_error() -> None:
+    with pytest.raises(NotFound, match="none of the 1 backup"):
+        restore_claims.render([backup("a", 1)], restore_claims.parse(["--namespace=b"]))
