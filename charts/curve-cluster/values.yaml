@@ -1,7 +1,8 @@
 # The name of the CurveCluster. The value cluster.name of the chart curve-csi must match it.
 name: curve
 
-# The spec of the CurveCluster (see `kubectl explain curvecluster.spec`).
+# The spec of the CurveCluster (see `kubectl explain curvecluster.spec`). To enable backups of volumes, set bucket,
+# endpoint and secretRef in snapShotClone.s3.
 spec:
   storage:
     useAllNodes: true
@@ -71,6 +72,8 @@ networkPolicy:
   operatorNamespace: ""
   # Additional peers that may use volumes and file systems, in the format of a NetworkPolicy's `from`.
   clientsFrom: []
+  # The peers that may use the snapshotclone service's REST interface, in the format of a NetworkPolicy's `from`.
+  restFrom: []
   # The peers that may read metrics, in the format of a NetworkPolicy's `from`. An empty list allows none.
   metricsFrom:
   - namespaceSelector:

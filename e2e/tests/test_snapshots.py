@@ -157,7 +157,7 @@ def test_claims_of_a_destroyed_cluster_come_back_from_the_bucket(
     secret = {"name": "volume-backups", "namespace": NAMESPACE}
     box.apply({"apiVersion": "v1", "kind": "Secret", "metadata": secret, "stringData": S3_KEYS})
     s3 = {"bucket": "backups", "path": uuid.uuid4().hex, "endpoint": S3_ENDPOINT, "secretRef": {"name": secret["name"]}}
-    installation.values["curve-cluster"]["spec"]["snapShotClone"] = {"s3": s3, "replicas": 1}
+    installation.values["curve-cluster"]["spec"]["snapShotClone"] = {"s3": s3, "count": 1}
     installation.release("curve-cluster")
 
     def await_backup_service() -> None:

@@ -24,7 +24,7 @@ spec:
     matchLabels: {{ toJson $own }}
   policyTypes: [Ingress]
   ingress:
-  # These are the ports of the MDS, the chunkservers and the metaservers.
+  # These are the ports of the MDS, the chunkservers, the metaservers and the snapshotclone service.
   - ports: [{port: rpc}, {port: data}]
     from:
     - podSelector:
@@ -32,6 +32,10 @@ spec:
         matchExpressions:
         - {key: app.kubernetes.io/component, operator: NotIn, values: [etcd, wipe]}
     {{- toYaml $clients | nindent 4 }}
+  {{- with .Values.networkPolicy.restFrom }}
+  - ports: [{port: rest}]
+    from: {{- toYaml . | nindent 4 }}
+  {{- end }}
   # The etcd client port is closed to the CSI pods and to the pods that run on storage disks.
   - ports: [{port: client}]
     from:

@@ -234,11 +234,6 @@ spec:
                             minimum: 1
                             type: integer
                             description: Request timeout; the default is 30
-                          bucket:
-                            description: Name of an existing bucket
-                            maxLength: 255
-                            pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
-                            type: string
                           path:
                             maxLength: 512
                             pattern: ^\S*$
@@ -261,9 +256,14 @@ spec:
                                 maxLength: 253
                                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                                 type: string
-                            required:
+                            required: &id001
                             - name
                             type: object
+                          bucket:
+                            description: Name of an existing bucket
+                            maxLength: 255
+                            pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
+                            type: string
                         required:
                         - bucket
                         type: object
@@ -492,67 +492,177 @@ spec:
                 type: string
                 description: 'Ignored: daemons log to standard error'
               snapShotClone:
-                description: 'Deprecated and ignored: the snapshot service of the earlier operator.'
+                description: The service that backs up, restores and copies volumes. It does not run by default
                 properties:
-                  enable:
-                    default: false
-                    type: boolean
-                  port:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  dummyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  proxyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  s3Config:
-                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
-                    properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: Ignored. Do not put credentials in a resource
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: Ignored. Do not put credentials in a resource
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                      bucketName:
-                        maxLength: 256
-                        type: string
+                  resources:
                     type: object
-                  s3:
-                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    description: Resource requests and limits of the container
+                    x-kubernetes-preserve-unknown-fields: true
+                  placement:
+                    description: Scheduling constraints for pods.
                     properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: Ignored. Do not put credentials in a resource
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: Ignored. Do not put credentials in a resource
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                      bucketName:
-                        maxLength: 256
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
                         type: string
                     type: object
                   config:
-                    type: object
-                    additionalProperties:
-                      type: string
                     maxProperties: 100
+                    type: object
+                    description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                      and values are YAML
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                  enable:
+                    type: boolean
+                    description: Whether to run the service. Defaults to true if s3.bucket is set
+                  count:
+                    default: 2
+                    description: Number of pods, of which one is active
+                    maximum: 7
+                    minimum: 1
+                    type: integer
+                  s3:
+                    description: S3 bucket for the backups of volumes
+                    properties:
+                      caBundle:
+                        maxLength: 65536
+                        type: string
+                        description: CA certificates of the server in PEM format, if its CA is private
+                      addressingStyle:
+                        enum:
+                        - virtual
+                        - path
+                        type: string
+                        description: Whether the bucket is named in the host name or in the path (the default)
+                      proxy:
+                        maxLength: 512
+                        pattern: ^https?://\S+$
+                        type: string
+                        description: URL of an HTTP proxy
+                      serverSideEncryption:
+                        enum:
+                        - AES256
+                        - aws:kms
+                        type: string
+                        description: The encryption to request for every upload
+                      kmsKeyId:
+                        maxLength: 2048
+                        type: string
+                        description: The key for aws:kms
+                      timeoutSeconds:
+                        maximum: 9999
+                        minimum: 1
+                        type: integer
+                        description: Request timeout; the default is 30
+                      path:
+                        maxLength: 512
+                        pattern: ^\S*$
+                        type: string
+                        description: Key prefix within the bucket
+                      endpoint:
+                        maxLength: 512
+                        pattern: ^https?://\S+$
+                        type: string
+                        description: URL of the S3 server. Defaults to Amazon S3
+                      region:
+                        maxLength: 64
+                        type: string
+                        description: Region of the bucket
+                      secretRef:
+                        description: S3 credentials. If unset, the node's IAM role is used
+                        properties:
+                          name:
+                            description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                            type: string
+                        required: *id001
+                        type: object
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Deprecated: use s3.secretRef'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Deprecated: use s3.secretRef'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                        description: Deprecated alias of s3.endpoint
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                        description: Deprecated alias of s3.bucket
+                      bucket:
+                        maxLength: 255
+                        pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
+                        type: string
+                        description: Name of an existing bucket
+                    type: object
+                  bytesPerSecond:
+                    maxLength: 32
+                    pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
+                    type: string
+                    description: Limit on the volume data that all tasks together transfer. Defaults to 128Mi
+                  restUsersSecret:
+                    maxLength: 253
+                    type: string
+                    description: Secret whose keys are user names and whose values are passwords. It enables the
+                      REST interface
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Port of the REST interface. Defaults to 5555
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Port for metrics and health checks. Defaults to 5557
+                  proxyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: 'Ignored: every pod serves the REST interface'
+                  s3Config:
+                    description: 'Deprecated: use s3'
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Deprecated: use s3.secretRef'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Deprecated: use s3.secretRef'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                        description: Deprecated alias of s3.endpoint
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                        description: Deprecated alias of s3.bucket
+                    type: object
                 type: object
               snapshotclone:
-                description: 'Deprecated and ignored: the snapshot service of the earlier operator.'
+                description: 'Deprecated: use snapShotClone.'
                 properties:
                   enable:
                     default: false
@@ -570,40 +680,44 @@ spec:
                     minimum: 1
                     type: integer
                   s3Config:
-                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    description: 'Deprecated: use bucket, endpoint and secretRef of snapShotClone.s3.'
                     properties:
                       ak:
                         maxLength: 256
                         type: string
-                        description: Ignored. Do not put credentials in a resource
+                        description: 'Deprecated: use s3.secretRef'
                       sk:
                         maxLength: 256
                         type: string
-                        description: Ignored. Do not put credentials in a resource
+                        description: 'Deprecated: use s3.secretRef'
                       nosAddress:
                         maxLength: 512
                         type: string
+                        description: Deprecated alias of s3.endpoint
                       bucketName:
                         maxLength: 256
                         type: string
+                        description: Deprecated alias of s3.bucket
                     type: object
                   s3:
-                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    description: 'Deprecated: use bucket, endpoint and secretRef of snapShotClone.s3.'
                     properties:
                       ak:
                         maxLength: 256
                         type: string
-                        description: Ignored. Do not put credentials in a resource
+                        description: 'Deprecated: use s3.secretRef'
                       sk:
                         maxLength: 256
                         type: string
-                        description: Ignored. Do not put credentials in a resource
+                        description: 'Deprecated: use s3.secretRef'
                       nosAddress:
                         maxLength: 512
                         type: string
+                        description: Deprecated alias of s3.endpoint
                       bucketName:
                         maxLength: 256
                         type: string
+                        description: Deprecated alias of s3.bucket
                     type: object
                   config:
                     type: object
@@ -767,7 +881,7 @@ spec:
                                 maximum: 100
                                 minimum: 1
                                 type: integer
-                            required: &id001
+                            required: &id002
                             - name
                             type: object
                           maxItems: 64
@@ -794,7 +908,7 @@ spec:
                                 description: Percentage of the free space to preallocate, instead of a size
                             type: object
                             x-kubernetes-validations:
-                            - &id002
+                            - &id003
                               message: set either size or percentage of a directory, not both
                               rule: '!(has(self.size) && has(self.percentage))'
                           maxItems: 64
@@ -824,7 +938,7 @@ spec:
                           maximum: 100
                           minimum: 1
                           type: integer
-                      required: *id001
+                      required: *id002
                       type: object
                     maxItems: 64
                     type: array
@@ -850,7 +964,7 @@ spec:
                           description: Percentage of the free space to preallocate, instead of a size
                       type: object
                       x-kubernetes-validations:
-                      - *id002
+                      - *id003
                     maxItems: 64
                     type: array
                   volumeClaimSets:
@@ -964,7 +1078,7 @@ spec:
                         minimum: 0
                         type: integer
                     type: object
-                    default: &id003
+                    default: &id004
                       name: default
                       replicas: 3
                 type: object
@@ -985,7 +1099,7 @@ spec:
                   port: 8200
                   httpPort: 8201
                   wipeDevices: false
-                  pool: *id003
+                  pool: *id004
               metaserver:
                 description: Metaservers for shared file systems. None run by default; {} enables them with default
                   settings
@@ -1224,6 +1338,14 @@ spec:
                       desired:
                         type: integer
                     type: object
+                  snapshotclone:
+                    description: The number of ready and desired pods of one component.
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
                 type: object
               disks:
                 items:
@@ -1247,7 +1369,7 @@ spec:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
-                      enum: &id004
+                      enum: &id005
                       - Waiting
                       - Preparing
                       - Formatting
@@ -1271,7 +1393,7 @@ spec:
                     removedAt:
                       description: Time at which the disk was removed from spec
                       type: string
-                  required: &id005
+                  required: &id006
                   - name
                   - node
                   - path
@@ -1299,7 +1421,7 @@ spec:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
-                      enum: *id004
+                      enum: *id005
                       type: string
                     progress:
                       description: Percentage of the chunk files that have been preallocated
@@ -1317,7 +1439,7 @@ spec:
                     removedAt:
                       description: Time at which the disk was removed from spec
                       type: string
-                  required: *id005
+                  required: *id006
                   type: object
                 type: array
               metaserversReleased:
@@ -1338,13 +1460,13 @@ spec:
                     state:
                       description: For a former member, Removed means that its data will be deleted, and Kept that
                         it will not
-                      enum: &id006
+                      enum: &id007
                       - Voter
                       - Learner
                       - Removed
                       - Kept
                       type: string
-                  required: &id007
+                  required: &id008
                   - name
                   - node
                   type: object
@@ -1363,9 +1485,9 @@ spec:
                     state:
                       description: For a former member, Removed means that its data will be deleted, and Kept that
                         it will not
-                      enum: *id006
+                      enum: *id007
                       type: string
-                  required: *id007
+                  required: *id008
                   type: object
                 type: array
               copysets:

@@ -1,14 +1,16 @@
-"""The model of `spec.etcd.backup`: the schedule and destination of metadata backups."""
+"""The models of `spec.etcd.backup` for metadata backups, and of the bucket for volume backups."""
 
 from __future__ import annotations
 
 from pydantic import ConfigDict, Field
 
-from curve_operator.api.base import ApiModel, rule, rules
+from curve_operator.api.base import CRON_SCHEDULE, ApiModel, rule, rules
+from curve_operator.api.legacy import S3Config
 from curve_operator.api.s3 import S3Connection
 
+_BUCKET = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
+_BUCKET = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
 _NAME = r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
-_CRON = r"^(@(hourly|daily|midnight|weekly|monthly|yearly|annually)|([0-9A-Za-z*?,/-]+ +){4}[0-9A-Za-z*?,/-]+)$"
 
 
 class BackupSecret(ApiModel):
@@ -21,12 +23,7 @@ class BackupSecret(ApiModel):
     )
 
 
-class BackupS3(S3Connection):
-    """An S3 bucket for metadata backups."""
-
-    bucket: str = Field(
-        max_length=255, pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", description="Name of an existing bucket"
-    )
+class _BackupLocation(S3Connection):
     path: str | None = Field(default=None, max_length=512, pattern=r"^\S*$", description="Key prefix within the bucket")
     endpoint: str | None = Field(
         default=None,
@@ -40,6 +37,18 @@ class BackupS3(S3Connection):
     )
 
 
+class BackupS3(_BackupLocation):
+    """An S3 bucket for metadata backups."""
+
+    bucket: str = Field(max_length=255, pattern=_BUCKET, description="Name of an existing bucket")
+
+
+class VolumeBackupS3(S3Config, _BackupLocation):
+    """An S3 bucket for backups of volumes."""
+
+    bucket: str | None = Field(default=None, max_length=255, pattern=_BUCKET, description="Name of an existing bucket")
+
+
 class Backup(ApiModel):
     """Scheduled backups of the cluster's metadata."""
 
@@ -51,9 +60,7 @@ class Backup(ApiModel):
             )
         )
     )
-    schedule: str = Field(
-        default="@hourly", max_length=128, pattern=_CRON, description="Backup schedule in CronJob syntax"
-    )
+    schedule: CRON_SCHEDULE = Field(default="@hourly", description="Backup schedule in CronJob syntax")
     keep: int = Field(default=48, ge=1, le=100000, description="Number of most recent backups to keep")
     volume_claim: str | None = Field(
         default=None,

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from curve_operator.api.backup import Backup
+from curve_operator.api.backup import Backup, VolumeBackupS3
 from curve_operator.api.base import (
     ABSOLUTE_PATH,
     IMAGE,
@@ -22,7 +22,7 @@ from curve_operator.api.base import (
     rule,
     rules,
 )
-from curve_operator.api.legacy import ChunkserverSection, CurveVersion, Monitor, SnapShotClone
+from curve_operator.api.legacy import ChunkserverSection, CurveVersion, Monitor, S3Config, SnapshotCloneAlias
 
 IMMUTABLE = "self == oldSelf"
 ZONE = Annotated[str, Field(max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")]
@@ -394,6 +394,28 @@ class Metaserver(Daemon):
     instances: int | None = Field(default=None, ge=1, le=64, description="Ignored: use count")
 
 
+class SnapShotClone(Daemon):
+    """The snapshotclone service. Local snapshots and clones work without it."""
+
+    enable: bool | None = Field(
+        default=None, description="Whether to run the service. Defaults to true if s3.bucket is set"
+    )
+    count: int = Field(default=2, ge=1, le=7, description="Number of pods, of which one is active")
+    s3: VolumeBackupS3 | None = Field(default=None, description="S3 bucket for the backups of volumes")
+    bytes_per_second: QUANTITY | None = Field(
+        default=None, description="Limit on the volume data that all tasks together transfer. Defaults to 128Mi"
+    )
+    rest_users_secret: str | None = Field(
+        default=None,
+        max_length=253,
+        description="Secret whose keys are user names and whose values are passwords. It enables the REST interface",
+    )
+    port: PORT | None = Field(default=None, description="Port of the REST interface. Defaults to 5555")
+    dummy_port: PORT | None = Field(default=None, description="Port for metrics and health checks. Defaults to 5557")
+    proxy_port: PORT | None = Field(default=None, description="Ignored: every pod serves the REST interface")
+    s3_config: S3Config | None = Field(default=None, description="Deprecated: use s3")
+
+
 class Tls(ApiModel):
     """Encryption and authentication of the cluster's traffic."""
 
@@ -461,8 +483,10 @@ class _Cluster(ApiModel):
     data_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Deprecated alias of dataDir")
     log_dir: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
     log_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
-    snap_shot_clone: SnapShotClone | None = None
-    snapshotclone: SnapShotClone | None = None
+    snap_shot_clone: SnapShotClone | None = Field(
+        default=None, description="The service that backs up, restores and copies volumes. It does not run by default"
+    )
+    snapshotclone: SnapshotCloneAlias | None = None
     monitor: Monitor | None = None
 
 

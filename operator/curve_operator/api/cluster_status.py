@@ -38,6 +38,7 @@ class Daemons(ApiModel):
     mds: DaemonCount = DaemonCount()
     chunkserver: DaemonCount = DaemonCount()
     metaserver: DaemonCount = DaemonCount()
+    snapshotclone: DaemonCount = DaemonCount()
 
 
 class CopysetCount(ApiModel):

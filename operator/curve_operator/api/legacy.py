@@ -20,16 +20,16 @@ class CurveVersion(ApiModel):
 
 
 class S3Config(ApiModel):
-    """Deprecated and ignored: the S3 settings of the earlier snapshot service."""
+    """Deprecated: use bucket, endpoint and secretRef of snapShotClone.s3."""
 
-    ak: str | None = Field(default=None, max_length=256, description="Ignored. Do not put credentials in a resource")
-    sk: str | None = Field(default=None, max_length=256, description="Ignored. Do not put credentials in a resource")
-    nos_address: str | None = Field(default=None, max_length=512)
-    bucket_name: str | None = Field(default=None, max_length=256)
+    ak: str | None = Field(default=None, max_length=256, description="Deprecated: use s3.secretRef")
+    sk: str | None = Field(default=None, max_length=256, description="Deprecated: use s3.secretRef")
+    nos_address: str | None = Field(default=None, max_length=512, description="Deprecated alias of s3.endpoint")
+    bucket_name: str | None = Field(default=None, max_length=256, description="Deprecated alias of s3.bucket")
 
 
-class SnapShotClone(ApiModel):
-    """Deprecated and ignored: the snapshot service of the earlier operator."""
+class SnapshotCloneAlias(ApiModel):
+    """Deprecated: use snapShotClone."""
 
     enable: bool = False
     port: PORT | None = None

@@ -69,6 +69,7 @@ def cluster_chart() -> dict[str, Any]:
                         "enabled": {"type": "boolean"},
                         "operatorNamespace": STRING,
                         "clientsFrom": PEERS,
+                        "restFrom": PEERS,
                         "metricsFrom": PEERS,
                     }
                 ),

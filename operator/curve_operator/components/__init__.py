@@ -1,13 +1,13 @@
 """The components of a cluster: one module for each kind of daemon. No module performs I/O.
 
-`etcd`, `mds`, `chunkserver` and `metaserver` each parse their section of the spec and implement the `base.Component`
-protocol. `replica_server` has what chunkservers and metaservers share. `disruption_budget` plans the one
-PodDisruptionBudget of all daemons with data on a node.
+`etcd`, `mds`, `chunkserver`, `metaserver` and `snapshotclone` each parse their section of the spec and implement the
+`base.Component` protocol. `replica_server` has what chunkservers and metaservers share. `disruption_budget` plans the
+one PodDisruptionBudget of all daemons with data on a node.
 `daemon_placement` computes where all daemons run.
 """
 
-from curve_operator.components import chunkserver, etcd, mds, metaserver
+from curve_operator.components import chunkserver, etcd, mds, metaserver, snapshotclone
 from curve_operator.components.base import Component
 
-COMPONENTS: tuple[Component, ...] = (etcd, mds, chunkserver, metaserver)
+COMPONENTS: tuple[Component, ...] = (etcd, mds, chunkserver, metaserver, snapshotclone)
 """All components, in the order in which they are upgraded."""

@@ -129,17 +129,14 @@ def workload(
     labels = names.labels(settings.name, "mds")
     # The hash omits the operator's own etcd members, because a running MDS picks up changes to them.
     config = configuration(settings, list(settings.etcd.external)) + origin
-    own = settings.tls_secret(names.ETCD_CLIENT) if settings.tls and not settings.etcd.external else ""
+    own = own_etcd_secret(settings)
     return manifests.render(
         settings,
-        "mds.yaml.j2",
+        "elected.yaml.j2",
+        component=NAME,
         name=settings.mds_service,
         labels=labels,
-        pod_labels=labels,
         pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
-        selector=labels,
-        annotations={},
-        service=settings.mds_service,
         domain=f"{settings.mds_service}.{settings.namespace}.svc",
         replicas=options.count,
         image=settings.image,
@@ -147,17 +144,21 @@ def workload(
         affinity=manifests.affinity(settings, "mds", options.pods, *nodes),
         resources=options.pods.resources or REQUESTS,
         require_role=legacy_certificate.REQUIRE_ROLE if require_role else "",
-        port=options.port,
-        http_port=options.http_port,
+        ports={"rpc": options.port, "http": options.http_port},
         sources=manifests.projected_sources(settings, f"{settings.name}-mds", "mds.yaml", "mds"),
-        etcd_secret=own or settings.etcd.external_secret,
+        secrets={"etcd-tls": own or settings.etcd.external_secret},
         # These paths are passed in the environment. Pods from before etcd had its own CA read the same configuration
         # file but lack the volume.
         etcd_files=ETCD_TLS if own else {},
     )
 
 
-def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
+def own_etcd_secret(settings: ClusterSettings) -> str:
+    """Return the Secret with the client certificate for the operator's own etcd, or "" if none is used."""
+    return settings.tls_secret(names.ETCD_CLIENT) if settings.tls and not settings.etcd.external else ""
+
+
+def etcd_configuration(settings: ClusterSettings, endpoints: list[str]) -> dict[str, Any]:
     etcd: dict[str, Any] = {"endpoints": endpoints}
     if settings.etcd.external:
         etcd["prefix"] = f"/curve/{settings.namespace}/{settings.name}/"
@@ -167,12 +168,16 @@ def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
         # Copy the dict to avoid a YAML alias. With one, the variables that override these paths would override the
         # MDS's own TLS paths too.
         etcd["tls"] = dict(TLS)
+    return etcd
+
+
+def configuration(settings: ClusterSettings, endpoints: list[str]) -> str:
     config: dict[str, Any] = {
         "name": settings.mds_service,
         "listen": f"0.0.0.0:{settings.mds.port}",
         "advertise": settings.mds_addresses[0],
         "http": f"0.0.0.0:{settings.mds.http_port}",
-        "etcd": etcd,
+        "etcd": etcd_configuration(settings, endpoints),
         "keyring": KEYRING,
         "log_level": settings.log_level,
     }

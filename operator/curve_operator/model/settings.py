@@ -132,6 +132,23 @@ class MetaserverSettings:
 
 
 @dataclass(frozen=True)
+class SnapshotCloneSettings:
+    """The resolved settings of the snapshotclone service. Settings that the spec omits are empty."""
+
+    count: int
+    rpc_port: int
+    rest_port: int
+    http_port: int
+    location: str
+    store_options: dict[str, str]
+    credentials_secret: str
+    inline_credentials: dict[str, str] = field(repr=False)
+    users_secret: str
+    bytes_per_second: str
+    pods: PodOptions
+
+
+@dataclass(frozen=True)
 class ClusterSettings:
     """The resolved settings of a cluster, and the names derived from them.
 
@@ -160,6 +177,7 @@ class ClusterSettings:
     mds: MdsSettings
     storage: StorageSettings
     metaserver: MetaserverSettings | None = None
+    snapshotclone: SnapshotCloneSettings | None = None
     backup: Backup | None = None
     kind: str = names.KIND
     shared_certificate: bool | None = None

@@ -135,20 +135,17 @@ def client_config_map(settings: ClusterSettings) -> Manifest:
     return config_map(settings, settings.client_config, "client", {"client.yaml": daemon_config.client_yaml(settings)})
 
 
-def projected_sources(settings: ClusterSettings, config: str, file: str, component: str) -> list[dict[str, Any]]:
+def projected_sources(
+    settings: ClusterSettings, config: str, file: str, component: str, *, keyring: bool = True
+) -> list[dict[str, Any]]:
     """Return the sources of the projected volume at /etc/curve: configuration, keyring and certificates.
 
     The kubelet updates the files in place when they change.
     """
-    found: list[dict[str, Any]] = [
-        {"configMap": {"name": config, "items": [{"key": file, "path": file}]}},
-        {
-            "secret": {
-                "name": settings.keyring_secret,
-                "items": [{"key": "keyring.json", "path": "keyring/keyring.json"}],
-            }
-        },
-    ]
+    found: list[dict[str, Any]] = [{"configMap": {"name": config, "items": [{"key": file, "path": file}]}}]
+    if keyring:
+        items = [{"key": "keyring.json", "path": "keyring/keyring.json"}]
+        found.append({"secret": {"name": settings.keyring_secret, "items": items}})
     if settings.tls:
         found.append(
             {

@@ -20,6 +20,7 @@ _OUTAGES = {
     "MdsReady": "MdsUnavailable",
     "ChunkserverReady": "ChunkserverUnavailable",
     "MetaserverReady": "MetaserverUnavailable",
+    "SnapShotCloneReady": "SnapShotCloneUnavailable",
     "ClusterReady": "ClusterUnavailable",
     "StoreReady": "ObjectStoreUnavailable",
     "MetadataReady": "MetadataUnavailable",

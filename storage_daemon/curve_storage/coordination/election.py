@@ -28,6 +28,8 @@ from curve_storage.coordination.model import Compare, EtcdLease, KeyValue
 from curve_storage.errors import CurveError, InvalidArgument, NotLeader
 from curve_storage.telemetry import logs, metrics
 
+SNAPSHOTCLONE_ELECTION = b"snapshotclone/leader"
+"""The key of the snapshotclone service's election, which the MDS reads to direct clients there."""
 _RETRY_DELAY_SECONDS = 0.25
 MAX_DOUBT_TTLS = 2
 """For how many lease durations a candidate keeps trying to renew an etcd lease that may have expired.
@@ -346,6 +348,11 @@ class EtcdElection:
     async def next_candidates(self) -> list[Candidate]:
         """Return the candidates after the next change, or after at most `candidates.POLL_SECONDS`."""
         return [_candidate(kv) for kv in (await self._candidate_reader.next()).keys]
+
+
+async def read_candidates(client: EtcdClient, key: bytes) -> list[Candidate]:
+    """Return the candidates of an election in which this process takes no part, with the leader first."""
+    return [_candidate(kv) for kv in (await CandidateReader(client, key + b"/").read()).keys]
 
 
 def _candidate(kv: KeyValue) -> Candidate:

@@ -17,7 +17,9 @@ from pathlib import Path
 
 from grpc.aio import AioRpcError
 
+from curve_storage.client.backups import BackupClient
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
+from curve_storage.objectstore import location
 from curve_storage.playground import cleanup, state
 from curve_storage.playground.detach import detach_all
 from curve_storage.playground.layout import (
@@ -68,6 +70,7 @@ class PlaygroundOptions:
         sparse: Whether a new playground allocates disk space only when it is written, instead of in advance.
         volumehost: Whether to run a volume host, as a new playground does by default. Without root it serves only NBD.
         files: Add metaservers for shared file systems. They remain part of the playground.
+        backup_store: Run the snapshotclone service with this directory or s3:// location. `down` never deletes it.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.
@@ -79,6 +82,7 @@ class PlaygroundOptions:
     sparse: bool = False
     volumehost: bool | None = None
     files: bool = False
+    backup_store: str | None = None
     places: Mapping[str, state.Place] | None = None
     file_cache: Mapping[str, bool | float | str] | None = None
 
@@ -187,6 +191,8 @@ class Playground:
                 if layout.state.metaservers:
                     await self._wait_for_meta_pool(layout, client, deadline)
                 await self._wait_for_health(layout, client, deadline, began)
+                if layout.state.backup_store:
+                    await self._wait_for_snapshotclone(layout, client, deadline)
             finally:
                 await client.close()
             if layout.state.volumehost:
@@ -248,6 +254,10 @@ class Playground:
                 known.places = dict(options.places)
         if options.file_cache is not None:
             known.file_cache = dict(options.file_cache)
+        if options.backup_store and (store := _prepare_backup_store(options.backup_store)) != known.backup_store:
+            known.backup_store = store
+            if service := known.identity("snapshotclone"):
+                terminate([service])
         adds_files = options.files and not known.metaservers
         known.metaservers = METASERVERS if adds_files else known.metaservers
         layout = PlaygroundLayout(self.directory, known)
@@ -392,6 +402,14 @@ class Playground:
 
         await self._wait_until("the cluster to be healthy", layout, deadline, healthy)
 
+    async def _wait_for_snapshotclone(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
+        async def answers() -> str | None:
+            await client.admin.RaiseFeatureLevel(mds_pb2.Empty(), timeout=5.0)
+            await BackupClient(client, None).list_backups()
+            return None
+
+        await self._wait_until("the snapshotclone service", layout, deadline, answers)
+
     async def _wait_for_volumehost(self, layout: PlaygroundLayout, deadline: float) -> None:
         async def answers() -> str | None:
             async with unix_channel(layout.host_socket) as channel:
@@ -488,7 +506,7 @@ class Playground:
             known = layout.state.identity(name)
             if known is not None:
                 kinds.setdefault(kind_of(name), []).append(known)
-        for kind in ("keeper", "metaserver", "chunkserver", "mds", "etcd"):
+        for kind in ("keeper", "snapshotclone", "metaserver", "chunkserver", "mds", "etcd"):
             left += terminate(kinds.get(kind, []))
         left += terminate(find_marked(layout.state.mark))
         return [f"process {known.pid} did not exit after SIGKILL" for known in left if is_alive(known)]
@@ -513,6 +531,20 @@ class Playground:
 
 def _online(reply: mds_pb2.ListChunkServersReply, kind: int) -> int:
     return sum(1 for c in reply.chunkservers if c.kind == kind and c.online == mds_pb2.ONLINE_STATE_ONLINE)
+
+
+def _prepare_backup_store(store: str) -> str:
+    """Return the absolute location of a backup store, creating it if it is a directory."""
+    if "://" in store:
+        location.check(store)
+        return store
+    try:
+        Path(store).mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidArgument(
+            f"cannot create the directory for backups: {error.strerror}", where=store, todo="Choose another --backups"
+        ) from error
+    return str(Path(store).absolute())
 
 
 def _check_size(chunkservers: int, pool_size: int) -> None:

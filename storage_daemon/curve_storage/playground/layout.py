@@ -67,6 +67,8 @@ def process_names(state: PlaygroundState) -> list[str]:
     found = ["etcd", *(f"mds{n}" for n in range(1, MDS_COUNT + 1))]
     found += [f"chunkserver{n}" for n in range(1, state.chunkservers + 1)]
     found += [f"metaserver{n}" for n in range(1, state.metaservers + 1)]
+    if state.backup_store:
+        found.append("snapshotclone")
     if state.volumehost:
         found += ["keeper", "volumehost"]
     return found
@@ -80,6 +82,8 @@ def needed_ports(state: PlaygroundState) -> list[str]:
         found += [f"chunkserver{n}.data", f"chunkserver{n}.http"]
     for n in range(1, state.metaservers + 1):
         found += [f"metaserver{n}.data", f"metaserver{n}.http"]
+    if state.backup_store:
+        found += ["snapshotclone.grpc", "snapshotclone.http", "snapshotclone.rest"]
     if state.volumehost:
         found.append("volumehost.http")
     return found
@@ -139,6 +143,7 @@ DAEMON_MODULES = {
     "chunkserver": "curve_storage.block.chunkserver.main",
     "metaserver": "curve_storage.fs.metaserver.main",
     "objectserver": "curve_storage.fs.objectserver.main",
+    "snapshotclone": "curve_storage.snapshotclone.main",
     "volumehost": "curve_storage.volumehost.main",
 }
 """The module that `python -m` runs for each kind of daemon."""
@@ -155,6 +160,7 @@ class PlaygroundLayout:
         self.host_root = directory / "volumehost"
         self.host_socket = self.host_root / "host.sock"
         self.objects = directory / "objects"
+        self.rest_users = directory / "config" / "rest-users"
         self.keyring = directory / "keyring.json"
 
     def address(self, port: str) -> str:
@@ -166,6 +172,8 @@ class PlaygroundLayout:
         parts = ["etcd", f"{MDS_COUNT} MDS", f"{self.state.chunkservers} chunkservers"]
         if self.state.metaservers:
             parts.append(f"{self.state.metaservers} metaservers")
+        if self.state.backup_store:
+            parts.append("snapshotclone")
         if self.state.volumehost:
             parts.append("volume host")
         return ", ".join(parts)
@@ -199,6 +207,9 @@ class PlaygroundLayout:
             for path_to_create in (self.objects, self.directory / f"metaserver{n}"):
                 path_to_create.mkdir(exist_ok=True)
             self._yaml(f"config/metaserver{n}.yaml", self._metaserver(n))
+        if self.state.backup_store:
+            self.rest_users.mkdir(mode=0o700, exist_ok=True)
+            self._yaml("config/snapshotclone.yaml", self._snapshotclone())
         self._yaml("config/client.yaml", {"mds": self.mds_addresses})
         if self.state.volumehost:
             self.host_root.mkdir(exist_ok=True)
@@ -269,6 +280,18 @@ class PlaygroundLayout:
             "zone": f"z{n}",
             "log": {"segment_size": LOG_SEGMENT, "max_size": self.state.log_size},
             "keyring": str(self.keyring),
+        }
+
+    def _snapshotclone(self) -> dict[str, Any]:
+        return {
+            "name": "snapshotclone",
+            "listen": self.address("snapshotclone.grpc"),
+            "advertise": self.address("snapshotclone.grpc"),
+            "http": self.address("snapshotclone.http"),
+            "mds": self.mds_addresses,
+            "etcd": {"endpoints": [self.address("etcd.client")]},
+            "store": {"location": self.state.backup_store},
+            "rest": {"listen": self.address("snapshotclone.rest"), "users": str(self.rest_users)},
         }
 
     def _volumehost(self) -> dict[str, Any]:

@@ -40,6 +40,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     Attributes:
         mark: A random ID that is put into the environment of every process of the playground.
         sparse: Whether the chunkservers allocate disk space only when it is written.
+        backup_store: Where the snapshotclone service keeps backups, or "" if that service does not run.
         ports: The port numbers, by process and purpose, such as "mds1.grpc".
         processes: The (PID, start time) of each started process, by name.
         places: The processes that do not use the default address, namespace or data directory.
@@ -53,6 +54,7 @@ class PlaygroundState(msgspec.Struct, forbid_unknown_fields=True):
     log_size: int = LOG_SIZE
     volumehost: bool = True
     metaservers: int = 0
+    backup_store: str = ""
     sparse: bool = False
     ports: dict[str, int] = {}
     processes: dict[str, tuple[int, int]] = {}
@@ -91,7 +93,7 @@ def save(directory: Path, state: PlaygroundState) -> None:
     temporary = directory / ".state.json.new"
     fields = msgspec.to_builtins(state)
     # Release 0.1.0 rejects a state file with unknown fields.
-    for name in ("metaservers", "sparse"):
+    for name in ("metaservers", "sparse", "backup_store"):
         if not fields[name]:
             del fields[name]
     data = json.dumps(fields, indent=2) + "\n"

@@ -7,8 +7,6 @@ import ctypes
 import itertools
 import os
 import shutil
-import socket
-import subprocess
 import tempfile
 import threading
 from collections.abc import Iterator
@@ -22,8 +20,8 @@ from curve_storage.playground import Playground, PlaygroundOptions, cleanup
 from curve_storage.playground.layout import PlaygroundLayout
 from curve_storage.playground.processes import is_alive
 from curve_storage.units import GiB
-from e2e.testcluster.paths import ClusterPaths
-from tests.integration.fs.cluster import KEYS, LOG_SIZE, UP_TIMEOUT, FsPlayground, MountedFilesystem, until
+from tests.integration.fs.cluster import LOG_SIZE, UP_TIMEOUT, FsPlayground, MountedFilesystem
+from tests.support.s3_server import s3_server
 
 _numbers = itertools.count(1)
 _host_roots: list[Path] = []
@@ -132,19 +130,5 @@ def there(_shared: MountedFilesystem, here: Path) -> Path:
 @pytest.fixture
 def s3(tmp_path: Path) -> Iterator[str]:
     """Run an S3 server and yield its endpoint. The bucket `bucket` is stored in `tmp_path / "bucket"`."""
-    (tmp_path / "bucket").mkdir()
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    command = [ClusterPaths.default().bin / "versitygw", "--port", f"127.0.0.1:{port}", "--quiet"]
-    command += ["--access", KEYS["AWS_ACCESS_KEY_ID"], "--secret", KEYS["AWS_SECRET_ACCESS_KEY"], "posix", tmp_path]
-
-    def listens() -> bool:
-        with socket.socket() as client:
-            return client.connect_ex(("127.0.0.1", port)) == 0
-
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
-        try:
-            until(listens)
-            yield f"http://127.0.0.1:{port}"
-        finally:
-            server.kill()
+    with s3_server(tmp_path) as endpoint:
+        yield endpoint

@@ -18,6 +18,7 @@ from curve_storage.block.chunkserver.config import ChunkServerConfig
 from curve_storage.client.config import ClientConfig
 from curve_storage.config import load
 from curve_storage.mds.config import MdsConfig
+from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.volumehost.config import VolumeHostConfig
 from tests.unit.docs.documents import ROOT
 
@@ -48,7 +49,7 @@ def words(path: Path) -> list[str]:
 
 def test_every_block_storage_daemon_has_a_unit() -> None:
     started = {words(path)[0].removeprefix(INSTALLED) for path in UNITS}
-    assert started == {"curve-mds", "curve-chunkserver", "curve-keeper", "curve-volumehost"}
+    assert started == {"curve-mds", "curve-chunkserver", "curve-keeper", "curve-volumehost", "curve-snapshotclone"}
 
 
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
@@ -117,6 +118,7 @@ def test_units_restart_except_after_a_configuration_error(path: Path) -> None:
     service = unit(path)["Service"]
     assert service["Restart"] == "always" and unit(path)["Unit"]["StartLimitIntervalSec"] == "0"
     expected = {"curve-mds.service": str(mds), "curve-chunkserver@.service": str(chunkserver)}
+    expected["curve-snapshotclone.service"] = "2"
     assert service.get("RestartPreventExitStatus") == expected.get(path.name)
 
 
@@ -125,6 +127,7 @@ def test_units_restart_except_after_a_configuration_error(path: Path) -> None:
     [
         ("mds.yaml", MdsConfig), ("chunkserver-disk0.yaml", ChunkServerConfig),
         ("client.yaml", ClientConfig), ("volumehost.yaml", VolumeHostConfig),
+        ("snapshotclone.yaml", SnapshotCloneConfig),
     ],
 )  # fmt: skip
 def test_configuration_files_are_valid(name: str, model: type[BaseModel]) -> None:

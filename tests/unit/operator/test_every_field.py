@@ -74,8 +74,8 @@ def alone(node: dict[str, Any], path: Path) -> Any:
 
 
 FULL = sample(SCHEMA)
-NOT_ACTED_ON = {"monitor", "snapShotClone", "snapshotclone"}
-"""Sections that only produce status notes. Each is tested once as a whole instead of field by field."""
+NOT_ACTED_ON = {"monitor", "snapshotclone"}
+"""Sections of the earlier operator. Each is tested once as a whole instead of field by field."""
 FIELDS = [path for path in optional(SCHEMA) if len(path) == 1 or path[0] not in NOT_ACTED_ON]
 
 

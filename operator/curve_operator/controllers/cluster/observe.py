@@ -57,6 +57,9 @@ async def observe(
         _observe_mds(mds, settings, objects, want_names=deleting),
         readyz.fetch_readiness_errors(mds_pods, settings.mds.http_port),
     )
+    if settings.snapshotclone is not None:
+        service_pods = [pod for pod in pods if component_of(pod) == "snapshotclone"]
+        readiness_errors |= await readyz.fetch_readiness_errors(service_pods, settings.snapshotclone.http_port)
     claims: tuple[str, ...] = ()
     if settings.etcd.claim is not None or settings.storage.claim_sets or any(map(claim_spec, objects.values())):
         found = await kube.list("v1", "PersistentVolumeClaim", settings.namespace, selector)

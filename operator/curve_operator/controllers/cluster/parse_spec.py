@@ -11,13 +11,12 @@ from pydantic import BaseModel, ValidationError
 
 from curve_operator import names
 from curve_operator.api.cluster_spec import ClusterSpec
-from curve_operator.components import chunkserver, etcd, mds, metaserver
+from curve_operator.components import chunkserver, etcd, mds, metaserver, snapshotclone
 from curve_operator.model.settings import ClusterSettings
 from curve_operator.model.spec_reader import DEFAULT_DATA_DIR, SpecReader
 from curve_storage.errors import InvalidArgument
 
 _EARLIER_IMAGE = re.compile(r"(^|/)(opencurvedocker|curve2operator|curve)/curve[bf]s:")
-_PLACEHOLDER = re.compile(r"\s*(<[^<>]*>)?\s*")
 
 M = TypeVar("M", bound=BaseModel)
 
@@ -89,6 +88,7 @@ class _ClusterReader(SpecReader):
                 else chunkserver.parse_spec(self)
             ),
             metaserver=metaserver.parse_spec(self, storage),
+            snapshotclone=snapshotclone.parse_spec(self, has_volumes=storage.enabled),
             backup=spec.etcd.backup,
             kind=kind,
         )
@@ -121,14 +121,6 @@ class _ClusterReader(SpecReader):
     def _note_unused_fields(self, *, storage: bool) -> None:
         """Add a note for each field of the earlier operator that is accepted but has no effect."""
         spec = self.spec
-        clone = spec.snap_shot_clone or spec.snapshotclone
-        if clone and clone.enable:
-            self.notes.append("snapShotClone.enable is ignored: this version has no snapshot service yet")
-        configs = [each for each in (clone.s3_config, clone.s3) if each] if clone else []
-        if any(key and not _PLACEHOLDER.fullmatch(key) for each in configs for key in (each.ak, each.sk)):
-            self.notes.append(
-                "snapShotClone holds S3 keys in clear text, readable by everyone who may read the resource"
-            )
         if spec.monitor and spec.monitor.enable:
             self.notes.append("monitor.enable is ignored: scrape the daemons with the charts' PodMonitors")
         if spec.curve_version:

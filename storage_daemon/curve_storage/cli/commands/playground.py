@@ -109,6 +109,14 @@ def up(
         ),
     ] = None,
     files: Annotated[bool, typer.Option("--files", help="Add three metaservers, for shared file systems.")] = False,
+    backups: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LOCATION",
+            help="Add the snapshotclone service, which keeps backups in this directory or in s3://BUCKET[/PATH]. "
+            "It takes the S3 endpoint and credentials from the AWS variables of the environment.",
+        ),
+    ] = None,
     cache_timeout: Annotated[
         float | None,
         typer.Option(
@@ -130,6 +138,7 @@ def up(
         sparse=not preallocate,
         volumehost=volumehost,
         files=files,
+        backup_store=backups,
         file_cache=None
         if cache_timeout is None
         else {"entry_timeout": cache_timeout, "attribute_timeout": cache_timeout},

@@ -1,0 +1,215 @@
+"""The optional snapshotclone component: one StatefulSet without persistent data, of which one pod is active."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from curve_operator import names
+from curve_operator.api.backup import VolumeBackupS3
+from curve_operator.api.cluster_spec import SnapShotClone
+from curve_operator.api.cluster_status import DaemonCount
+from curve_operator.components import mds
+from curve_operator.components.base import CertificateRequest, PlanContext, Progress, report_readiness, server_sans
+from curve_operator.model.actions import Delete, Plan
+from curve_operator.model.daemon_config import ETCD_TLS, TLS, dump, merge
+from curve_operator.model.observed import component_of
+from curve_operator.model.placement import ClusterLayout
+from curve_operator.model.settings import ClusterSettings, SnapshotCloneSettings, options_of
+from curve_operator.model.spec_reader import SpecReader
+from curve_operator.planning import manifests
+from curve_operator.planning.manifests import Manifest
+from curve_operator.planning.rollout import plan_rollout
+from curve_storage.rpc.caller_identity import ADMINISTRATOR
+
+NAME = "snapshotclone"
+WIPE_OPTION = ""
+REST_PORT, RPC_PORT, HTTP_PORT = 5555, 5556, 5557
+REQUESTS = {"requests": {"cpu": "50m", "memory": "192Mi"}}
+_FILE = f"{NAME}.yaml"
+_PLACEHOLDER = re.compile(r"\s*(<[^<>]*>)?\s*")
+
+
+def parse_spec(reader: SpecReader, *, has_volumes: bool) -> SnapshotCloneSettings | None:
+    """Parse `spec.snapShotClone`, and return None if the service is not to run."""
+    section = reader.spec.snap_shot_clone
+    if section is None and (alias := reader.spec.snapshotclone) is not None:
+        section = SnapShotClone.model_validate(alias.model_dump())
+    if section is None:
+        return None
+    s3 = section.s3 or VolumeBackupS3()
+    older = section.s3_config or s3
+    keys = {"AWS_ACCESS_KEY_ID": _given(older.ak), "AWS_SECRET_ACCESS_KEY": _given(older.sk)}
+    if any(keys.values()):
+        reader.notes.append(
+            "snapShotClone holds S3 keys in clear text, readable by everyone who may read the resource: use "
+            "snapShotClone.s3.secretRef"
+        )
+    if not (s3.bucket if section.enable is None else section.enable):
+        return None
+    if not has_volumes:
+        reader.notes.append("snapShotClone.enable is ignored: this cluster has no block volumes")
+        return None
+    if not (bucket := s3.bucket or _given(older.bucket_name)):
+        reader.notes.append("snapShotClone.enable is set without s3.bucket, so the service cannot make backups")
+    endpoint = s3.endpoint or _given(older.nos_address)
+    if endpoint and "://" not in endpoint:
+        endpoint = f"http://{endpoint}"
+    options = {"endpoint": endpoint, "region": s3.region, **s3.connection_options()}
+    rest_port, http_port = section.port or REST_PORT, section.dummy_port or HTTP_PORT
+    if rest_port == http_port:
+        reader.problems.append(f"snapShotClone.port and snapShotClone.dummyPort are both {http_port}: give two ports")
+    return SnapshotCloneSettings(
+        count=section.count,
+        rpc_port=min(set(range(RPC_PORT, RPC_PORT + 3)) - {rest_port, http_port}),
+        rest_port=rest_port,
+        http_port=http_port,
+        location=f"s3://{bucket}/{(s3.path or '').strip('/')}" if bucket else "",
+        store_options={key: value for key, value in options.items() if value},
+        credentials_secret=s3.secret_ref.name if s3.secret_ref else "",
+        inline_credentials=keys if all(keys.values()) and not s3.secret_ref else {},
+        users_secret=section.rest_users_secret or "",
+        bytes_per_second=section.bytes_per_second or "",
+        pods=options_of(section, reader.common, reader.config("snapShotClone", section.config)),
+    )
+
+
+def _given(text: str | None) -> str:
+    """Return the text, or "" for the placeholders in the earlier operator's samples."""
+    return "" if text is None or _PLACEHOLDER.fullmatch(text) else text
+
+
+def _name(settings: ClusterSettings) -> str:
+    return f"{settings.name}-{NAME}"
+
+
+def certificates(settings: ClusterSettings) -> list[CertificateRequest]:
+    if settings.snapshotclone is None:
+        return []
+    service = f"{_name(settings)}.{settings.namespace}.svc"
+    return [CertificateRequest(NAME, [*server_sans([service, f"*.{service}"]), ADMINISTRATOR.uri])]
+
+
+def objects(context: PlanContext) -> list[Manifest]:
+    settings, desired = context.settings, context.settings.snapshotclone
+    if desired is None:
+        return []
+    config = _configuration(settings, desired, context.etcd_endpoints)
+    found = [
+        manifests.service(settings, NAME, _ports(desired)),
+        manifests.config_map(settings, _name(settings), NAME, {_FILE: config}),
+    ]
+    if desired.inline_credentials:
+        data = {key: base64.b64encode(value.encode()).decode() for key, value in desired.inline_credentials.items()}
+        metadata = {"name": _name(settings), "labels": names.labels(settings.name, NAME)}
+        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}
+        found.append(manifests.complete(settings, secret))
+    return found
+
+
+def advance(context: PlanContext, plan: Plan, earlier: Mapping[str, Progress]) -> Progress:
+    observed, desired = context.observed, context.settings.snapshotclone
+    _plan_removal(context, plan)
+    if desired is None:
+        return Progress(True, True)
+    done = plan_rollout(
+        plan,
+        "snapshotclone service",
+        [_workload(context, desired)],
+        context.workload,
+        gate="" if earlier[mds.NAME].done else "the MDS must be updated first",
+        creation_blocker="" if earlier[mds.NAME].serves else "the MDS to serve before the snapshotclone service starts",
+        pods=lambda name: [pod for pod in observed.pods if component_of(pod) == NAME],
+    )
+    ready = count(context).ready
+    secrets = " and ".join(filter(None, (desired.credentials_secret, desired.users_secret)))
+    hint = f"if the pods do not start, check that Secret {secrets} exists" if secrets and not ready else ""
+    report_readiness(
+        plan, observed, "SnapShotCloneReady", NAME, "snapshotclone pods", ready, desired.count, ready > 0, hint
+    )
+    return Progress(ready > 0, done)
+
+
+def count(context: PlanContext) -> DaemonCount:
+    if (desired := context.settings.snapshotclone) is None:
+        return DaemonCount()
+    return DaemonCount(ready=context.count_ready([_name(context.settings)]), desired=desired.count)
+
+
+def host_paths(settings: ClusterSettings, layout: ClusterLayout) -> list[tuple[str, str]]:
+    return []
+
+
+def _plan_removal(context: PlanContext, plan: Plan) -> None:
+    """Plan the deletion of the objects that the spec no longer calls for."""
+    desired, name = context.settings.snapshotclone, _name(context.settings)
+    unused = (
+        [] if desired and (desired.inline_credentials or desired.credentials_secret == name) else [("Secret", name)]
+    )
+    if desired is None:
+        unused += [(kind, name) for kind in ("StatefulSet", "Service", "ConfigMap")]
+        unused.append(("Secret", context.settings.tls_secret(NAME)))
+    for kind, each in unused:
+        if context.observed.get(kind, each) is not None:
+            version = "apps/v1" if kind == "StatefulSet" else "v1"
+            plan.add(Delete(version, kind, each, f"snapShotClone no longer needs {kind} {each}; backups are kept"))
+
+
+def _ports(desired: SnapshotCloneSettings) -> dict[str, int]:
+    rest = {"rest": desired.rest_port} if desired.users_secret else {}
+    return {"rpc": desired.rpc_port, "http": desired.http_port, **rest}
+
+
+def _workload(context: PlanContext, desired: SnapshotCloneSettings) -> Manifest:
+    settings, name = context.settings, _name(context.settings)
+    # As for the MDS, a recreated etcd restarts the pods, but a change of its members does not.
+    config = _configuration(settings, desired, list(settings.etcd.external)) + context.membership.origin
+    labels = names.labels(settings.name, NAME)
+    own_etcd_secret = mds.own_etcd_secret(settings)
+    return manifests.render(
+        settings,
+        "elected.yaml.j2",
+        component=NAME,
+        name=name,
+        labels=labels,
+        pod_annotations={f"{names.GROUP}/config-hash": names.short_hash(config, 16)},
+        domain=f"{name}.{settings.namespace}.svc",
+        replicas=desired.count,
+        image=settings.image,
+        pods=desired.pods,
+        affinity=manifests.affinity(settings, NAME, desired.pods),
+        resources=desired.pods.resources or REQUESTS,
+        require_role="",
+        ports=_ports(desired),
+        sources=manifests.projected_sources(settings, name, _FILE, NAME, keyring=False),
+        secrets={
+            "etcd-tls": own_etcd_secret or settings.etcd.external_secret,
+            "s3": name if desired.inline_credentials else desired.credentials_secret,
+            "users": desired.users_secret,
+        },
+        etcd_files=ETCD_TLS if own_etcd_secret else {},
+    )
+
+
+def _configuration(settings: ClusterSettings, desired: SnapshotCloneSettings, endpoints: list[str]) -> str:
+    config: dict[str, Any] = {
+        "listen": f"0.0.0.0:{desired.rpc_port}",
+        "http": f"0.0.0.0:{desired.http_port}",
+        "mds": settings.mds_addresses,
+        # The MDS finds the service under its own key prefix, which `mds.config` may override.
+        "etcd": merge({"etcd": mds.etcd_configuration(settings, endpoints)}, settings.mds.pods.config)["etcd"],
+        "log_level": settings.log_level,
+    }
+    if settings.tls:
+        config["tls"] = TLS
+    if desired.location:
+        config["store"] = {"location": desired.location, "options": desired.store_options}
+        if desired.credentials_secret or desired.inline_credentials:
+            config["store"]["credentials"] = "/etc/curve-s3"
+    if desired.users_secret:
+        config["rest"] = {"listen": f"0.0.0.0:{desired.rest_port}", "users": "/etc/curve-users"}
+    if desired.bytes_per_second:
+        config["bytes_per_second"] = desired.bytes_per_second
+    return dump(merge(config, desired.pods.config))

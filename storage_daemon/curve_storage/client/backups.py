@@ -1,0 +1,111 @@
+"""The client of the snapshotclone service, which makes backups, restores and full copies of block volumes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, cast
+
+from grpc import aio
+
+from curve_storage.config import TlsFiles
+from curve_storage.errors import CurveError, DeadlineExceeded, Internal, NotLeader, Unavailable, all_errors
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.proto import backups_pb2_grpc, mds_pb2
+from curve_storage.rpc.channel import read_credentials, tcp_channel
+from curve_storage.rpc.errors import from_rpc_error
+from curve_storage.rpc.mds_client import MdsClient
+
+_POLL_SECONDS = 0.25
+_OUTAGE_SECONDS = 120.0
+"""How long `wait` tolerates that no instance of the service responds."""
+
+
+def to_exception(error: pb.Error) -> CurveError:
+    """Return the exception that the `error` field of a task or backup describes."""
+    return all_errors().get(error.code, Internal)(error.what, where=error.where, todo=error.todo)
+
+
+class BackupClient:
+    """Calls the active snapshotclone instance, whose address it gets from the MDS. It needs no closing.
+
+    Attributes:
+        rpc: The stub of the `Backups` service. Its calls follow a failover for `deadline` seconds and raise only
+            CurveErrors. They raise Unavailable at once if no instance is running.
+    """
+
+    def __init__(self, mds: MdsClient, tls: TlsFiles | None, *, deadline: float = 30.0) -> None:
+        self.rpc = backups_pb2_grpc.BackupsStub(cast(aio.Channel, _LocatingChannel(mds, tls, deadline)))
+
+    async def list_backups(
+        self, *, volume_path: str = "", name: str = "", labels: Mapping[str, str] | None = None
+    ) -> list[pb.Backup]:
+        """Return all matching backups, oldest first."""
+        request = pb.ListBackupsRequest(volume_path=volume_path, name=name, labels=labels)
+        backups: list[pb.Backup] = []
+        while True:
+            page = await self.rpc.List(request)
+            backups += page.backups
+            if not page.more:
+                return sorted(backups, key=lambda backup: (backup.created_ms, backup.sn))
+            request.start_after = backups[-1].id
+
+    async def wait(
+        self, task_id: str, on_progress: Callable[[pb.Task], None] = lambda task: None, *, check: bool = True
+    ) -> pb.Task:
+        """Wait until a task ends, also across a restart of the service. With `check`, raise a failed task's error."""
+        loop = asyncio.get_running_loop()
+        answered = loop.time()
+        while True:
+            try:
+                task: pb.Task = await self.rpc.GetTask(pb.TaskRef(id=task_id))
+            except (Unavailable, DeadlineExceeded):
+                if loop.time() - answered > _OUTAGE_SECONDS:
+                    raise
+            else:
+                answered = loop.time()
+                on_progress(task)
+                if check and task.state == pb.STATE_FAILED:
+                    raise to_exception(task.error)
+                if task.state != pb.STATE_RUNNING:
+                    return task
+            await asyncio.sleep(_POLL_SECONDS)
+
+
+class _LocatingChannel:
+    """Acts as a gRPC channel for the generated stub. Calls are rare, so each uses a connection of its own."""
+
+    def __init__(self, mds: MdsClient, tls: TlsFiles | None, deadline: float) -> None:
+        self._mds = mds
+        self._tls = tls
+        self._deadline = deadline
+
+    def unary_unary(self, method: str, **codec: Any) -> Callable[..., Any]:
+        return partial(self._call, method, codec)
+
+    async def _call(self, method: str, codec: dict[str, Any], request: Any, *, timeout: float | None = None) -> Any:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + (timeout or self._deadline)
+        while True:
+            address = await self._locate(deadline - loop.time())
+            where = f"snapshotclone {address}"
+            try:
+                async with tcp_channel(address, read_credentials(self._tls) if self._tls else None) as channel:
+                    return await channel.unary_unary(method, **codec)(request, timeout=deadline - loop.time())
+            except aio.AioRpcError as failure:
+                error = from_rpc_error(failure, where=where)
+            is_failover = isinstance(error, NotLeader) or (isinstance(error, Unavailable) and error.where == where)
+            if not is_failover or deadline - loop.time() < 4 * _POLL_SECONDS:
+                raise error
+            await asyncio.sleep(_POLL_SECONDS)
+
+    async def _locate(self, timeout: float) -> str:
+        reply = await self._mds.backup_locator.Locate(mds_pb2.Empty(), timeout=timeout)
+        if not reply.addresses:
+            raise Unavailable(
+                "the snapshotclone service, which makes backups and full copies, is not running",
+                todo="On Kubernetes, configure spec.snapShotClone of the CurveCluster. Elsewhere, start "
+                "curve-snapshotclone",
+            )
+        return str(reply.addresses[0])

@@ -1,0 +1,240 @@
+"""The steps that upload, verify and delete backups. Each can be repeated after an interruption at any point.
+
+Uploads and deletions of one volume's backups exclude each other with a lock. Against another cluster that uses the
+same store, each side writes before it reads: a deletion writes its marker and then reads the indexes, while an upload
+writes its index and then reads the markers. At least one of them therefore sees the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from curve_storage.block.client.snapshot_reader import ChunkChange
+from curve_storage.errors import Aborted, Corruption, CurveError, NewerVersion, NoSpace, NotFound
+from curve_storage.proto import mds_pb2
+from curve_storage.snapshotclone import format
+from curve_storage.snapshotclone.context import TaskRun, data_bytes, read_chunk
+from curve_storage.snapshotclone.format import StoredChunk
+from curve_storage.snapshotclone.repository import DAMAGED_SUFFIX
+from curve_storage.snapshotclone.tasks import Task
+from curve_storage.telemetry import logs, metrics
+
+MAX_LISTED_PROBLEMS = 100
+
+_uploaded = metrics.counter("curve_snapshotclone_uploaded_bytes_total", "Compressed data written to the backup store")
+_damaged = metrics.counter("curve_snapshotclone_damaged_objects_total", "Reads of missing or damaged backup objects")
+log = logs.get("snapshotclone")
+
+
+async def upload(run: TaskRun) -> None:
+    """Upload the chunks that the store lacks, and then the index, which makes the backup visible."""
+    async with run.context.lock(format.series_of(run.task.id)):
+        if not await _is_complete(run):
+            await _upload(run)
+            if not await _is_complete(run):
+                raise Aborted("objects of the backup were deleted or damaged during its upload, which will be repeated")
+        await run.save(source=await run.context.repository.read_header(run.task.id))
+
+
+async def _upload(run: TaskRun) -> None:
+    repository, backup_id = run.context.repository, run.task.id
+    uploader = format.uploader_of(backup_id)
+    async with await run.open_snapshot() as reader:
+        wanted = {chunk.index: chunk async for chunk in reader.chunks() if chunk.bitmap}
+        objects = await repository.list_objects(backup_id)
+        stored = {
+            chunk.index: chunk
+            for chunk in await _read_parent(run)
+            if chunk.index in wanted
+            and _version_of(wanted[chunk.index]) == chunk.version
+            and _is_usable(backup_id, chunk, objects)
+        }
+        changed = {index: data_bytes(chunk) for index, chunk in wanted.items() if index not in stored}
+        stored |= _find_uploaded(run.task, wanted, objects)
+
+        async def move(index: int) -> None:
+            encoded, digest = await asyncio.to_thread(format.encode_chunk, await read_chunk(reader, wanted[index]))
+            stored[index] = StoredChunk(
+                index, _version_of(wanted[index]), changed[index], len(encoded), uploader, digest
+            )
+            await repository.write_data(backup_id, stored[index], encoded)
+            _uploaded.inc(len(encoded))
+
+        remaining = {index: size for index, size in changed.items() if index not in stored}
+        await run.transfer(remaining, sum(changed.values()), move)
+    chunks = [stored[index] for index in sorted(wanted)]
+    header = replace(
+        run.task.source,
+        stored_bytes=sum(chunk.length for chunk in chunks),
+        uploaded_bytes=sum(chunk.length for chunk in chunks if chunk.uploader == uploader),
+    )
+    await run.save()  # A deposed instance stops here.
+    await repository.write_index(header, chunks)
+
+
+def _version_of(chunk: ChunkChange) -> tuple[int, int]:
+    return chunk.chunk_id, chunk.version
+
+
+def _is_usable(backup_id: str, chunk: StoredChunk, objects: Mapping[str, int]) -> bool:
+    name = format.object_name(backup_id, chunk)
+    return objects.get(name) == chunk.length and name + DAMAGED_SUFFIX not in objects
+
+
+def _find_uploaded(task: Task, wanted: Mapping[int, ChunkChange], objects: Mapping[str, int]) -> dict[int, StoredChunk]:
+    """Return the chunks that earlier attempts of the task have certainly uploaded in full."""
+    own = format.uploader_of(task.id)
+    found: dict[int, list[StoredChunk]] = {}
+    for name, length in objects.items():
+        if parsed := format.parse_object_name(name):
+            index, uploader, digest = parsed
+            if uploader == own and index < task.cursor and index in wanted:
+                chunk = StoredChunk(index, _version_of(wanted[index]), data_bytes(wanted[index]), length, own, digest)
+                found.setdefault(index, []).append(chunk)
+    # Another release may have compressed a chunk differently, and then one of its objects may be incomplete.
+    return {index: chunks[0] for index, chunks in found.items() if len(chunks) == 1}
+
+
+async def _list_siblings(run: TaskRun) -> set[str]:
+    """Return the IDs of the same volume's other backups that have an index and are not being deleted."""
+    repository, series = run.context.repository, format.series_of(run.task.id)
+    discarded = {task.id for task in run.context.table.tasks.values() if task.kind == "delete" or task.error}
+    discarded |= await repository.list_deleting()
+    return (
+        {each for each in await repository.list_ids() if format.series_of(each) == series} - discarded - {run.task.id}
+    )
+
+
+def _list_unfinished(run: TaskRun) -> set[str]:
+    tasks = run.context.table.tasks.values()
+    return {task.id for task in tasks if task.kind == "backup" and task.step == "upload"}
+
+
+async def _read_parent(run: TaskRun) -> list[StoredChunk]:
+    """Return the chunks of the readable backup whose snapshot is closest to this one, if there is any."""
+    if run.task.full:
+        return []
+    repository, distances = run.context.repository, {}
+    for sibling in await _list_siblings(run) - _list_unfinished(run):
+        with suppress(NotFound, Corruption, NewerVersion):
+            distances[sibling] = abs((await repository.read_header(sibling)).sn - run.task.source.sn)
+    for sibling in sorted(distances, key=lambda each: (distances[each], each)):
+        with suppress(NotFound, Corruption, NewerVersion):
+            return await repository.read_chunks(sibling)
+    return []
+
+
+async def _is_complete(run: TaskRun) -> bool:
+    """Return whether the backup has an index and all its objects, none of which a deletion may be about to remove."""
+    repository, backup_id = run.context.repository, run.task.id
+    try:
+        chunks = await repository.read_chunks(backup_id)
+    except (NotFound, Corruption):
+        return False
+    if any(format.series_of(each) == format.series_of(backup_id) for each in await repository.list_deleting()):
+        protected, own = set(await _read_parent(run)), format.uploader_of(backup_id)
+        if any(chunk.uploader != own and chunk not in protected for chunk in chunks):
+            return False
+    objects = await repository.list_objects(backup_id)
+    return all(objects.get(format.object_name(backup_id, chunk)) == chunk.length for chunk in chunks)
+
+
+async def clean_up(run: TaskRun) -> None:
+    """Delete the temporary snapshot, and also the objects of a backup that has failed or is to be deleted."""
+    await run.delete_temporary_snapshot()
+    if run.task.kind != "delete" and not run.task.error:
+        return
+    repository, backup_id = run.context.repository, run.task.id
+    async with run.context.lock(format.series_of(backup_id)):
+        if backup_id in await repository.list_ids():
+            # Deleting backups is how a full store gets space again, so it must work without the marker.
+            with suppress(NoSpace):
+                await repository.mark_deleting(backup_id)
+        garbage = await _find_garbage(run)
+        # If a successor were active, the listings could include objects of its uploads, which look like garbage here.
+        await run.context.table.confirm_leadership()
+        await repository.delete(backup_id, garbage)
+
+
+async def _find_garbage(run: TaskRun) -> set[str]:
+    """Return the objects of the volume that no other backup uses."""
+    repository, backup_id = run.context.repository, run.task.id
+    objects, unfinished = await repository.list_objects(backup_id), _list_unfinished(run)
+    uploaders = {
+        name: parsed[1]
+        for name in (each.removesuffix(DAMAGED_SUFFIX) for each in objects)
+        if (parsed := format.parse_object_name(name))
+    }
+    if await _is_of_this_cluster(run):
+        collectable = set(uploaders.values()) - set(map(format.uploader_of, unfinished))
+    else:
+        # The volume's own cluster may be uploading, so only the objects of backups known to be finished can go.
+        collectable = {format.uploader_of(backup_id)}
+        with suppress(NotFound, Corruption, NewerVersion):
+            collectable |= {chunk.uploader for chunk in await repository.read_chunks(backup_id)}
+    garbage = {name for name, uploader in uploaders.items() if uploader in collectable}
+    for sibling in await _list_siblings(run):
+        if not garbage:
+            break
+        try:
+            garbage -= {format.object_name(sibling, chunk) for chunk in await repository.read_chunks(sibling)}
+        except NotFound:
+            continue
+        except (Corruption, NewerVersion) as error:
+            log.warning("keeping a deleted backup's data, which an unreadable backup may use", error=str(error))
+            return set()
+    return {name for name in objects if name.removesuffix(DAMAGED_SUFFIX) in garbage}
+
+
+async def _is_of_this_cluster(run: TaskRun) -> bool:
+    """Return whether the backup's volume is known to belong to this cluster."""
+    cluster_id = await run.context.get_cluster_id()
+    if run.task.source.cluster_id:
+        return run.task.source.cluster_id == cluster_id
+    # The index is unreadable, but the backup's ID still identifies its volume.
+    backup_id, uploader = run.task.id, format.uploader_of(run.task.id)
+    request = mds_pb2.ListDirectoryRequest(path="/", recursive=True, limit=1000)
+    while volumes := (await run.context.mds.namespace.ListDirectory(request)).entries:
+        if any(format.make_id(uploader, cluster_id, each.id, each.created_ms) == backup_id for each in volumes):
+            return True
+        request.start_after = volumes[-1].path
+    return False
+
+
+async def download(run: TaskRun, chunk: StoredChunk) -> bytes:
+    """Return a chunk of the task's backup. If its object is damaged, keep later backups from reusing it."""
+    try:
+        return await run.context.repository.read_data(run.task.source.id, chunk)
+    except Corruption as error:
+        _damaged.inc()
+        log.error("found a missing or damaged backup object", error=str(error))
+        # The credentials may allow only reading.
+        with suppress(CurveError):
+            await run.context.repository.mark_damaged(run.task.source.id, chunk)
+        raise
+
+
+async def verify(run: TaskRun) -> None:
+    """Read every object of a backup, and fail at the end if any is missing or damaged."""
+    chunks = {chunk.index: chunk for chunk in await run.context.repository.read_chunks(run.task.source.id)}
+
+    async def check(index: int) -> None:
+        try:
+            await download(run, chunks[index])
+        except Corruption as error:
+            if (problem := f"{error.where}: {error.what}") not in run.task.problems:
+                problems = (*run.task.problems, problem)[:MAX_LISTED_PROBLEMS]
+                run.task = replace(run.task, problems=problems, problem_count=run.task.problem_count + 1)
+
+    remaining = {index: chunk.data_bytes for index, chunk in chunks.items() if index >= run.task.cursor}
+    await run.transfer(remaining, sum(chunk.data_bytes for chunk in chunks.values()), check)
+    if run.task.problems:
+        raise Corruption(
+            f"{run.task.problem_count} of its {len(chunks)} data objects cannot be used",
+            where=f"backup {run.task.source.id}",
+            todo="Make a new backup, which uploads those chunks again",
+        )

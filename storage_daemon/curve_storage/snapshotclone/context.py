@@ -1,0 +1,155 @@
+"""What the steps of all tasks share: connections, the rate limit, and access to the source snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import aclosing, suppress
+from typing import Any
+from weakref import WeakValueDictionary
+
+from msgspec.structs import replace
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
+from curve_storage.block.client.throttle import TokenBucket
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import FailedPrecondition, NotFound
+from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.snapshotclone.config import SnapshotCloneConfig
+from curve_storage.snapshotclone.repository import Repository
+from curve_storage.snapshotclone.tasks import Task, TaskError, TaskTable
+from curve_storage.telemetry import metrics
+from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE
+
+TASK_LABEL = "snapshotclone.task"
+"""The label that marks a temporary snapshot. Its value is the ID of the task."""
+IO_TIMEOUT_SECONDS = 60.0
+CHECKPOINT_SECONDS = 1.0
+
+_transferred = metrics.counter(
+    "curve_snapshotclone_transferred_bytes_total", "Volume data that tasks have transferred, uncompressed", ("kind",)
+)
+
+
+class TermContext:
+    """The resources of one term as the active instance. `term` is higher for every later term."""
+
+    def __init__(
+        self, config: SnapshotCloneConfig, cluster: Cluster, table: TaskTable, repository: Repository | None, term: int
+    ) -> None:
+        self.config = config
+        self.cluster = cluster
+        self.mds = cluster.mds
+        self.clock = cluster.clock
+        self.table = table
+        self.term = term
+        self.buffers = asyncio.Semaphore(config.parallel_chunks)
+        self.rate_limit = TokenBucket(config.bytes_per_second, self.clock.monotonic())
+        self._repository = repository
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    @property
+    def repository(self) -> Repository:
+        if self._repository is None:
+            raise FailedPrecondition(
+                "no store is configured for backups",
+                todo="Set spec.snapShotClone.s3 of the CurveCluster, or `store` in the snapshotclone configuration",
+            )
+        return self._repository
+
+    def lock(self, key: str) -> asyncio.Lock:
+        return self._locks.setdefault(key, asyncio.Lock())
+
+    async def get_volume(self, reference: mds_pb2.VolumeRef) -> mds_pb2.Volume:
+        reply = await self.mds.namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=reference))
+        volume: mds_pb2.Volume = reply.volume
+        return volume
+
+    async def get_cluster_id(self) -> str:
+        return str((await self.mds.admin.GetStatus(mds_pb2.Empty())).cluster_id)
+
+    async def delete_snapshot(self, volume_id: int, name: str) -> None:
+        reference = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=volume_id), name=name)
+        with suppress(NotFound):
+            await self.mds.snapshots.Delete(snapshots_pb2.DeleteRequest(snapshot=reference, defer=True))
+
+
+class TaskRun:
+    """A task in execution. `waiting` is the error because of which its current step is being retried."""
+
+    def __init__(self, context: TermContext, task: Task) -> None:
+        self.context = context
+        self.task = task
+        self.waiting: TaskError | None = None
+
+    async def save(self, **changes: Any) -> None:
+        task = replace(self.task, **changes)
+        await self.context.table.put(task)
+        self.task = task
+
+    async def transfer(
+        self, remaining: Mapping[int, int], total_bytes: int, move: Callable[[int], Awaitable[None]]
+    ) -> None:
+        """Call `move` for chunks within the limits on rate and memory, and record the progress.
+
+        `remaining` has the bytes of data in each chunk, by chunk index. The rest of `total_bytes` counts as done.
+        """
+        context, clock = self.context, self.context.clock
+        indexes, width = sorted(remaining), context.config.parallel_chunks
+        done = total_bytes - sum(remaining.values())
+
+        async def move_limited(index: int) -> None:
+            async with context.buffers:
+                await asyncio.sleep(context.rate_limit.take(remaining[index], clock.monotonic()))
+                await move(index)
+            _transferred.labels(self.task.kind).inc(remaining[index])
+
+        await self.save(done_bytes=done, total_bytes=total_bytes, cursor=min([self.task.cursor, *indexes[:1]]))
+        saved = clock.monotonic()
+        for start in range(0, len(indexes), width):
+            batch = indexes[start : start + width]
+            await gather_or_cancel(map(move_limited, batch))
+            self.waiting = None
+            done += sum(remaining[index] for index in batch)
+            self.task = replace(self.task, done_bytes=done, cursor=batch[-1] + 1)
+            if clock.monotonic() - saved >= CHECKPOINT_SECONDS:
+                await self.save()
+                saved = clock.monotonic()
+
+    @property
+    def _snapshot_name(self) -> str:
+        return f"snapshotclone-{self.task.id}"
+
+    async def take_snapshot(self) -> None:
+        """Take the task's temporary snapshot, unless the task already has a snapshot."""
+        source = self.task.source
+        if source.sn:
+            return
+        request = snapshots_pb2.CreateRequest(
+            volumes=[mds_pb2.VolumeRef(id=source.volume_id)],
+            name=self._snapshot_name,
+            labels={TASK_LABEL: self.task.id},
+        )
+        snapshot = (await self.context.mds.snapshots.Create(request)).snapshots[0]
+        await self.save(source=replace(source, sn=snapshot.sn, size=snapshot.size, created_ms=snapshot.created_ms))
+
+    async def delete_temporary_snapshot(self) -> None:
+        if self.task.temporary_snapshot:
+            await self.context.delete_snapshot(self.task.source.volume_id, self._snapshot_name)
+
+    async def open_snapshot(self) -> aclosing[SnapshotReader]:
+        source = self.task.source
+        reference = snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=source.volume_id), sn=source.sn)
+        return aclosing(await SnapshotReader.open(self.context.cluster, reference, timeout=IO_TIMEOUT_SECONDS))
+
+
+def data_bytes(chunk: ChunkChange) -> int:
+    return chunk.bitmap.bit_count() * BLOCK_SIZE
+
+
+async def read_chunk(reader: SnapshotReader, chunk: ChunkChange) -> bytes:
+    """Return a chunk's content up to the end of its last written block."""
+    start = ((chunk.bitmap & -chunk.bitmap).bit_length() - 1) * BLOCK_SIZE
+    end = chunk.bitmap.bit_length() * BLOCK_SIZE
+    return bytes(start) + await reader.read(chunk.index * CHUNK_SIZE + start, end - start)

@@ -1,0 +1,140 @@
+"""One instance of the snapshotclone service. It runs the tasks while it leads the election, and otherwise stands by."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+
+from curve_storage.aio.tasks import TaskSet, gather_or_cancel
+from curve_storage.client.backups import BackupClient
+from curve_storage.client.cluster import Cluster
+from curve_storage.client.config import ClientConfig
+from curve_storage.clock import Clock
+from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElection
+from curve_storage.coordination.etcd import EtcdClient
+from curve_storage.coordination.fenced_store import FencedStore
+from curve_storage.errors import CurveError, NotLeader
+from curve_storage.feature_level import LEVEL
+from curve_storage.objectstore.location import open_store
+from curve_storage.proto.backups_pb2_grpc import add_BackupsServicer_to_server
+from curve_storage.rpc.server import create_server, listen
+from curve_storage.snapshotclone.config import SnapshotCloneConfig
+from curve_storage.snapshotclone.context import TermContext
+from curve_storage.snapshotclone.manager import Manager
+from curve_storage.snapshotclone.repository import PREFIX, Repository, within
+from curve_storage.snapshotclone.rest_server import RestServer
+from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.tasks import TaskTable
+from curve_storage.telemetry import logs, metrics
+from curve_storage.telemetry.http import HttpEndpoint
+from curve_storage.wire.channel import split_address
+
+_RETRY_SECONDS = 2.0
+_PROBE_SECONDS = 30.0
+_METRICS_SECONDS = 2.0
+
+_store_up = metrics.gauge("curve_snapshotclone_store_up", "1 if the last attempt to list the backup store succeeded")
+log = logs.get("snapshotclone")
+
+
+class SnapshotCloneDaemon:
+    """One snapshotclone process."""
+
+    def __init__(self, config: SnapshotCloneConfig, clock: Clock) -> None:
+        self._config = config
+        self._cluster = Cluster(ClientConfig(mds=config.mds, tls=config.tls), clock=clock, deadline=15.0)
+        self._etcd = EtcdClient(config.etcd)
+        self._election = EtcdElection(
+            self._etcd, SNAPSHOTCLONE_ELECTION, config.name, config.advertise, config.election_ttl, clock, level=LEVEL
+        )
+        self._store_options: dict[str, str] = {}
+        self._repository: Repository | None = None
+        if (store := config.store) is not None:
+            self._store_options = store.read_options()
+            self._repository = Repository(open_store(store.location, PREFIX, self._store_options), store.timeout)
+        self._store_error = "the backup store has not responded yet" if store else None
+        self._manager: Manager | None = None
+
+    def reload(self, config: SnapshotCloneConfig) -> None:
+        """Adopt the etcd endpoints of `config` and reread the store's credentials. Other changes need a restart."""
+        if config.etcd.endpoints != self._etcd.endpoints:
+            self._etcd.set_endpoints(config.etcd.endpoints)
+        if self._config.store is not None:
+            options = self._config.store.read_options()
+            self._store_options.clear()
+            self._store_options.update(options)
+
+    def ready(self) -> str | None:
+        """Return why this instance could not run tasks, or None."""
+        if not self._election.term:
+            return f"cannot join the election in etcd at {', '.join(self._etcd.endpoints)}"
+        return self._store_error
+
+    async def run(self) -> None:
+        """Serve until cancelled. Raise Unavailable if a port cannot be bound."""
+        config = self._config
+        async with AsyncExitStack() as stack:
+            for close in (self._cluster.close, self._etcd.close, self._election.resign):
+                stack.push_async_callback(close)
+            server = create_server()
+            add_BackupsServicer_to_server(BackupsService(self._get_manager, tls=config.tls is not None), server)
+            listen(server, config.listen, config.tls)
+            await server.start()
+            stack.push_async_callback(server.stop, 0.2)
+            endpoint = HttpEndpoint(*split_address(config.http), metrics.registry(), lambda: None, self.ready)
+            await endpoint.start()
+            stack.push_async_callback(endpoint.stop)
+            if config.rest is not None:
+                rest = RestServer(config.rest, config.tls, BackupClient(self._cluster.mds, config.tls))
+                stack.callback((await rest.start()).close)
+            log.info("the snapshotclone service has started", advertise=config.advertise)
+            await gather_or_cancel([self._lead(), self._probe_store(), self._update_metrics()])
+
+    def _get_manager(self) -> Manager:
+        if self._manager is None or not self._election.is_leader():
+            raise NotLeader(f"snapshotclone instance {self._config.name} is not active", todo="Retry the request")
+        return self._manager
+
+    async def _lead(self) -> None:
+        while True:
+            await self._election.campaign()
+            table = TaskTable(self._etcd, FencedStore(self._etcd, self._election))
+            manager = Manager(TermContext(self._config, self._cluster, table, self._repository, self._election.term))
+            background = TaskSet()
+            try:
+                await manager.runner.resume()
+                self._manager = manager
+                background.spawn(self._expire_tasks(manager))
+                await self._election.wait_lost()
+            except CurveError as error:
+                log.error("failed to load the tasks from etcd; resigning and retrying", error=str(error))
+                await asyncio.sleep(_RETRY_SECONDS)
+            finally:
+                self._manager = None
+                await manager.runner.close()
+                await background.cancel_and_wait()
+
+    async def _expire_tasks(self, manager: Manager) -> None:
+        while True:
+            await asyncio.sleep(self._config.task_retention / 10)
+            try:
+                await manager.runner.expire(self._config.task_retention)
+            except CurveError as error:
+                log.warning("failed to remove old tasks; will retry", error=str(error))
+
+    async def _probe_store(self) -> None:
+        while self._repository is not None:
+            try:
+                await within(_PROBE_SECONDS, self._repository.list_deleting(), self._repository.where)
+                self._store_error = None
+            except CurveError as error:
+                self._store_error = str(error)
+                log.warning("cannot list the backup store; will retry", error=str(error))
+            _store_up.set(self._store_error is None)
+            await asyncio.sleep(_PROBE_SECONDS)
+
+    async def _update_metrics(self) -> None:
+        while True:
+            await asyncio.sleep(_METRICS_SECONDS)
+            if self._manager is not None:
+                self._manager.runner.update_metrics()

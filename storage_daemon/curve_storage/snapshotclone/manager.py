@@ -1,0 +1,250 @@
+"""Validate requests and turn them into tasks. A repeated request returns the task of the first one."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import uuid
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from curve_storage.client.backups import to_exception
+from curve_storage.errors import (
+    AlreadyExists,
+    Cancelled,
+    FailedPrecondition,
+    InUse,
+    InvalidArgument,
+    NotFound,
+    OutOfRange,
+    Unavailable,
+)
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.proto import mds_pb2, snapshots_pb2
+from curve_storage.snapshotclone import format
+from curve_storage.snapshotclone.catalog import Catalog, error_message
+from curve_storage.snapshotclone.context import TermContext
+from curve_storage.snapshotclone.format import BackupHeader
+from curve_storage.snapshotclone.runner import TaskRunner, step_after_failure
+from curve_storage.snapshotclone.tasks import CLEAN_UP, TargetVolume, Task, TaskError
+from curve_storage.snapshotclone.volume_steps import STAGING_DIRECTORY, get_restore_time
+from curve_storage.units import format_size
+
+_MAX_NAME_BYTES = 255
+_MAX_RECORD_BYTES = format.MAX_HEADER_BYTES // 2
+_START_TIMEOUT_SECONDS = 20.0
+
+
+class Manager:
+    """The operations of the active instance, which the gRPC and REST interfaces share. See backups.proto."""
+
+    def __init__(self, context: TermContext) -> None:
+        self.context = context
+        self.runner = TaskRunner(context)
+        self.catalog = Catalog(context, self.runner)
+
+    async def create_backup(self, request: pb.CreateBackupRequest) -> pb.Backup:
+        """Start a backup, and return as soon as its snapshot exists."""
+        name = request.name
+        if not 0 < len(name.encode()) <= _MAX_NAME_BYTES or not name.isprintable() or {"/", "@"} & set(name):
+            raise InvalidArgument(
+                f"{name[:80]!r} is not a valid backup name", todo="Use 1 to 255 printable characters except / and @"
+            )
+        source, volume_created_ms = await self._describe_source(request.volume, request.sn)
+        backup_id = format.make_id(secrets.token_bytes(8), source.cluster_id, source.volume_id, volume_created_ms)
+        series = format.series_of(backup_id)
+        async with self.context.lock(f"{series}@{name}"):
+            siblings = await self.catalog.list_backups(lambda other: format.series_of(other) == series)
+            live = (each for each in siblings if each.state in (pb.STATE_RUNNING, pb.STATE_DONE))
+            existing = next((each for each in live if each.name == name), None)
+            if existing is None:
+                source = replace(source, id=backup_id, name=name, labels=dict(request.labels))
+                await self._submit(
+                    Task(
+                        id=backup_id, kind="backup", source=source, temporary_snapshot=not source.sn, full=request.full
+                    )
+                )
+            elif request.sn not in (0, existing.sn):
+                raise AlreadyExists(
+                    "a backup of another snapshot has this name",
+                    where=f"{source.volume_path}@{name}",
+                    todo="Choose another name, or delete that backup",
+                )
+            elif existing.sn:
+                return existing
+            else:
+                backup_id = existing.id
+        return self.catalog.describe(await self._wait_until(backup_id, lambda task: bool(task.source.sn)))
+
+    async def delete_backup(self, reference: str) -> Task:
+        backup = await self.catalog.find(reference)
+        async with self.context.lock(f"use of {backup.id}"):
+            for task in self.runner.list_tasks():
+                if task.source.id == backup.id and task.id != backup.id and not task.ended:
+                    raise InUse(
+                        f"cannot delete the backup: a {task.kind} task is reading it",
+                        where=reference,
+                        todo=f"Wait for the task, or run: curve backup cancel {task.id}",
+                    )
+            if backup.id not in self.context.table.tasks:
+                return await self.runner.submit(Task(id=backup.id, kind="delete", source=_header_of(backup)))
+            if (task := self.runner.get(backup.id)).kind == "delete":
+                return task
+            return await self.runner.redirect(
+                backup.id, kind="delete", step=CLEAN_UP, error=None, done_bytes=0, total_bytes=0
+            )
+
+    async def verify(self, reference: str) -> Task:
+        backup = await self.catalog.find(reference)
+        # A backup without a name has an unreadable index, which the task reports like any other damage.
+        source = _finished_header(backup) if backup.name else _header_of(backup)
+        async with self.context.lock(f"verification of {source.id}"):
+            for task in self.runner.list_tasks():
+                if (task.kind, task.source.id) == ("verify", source.id) and not task.ended:
+                    return task
+            return await self._submit(Task(id=str(uuid.uuid4()), kind="verify", source=source))
+
+    async def restore(self, reference: str, target: TargetVolume, *, user: str = "") -> Task:
+        source = _finished_header(await self.catalog.find(reference))
+        return await self._create_volume(Task(id="", kind="restore", source=source, target=target, user=user))
+
+    async def copy(self, volume: mds_pb2.VolumeRef, sn: int, target: TargetVolume, *, user: str = "") -> Task:
+        source, _ = await self._describe_source(volume, sn)
+        return await self._create_volume(
+            Task(id="", kind="copy", source=source, target=target, temporary_snapshot=not sn, user=user)
+        )
+
+    async def clone(self, volume: mds_pb2.VolumeRef, target: TargetVolume, *, lazy: bool, user: str) -> Task:
+        source, _ = await self._describe_source(volume, 0)
+        task = await self._create_volume(
+            Task(id="", kind="clone", source=source, target=target, lazy=lazy, flatten=not lazy, user=user)
+        )
+        return await self._wait_until(task.id, lambda task: task.flatten or task.ended)
+
+    async def cancel(self, task_id: str) -> Task:
+        task = self.runner.get(task_id)
+        if task.error:
+            return task
+        if task.ended or task.kind == "clone" or task.step in ("publish", CLEAN_UP):
+            raise FailedPrecondition(
+                f"this {task.kind} task can no longer be cancelled", where=task_id, todo="See `curve backup tasks`"
+            )
+        error = TaskError.of(Cancelled("the task was cancelled", where=task_id))
+        return await self.runner.redirect(task_id, step=step_after_failure(task), error=error)
+
+    async def _describe_source(self, reference: mds_pb2.VolumeRef, sn: int) -> tuple[BackupHeader, int]:
+        """Describe a volume or one of its snapshots, and also return the volume's creation time."""
+        context = self.context
+        snapshot = None
+        if sn:
+            snapshot = await context.mds.snapshots.Get(snapshots_pb2.SnapshotRef(volume=reference, sn=sn))
+        try:
+            volume = await context.get_volume(mds_pb2.VolumeRef(id=snapshot.volume_id) if snapshot else reference)
+        except NotFound:
+            if snapshot is None:
+                raise
+            # A snapshot can outlive its volume.
+            volume = mds_pb2.Volume(id=snapshot.volume_id, created_ms=snapshot.created_ms)
+        if volume.directory:
+            raise InvalidArgument("this is a directory", where=volume.path, todo="Give the path of a volume")
+        header = BackupHeader(
+            id="",
+            cluster_id=await context.get_cluster_id(),
+            volume_id=volume.id,
+            volume_path=snapshot.volume_path if snapshot else volume.path,
+            owner=(snapshot or volume).owner,
+            poolset=(snapshot or volume).poolset,
+            size=(snapshot or volume).size,
+            sn=sn,
+            created_ms=snapshot.created_ms if snapshot else 0,
+            volume_labels=dict(volume.labels),
+        )
+        return header, volume.created_ms
+
+    async def _create_volume(self, task: Task) -> Task:
+        """Start a task that creates a volume, and return once the MDS has accepted the volume's size and poolset."""
+        task = replace(task, id=str(uuid.uuid4()), target=replace(task.target, path=task.target.path.rstrip("/")))
+        target = task.target
+        if not target.path.startswith("/") or f"{target.path}/".startswith((f"{STAGING_DIRECTORY}/", "/RecycleBin/")):
+            raise InvalidArgument(f"cannot create a volume at {target.path[:80]!r}", todo="Use a path such as /team/db")
+        if 0 < target.size < task.source.size:
+            raise OutOfRange(
+                f"a size of {format_size(target.size)} is smaller than the source",
+                where=target.path,
+                todo=f"Ask for at least {format_size(task.source.size)}",
+            )
+        async with self.context.lock(target.path):
+            started = await self._find_earlier(task) or await self._submit(
+                replace(task, restored_ms=await get_restore_time(self.context))
+            )
+        return await self._wait_until(started.id, lambda task: bool(task.volume_id))
+
+    async def _find_earlier(self, task: Task) -> Task | None:
+        """Return the task that `task` repeats, or None if its target is free. Raise AlreadyExists otherwise."""
+        path = task.target.path
+        earlier = [each for each in self.runner.list_tasks() if each.target.path == path and not each.error]
+        try:
+            present = (await self.context.get_volume(mds_pb2.VolumeRef(path=path))).id
+        except NotFound:
+            present = 0
+        occupied = present != task.target.replaces
+        for other in earlier:
+            if not other.ended or (occupied and other.volume_id == present):
+                if _request_of(other) == _request_of(task):
+                    return other
+                occupied = True
+        if occupied:
+            raise AlreadyExists(
+                "a volume exists or is being created at this path", where=path, todo="Choose another path"
+            )
+        return None
+
+    async def _submit(self, task: Task) -> Task:
+        if len(msgspec.json.encode(task)) > _MAX_RECORD_BYTES:
+            raise InvalidArgument(f"the labels exceed {format_size(_MAX_RECORD_BYTES)}", todo="Use shorter labels")
+        async with self.context.lock(f"use of {task.source.id}"):
+            if (other := self.context.table.tasks.get(task.source.id)) and other.kind == "delete":
+                raise _being_deleted(task.source.id)
+            return await self.runner.submit(task)
+
+    async def _wait_until(self, task_id: str, has_started: Callable[[Task], bool]) -> Task:
+        deadline = self.context.clock.monotonic() + _START_TIMEOUT_SECONDS
+        while not has_started(task := self.runner.get(task_id)):
+            if failure := error_message(task.error):
+                raise to_exception(failure)
+            if self.context.clock.monotonic() >= deadline:
+                waiting = self.runner.get_error(task)
+                raise Unavailable(
+                    f"the {task.kind} has not started yet" + (f": {waiting.what}" if waiting else ""),
+                    where=f"task {task_id}",
+                    todo=f"Repeat the request to keep waiting, or run: curve backup cancel {task_id}",
+                )
+            await asyncio.sleep(0.02)
+        return task
+
+
+def _request_of(task: Task) -> tuple[object, ...]:
+    """Return what must be equal for a request to count as a repetition."""
+    source, target = task.source, task.target
+    sn = 0 if task.temporary_snapshot else source.sn
+    return task.kind, source.id, source.volume_id, sn, target.size, target.poolset, target.owner, task.user
+
+
+def _finished_header(backup: pb.Backup) -> BackupHeader:
+    if backup.state == pb.STATE_FAILED:
+        raise to_exception(backup.error)
+    if backup.state == pb.STATE_DELETING:
+        raise _being_deleted(backup.id)
+    if backup.state == pb.STATE_RUNNING:
+        raise FailedPrecondition("the backup is not finished", where=backup.id, todo="See `curve backup tasks`")
+    return _header_of(backup)
+
+
+def _header_of(backup: pb.Backup) -> BackupHeader:
+    return msgspec.convert(backup, BackupHeader, from_attributes=True)
+
+
+def _being_deleted(reference: str) -> NotFound:
+    return NotFound("the backup is being deleted", where=reference, todo="Choose another one: curve backup list")

@@ -1,0 +1,190 @@
+"""Take tasks through their steps, recording each finished step in etcd so that a successor can continue.
+
+A step that fails for a temporary reason, such as an unreachable or full store, is retried without limit. Any other
+error fails the task. In both cases the task ends with a step that removes what it no longer needs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from curve_storage.client.retry import Backoff
+from curve_storage.errors import CurveError, Internal, NotFound, Overloaded, Unauthenticated
+from curve_storage.proto import snapshots_pb2
+from curve_storage.snapshotclone import backup_steps, volume_steps
+from curve_storage.snapshotclone.context import TASK_LABEL, TaskRun, TermContext
+from curve_storage.snapshotclone.tasks import CLEAN_UP, ENDED, Kind, Task, TaskError
+from curve_storage.telemetry import logs, metrics
+
+MAX_TASKS = 10_000
+STEPS: Mapping[Kind, Mapping[str, Callable[[TaskRun], Awaitable[None]]]] = {
+    "backup": {"snapshot": TaskRun.take_snapshot, "upload": backup_steps.upload, CLEAN_UP: backup_steps.clean_up},
+    "delete": {CLEAN_UP: backup_steps.clean_up},
+    "verify": {"verify": backup_steps.verify},
+    "restore": {
+        "create": volume_steps.create,
+        "fill": volume_steps.fill_from_backup,
+        "publish": volume_steps.publish,
+        CLEAN_UP: volume_steps.clean_up,
+    },
+    "copy": {
+        "snapshot": TaskRun.take_snapshot,
+        "create": volume_steps.create,
+        "fill": volume_steps.fill_from_snapshot,
+        "publish": volume_steps.publish,
+        CLEAN_UP: volume_steps.clean_up,
+    },
+    "clone": {"clone": volume_steps.clone, "flatten": volume_steps.flatten},
+}
+"""The steps of each kind of task, in order. Their names are stored in etcd."""
+
+_unfinished = metrics.gauge(
+    "curve_snapshotclone_tasks", "Unfinished tasks that are running, or waiting after an error", ("kind", "state")
+)
+_finished = metrics.counter(
+    "curve_snapshotclone_finished_tasks_total", "Tasks that have ended as done or failed", ("kind", "result")
+)
+log = logs.get("snapshotclone")
+
+
+def step_after_failure(task: Task) -> str:
+    return CLEAN_UP if CLEAN_UP in STEPS[task.kind] else ENDED
+
+
+class TaskRunner:
+    """Runs all unfinished tasks of one term."""
+
+    def __init__(self, context: TermContext) -> None:
+        self._context = context
+        self._table = context.table
+        self._running: dict[str, tuple[TaskRun, asyncio.Task[None]]] = {}
+        self._ended_at: dict[str, float] = {}
+        self._closed = False
+
+    async def resume(self) -> None:
+        """Load the tasks from etcd and continue the unfinished ones."""
+        await self._table.load()
+        for task_id in self._table.tasks:
+            self._spawn(task_id)
+
+    async def close(self) -> None:
+        self._closed = True
+        self._table.close()
+        await asyncio.gather(*map(self._interrupt, list(self._running)))
+        self.update_metrics()
+
+    def get(self, task_id: str) -> Task:
+        """Return a task with its latest progress, or raise NotFound."""
+        if task_id in self._running:
+            return self._running[task_id][0].task
+        if task_id not in self._table.tasks:
+            raise NotFound("there is no such task", where=task_id[:80], todo="List the tasks: curve backup tasks")
+        return self._table.tasks[task_id]
+
+    def list_tasks(self) -> list[Task]:
+        return sorted(map(self.get, self._table.tasks), key=lambda task: task.created_ms)
+
+    def get_error(self, task: Task) -> TaskError | None:
+        """Return why a task has failed or is waiting, or None."""
+        return task.error or (self._running[task.id][0].waiting if task.id in self._running else None)
+
+    async def submit(self, task: Task) -> Task:
+        """Store a new task and start it."""
+        if len(self._table.tasks) >= MAX_TASKS:
+            raise Overloaded(f"the snapshotclone service has {MAX_TASKS} tasks", todo="Retry when some have expired")
+        created_ms = int(self._context.clock.wall() * 1000)
+        await self._table.put(replace(task, step=next(iter(STEPS[task.kind])), created_ms=created_ms))
+        self._spawn(task.id)
+        return self.get(task.id)
+
+    async def redirect(self, task_id: str, **changes: Any) -> Task:
+        """Interrupt a task, change its record and continue from there."""
+        async with self._context.lock(task_id):
+            await self._interrupt(task_id)
+            try:
+                # This also waits for a commit that the task had begun.
+                await self._table.confirm_leadership()
+                await self._table.put(replace(self.get(task_id), **changes))
+            finally:
+                self._spawn(task_id)
+            return self.get(task_id)
+
+    async def _interrupt(self, task_id: str) -> None:
+        # Before Python 3.12, `wait_for` swallows a cancellation that coincides with its result.
+        while task_id in self._running:
+            worker = self._running[task_id][1]
+            worker.cancel()
+            await asyncio.wait([worker], timeout=5.0)
+
+    def _spawn(self, task_id: str) -> None:
+        self._ended_at.pop(task_id, None)
+        task = self.get(task_id)
+        if not task.ended and not self._closed:
+            run = TaskRun(self._context, task)
+            worker = asyncio.create_task(self._run(run))
+            worker.add_done_callback(lambda _: self._running.pop(task_id))
+            self._running[task_id] = run, worker
+
+    async def _run(self, run: TaskRun) -> None:
+        backoff = Backoff(0.2, 30.0)
+        while not run.task.ended:
+            try:
+                await self._run_step(run)
+                run.waiting = None
+            except CurveError as error:
+                if run.waiting is None:
+                    backoff = Backoff(0.2, 30.0)
+                run.waiting = TaskError.of(error)
+                log.warning("a task's step failed; will retry", task=run.task.id, step=run.task.step, error=str(error))
+                await asyncio.sleep(backoff.next())
+        result = "failed" if run.task.error else "done"
+        _finished.labels(run.task.kind, result).inc()
+        log.info("a task has ended", task=run.task.id, kind=run.task.kind, result=result)
+
+    async def _run_step(self, run: TaskRun) -> None:
+        """Run the current step and record the next one. Raise CurveError if the step must be retried."""
+        steps, step = STEPS[run.task.kind], run.task.step
+        try:
+            await steps[step](run)
+        except Exception as raised:
+            error = raised if isinstance(raised, CurveError) else Internal(repr(raised), todo="See the service's log")
+            # A rejected certificate may be about to be renewed.
+            if error.retryable or isinstance(error, Unauthenticated) or step == CLEAN_UP:
+                raise error from None
+            log.error("a task has failed", task=run.task.id, step=step, error=str(error), exc_info=error is not raised)
+            await run.save(step=step_after_failure(run.task), error=TaskError.of(error))
+        else:
+            order = [*steps, ENDED]
+            await run.save(step=order[order.index(step) + 1])
+
+    async def expire(self, retention: float) -> None:
+        """Forget the tasks that this term has known as ended for `retention` seconds, and delete orphaned snapshots."""
+        now = self._context.clock.monotonic()
+        for task in self.list_tasks():
+            if task.ended and not task.user and now - self._ended_at.setdefault(task.id, now) >= retention:
+                await self.forget(task)
+        for snapshot in (await self._context.mds.snapshots.List(snapshots_pb2.ListRequest())).snapshots:
+            # Task records are not part of a metadata backup, so a restore can leave such a snapshot without its task.
+            if TASK_LABEL in snapshot.labels and snapshot.labels[TASK_LABEL] not in self._table.tasks:
+                await self._table.confirm_leadership()
+                await self._context.delete_snapshot(snapshot.volume_id, snapshot.name)
+
+    async def forget(self, task: Task) -> None:
+        """Remove an ended task, after cleaning up once more whatever late requests of a deposed instance created."""
+        if clean_up := STEPS[task.kind].get(CLEAN_UP):
+            await clean_up(TaskRun(self._context, task))
+        async with self._context.lock(task.id):
+            if self._table.tasks.get(task.id) == task:
+                await self._table.remove(task.id)
+                self._ended_at.pop(task.id, None)
+
+    def update_metrics(self) -> None:
+        counts = Counter((run.task.kind, "waiting" if run.waiting else "running") for run, _ in self._running.values())
+        for kind in STEPS:
+            for state in ("running", "waiting"):
+                _unfinished.labels(kind, state).set(counts[kind, state])

@@ -1,0 +1,119 @@
+"""The gRPC interface of the snapshotclone service."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+from curve_storage.errors import PermissionDenied
+from curve_storage.proto import backups_pb2 as pb
+from curve_storage.proto import backups_pb2_grpc, mds_pb2
+from curve_storage.rpc import caller_identity
+from curve_storage.snapshotclone import rest_actions
+from curve_storage.snapshotclone.catalog import error_message, task_state
+from curve_storage.snapshotclone.manager import Manager
+from curve_storage.snapshotclone.tasks import TargetVolume, Task
+from curve_storage.units import MiB
+
+PAGE_BYTES = MiB
+
+
+class BackupsService(backups_pb2_grpc.BackupsServicer):
+    """Implements `Backups` of backups.proto. `get_manager` raises NotLeader unless this instance is active."""
+
+    def __init__(self, get_manager: Callable[[], Manager], *, tls: bool) -> None:
+        self._get_manager = get_manager
+        self._tls = tls
+
+    def _authorize(self, context: Any) -> Manager:
+        if self._tls:
+            names = context.auth_context().get("x509_subject_alternative_name", ())
+            caller = caller_identity.identify([name.decode(errors="replace") for name in names], require_role=True)
+            if caller != caller_identity.ADMINISTRATOR:
+                raise PermissionDenied(
+                    f"the certificate of a {caller.role.value} does not allow access to backups",
+                    todo=f"Use a certificate with the URI {caller_identity.ADMINISTRATOR.uri}",
+                )
+        return self._get_manager()
+
+    async def Create(self, request: pb.CreateBackupRequest, context: Any) -> pb.Backup:
+        return await self._authorize(context).create_backup(request)
+
+    async def Get(self, request: pb.BackupRef, context: Any) -> pb.Backup:
+        return await self._authorize(context).catalog.find(request.backup)
+
+    async def List(self, request: pb.ListBackupsRequest, context: Any) -> pb.ListBackupsReply:
+        reply, size = pb.ListBackupsReply(), 0
+        for backup in await self._authorize(context).catalog.list_backups(lambda key: key > request.start_after):
+            if (
+                request.volume_path in ("", backup.volume_path)
+                and request.name in ("", backup.name)
+                and dict(request.labels).items() <= {**backup.volume_labels, **backup.labels}.items()
+            ):
+                if size >= PAGE_BYTES:
+                    reply.more = True
+                    break
+                reply.backups.append(backup)
+                size += backup.ByteSize()
+        return reply
+
+    async def Delete(self, request: pb.BackupRef, context: Any) -> pb.Task:
+        manager = self._authorize(context)
+        return _describe(manager, await manager.delete_backup(request.backup))
+
+    async def Verify(self, request: pb.BackupRef, context: Any) -> pb.Task:
+        manager = self._authorize(context)
+        return _describe(manager, await manager.verify(request.backup))
+
+    async def Restore(self, request: pb.RestoreRequest, context: Any) -> pb.Task:
+        manager = self._authorize(context)
+        return _describe(manager, await manager.restore(request.backup, _target(request.target)))
+
+    async def Copy(self, request: pb.CopyRequest, context: Any) -> pb.Task:
+        manager = self._authorize(context)
+        return _describe(manager, await manager.copy(request.volume, request.sn, _target(request.target)))
+
+    async def GetTask(self, request: pb.TaskRef, context: Any) -> pb.Task:
+        manager = self._authorize(context)
+        return _describe(manager, manager.runner.get(request.id))
+
+    async def CancelTask(self, request: pb.TaskRef, context: Any) -> pb.Task:
+        manager = self._authorize(context)
+        return _describe(manager, await manager.cancel(request.id))
+
+    async def ListTasks(self, request: mds_pb2.Empty, context: Any) -> pb.ListTasksReply:
+        manager = self._authorize(context)
+        return pb.ListTasksReply(tasks=[_describe(manager, task) for task in manager.runner.list_tasks()])
+
+    async def Rest(self, request: pb.RestRequest, context: Any) -> pb.RestReply:
+        reply = await rest_actions.perform(self._authorize(context), request.user, request.parameters)
+        return pb.RestReply(json=json.dumps(reply))
+
+
+def _target(target: pb.Target) -> TargetVolume:
+    return TargetVolume(
+        path=target.path,
+        size=target.size,
+        poolset=target.poolset,
+        owner=target.owner,
+        labels=dict(target.labels),
+        iops=target.throttle.iops,
+        bytes_per_second=target.throttle.bytes_per_second,
+    )
+
+
+def _describe(manager: Manager, task: Task) -> pb.Task:
+    return pb.Task(
+        id=task.id,
+        kind=task.kind,
+        state=task_state(task),
+        source="@".join(filter(None, (task.source.volume_path, task.source.name))) or task.source.id,
+        target=task.target.path,
+        done_bytes=task.done_bytes,
+        total_bytes=task.total_bytes,
+        created_ms=task.created_ms,
+        error=error_message(manager.runner.get_error(task)),
+        volume_id=task.volume_id,
+        problems=task.problems,
+    )

@@ -1,0 +1,152 @@
+"""The records of tasks, which only the active instance can write to etcd."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Literal
+
+import crc32c
+import msgspec
+
+from curve_storage.coordination.etcd import EtcdClient
+from curve_storage.coordination.fenced_store import FencedStore
+from curve_storage.errors import CurveError, NotLeader
+from curve_storage.snapshotclone.format import BackupHeader
+from curve_storage.telemetry import logs
+
+_PREFIX = b"snapshotclone/task/"
+Kind = Literal["backup", "delete", "verify", "restore", "copy", "clone"]
+CLEAN_UP = "clean up"
+"""The last step of tasks that create something. It also runs after a failure."""
+ENDED = "ended"
+
+log = logs.get("snapshotclone")
+
+
+class TaskError(msgspec.Struct, frozen=True):
+    """The fields of a CurveError."""
+
+    code: str
+    what: str
+    where: str
+    todo: str
+
+    @classmethod
+    def of(cls, error: CurveError) -> TaskError:
+        return cls(error.code, error.what, error.where, error.todo)
+
+
+class TargetVolume(msgspec.Struct, frozen=True, kw_only=True):
+    """The volume that a task creates. `replaces` is the ID of the volume that it displaces into the recycle bin."""
+
+    path: str = ""
+    size: int = 0
+    poolset: str = ""
+    owner: str = ""
+    labels: dict[str, str] = {}
+    iops: int = 0
+    bytes_per_second: int = 0
+    replaces: int = 0
+
+
+class Task(msgspec.Struct, frozen=True, kw_only=True):
+    """A long operation and how far it has come.
+
+    Attributes:
+        source: The backup that the task writes or reads. For a copy or clone, it describes only the source volume.
+        step: The step to run next.
+        cursor: All chunks before this index have been transferred.
+        temporary_snapshot: Whether the task takes a snapshot of its own.
+        volume_id: The ID of the target volume, once it exists.
+        restored_ms: When the cluster's metadata had last been restored as the task began.
+        user: The REST user whose clone task this is. Such a record stays until that user removes it.
+    """
+
+    id: str
+    kind: Kind
+    source: BackupHeader
+    target: TargetVolume = TargetVolume()
+    created_ms: int = 0
+    step: str = ""
+    cursor: int = 0
+    done_bytes: int = 0
+    total_bytes: int = 0
+    temporary_snapshot: bool = False
+    full: bool = False
+    lazy: bool = False
+    flatten: bool = False
+    volume_id: int = 0
+    restored_ms: int = 0
+    user: str = ""
+    problems: tuple[str, ...] = ()
+    problem_count: int = 0
+    error: TaskError | None = None
+
+    @property
+    def ended(self) -> bool:
+        return self.step == ENDED
+
+    @property
+    def percent(self) -> int:
+        return 100 if self.ended and not self.error else min(99, 100 * self.done_bytes // max(1, self.total_bytes))
+
+
+class TaskTable:
+    """The tasks in etcd, mirrored in `tasks`. Writes raise NotLeader or Aborted once this instance is deposed."""
+
+    def __init__(self, etcd: EtcdClient, fenced: FencedStore) -> None:
+        self._etcd = etcd
+        self._fenced = fenced
+        self._writing = asyncio.Lock()
+        self._closed = False
+        self.tasks: dict[str, Task] = {}
+
+    async def load(self) -> None:
+        await self.confirm_leadership()
+        pairs, _ = await self._etcd.get_prefix(_PREFIX)
+        for pair in pairs:
+            try:
+                if pair.value[:4] != _checksum(pair.value[4:]):
+                    raise msgspec.DecodeError("the checksum does not match")
+                task = msgspec.json.decode(pair.value[4:], type=Task)
+            except msgspec.DecodeError as error:
+                log.error("cannot read a task in etcd; it will not be resumed", key=repr(pair.key), error=str(error))
+            else:
+                self.tasks[task.id] = task
+
+    def close(self) -> None:
+        """Refuse further writes, which a later term of the same process would otherwise let through."""
+        self._closed = True
+
+    async def put(self, task: Task) -> None:
+        await self._commit({task.id: task})
+
+    async def remove(self, task_id: str) -> None:
+        await self._commit({task_id: None})
+
+    async def confirm_leadership(self) -> None:
+        """Prove that no other instance has been active up to this moment."""
+        await self._commit({})
+
+    async def _commit(self, changes: dict[str, Task | None]) -> None:
+        async def commit() -> None:
+            bodies = {_PREFIX + key.encode(): task and msgspec.json.encode(task) for key, task in changes.items()}
+            async with self._writing:
+                if self._closed:
+                    raise NotLeader("this snapshotclone instance is no longer active", todo="Retry the request")
+                await self._fenced.commit(
+                    {key: _checksum(body) + body for key, body in bodies.items() if body},
+                    [key for key, body in bodies.items() if not body],
+                )
+                for key, task in changes.items():
+                    if task is None:
+                        self.tasks.pop(key, None)
+                    else:
+                        self.tasks[key] = task
+
+        # Cancelling a commit would leave its outcome unknown, which ends the leadership.
+        await asyncio.shield(commit())
+
+
+def _checksum(body: bytes) -> bytes:
+    return int(crc32c.crc32c(body)).to_bytes(4, "little")

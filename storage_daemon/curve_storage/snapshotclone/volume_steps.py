@@ -1,0 +1,189 @@
+"""The steps that create a volume from a backup or a snapshot. Each can be repeated after an interruption at any point.
+
+The volume is filled at a staging path and renamed when it is complete. Every request that could harm it names the
+staging path instead of the volume's ID, so a late request of a deposed instance finds nothing. Late writes are fenced
+like those of any previous writer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.block.client.volume import BlockVolume
+from curve_storage.errors import Aborted, FailedPrecondition, Fenced, NotFound, PoolsetFull, ResourceExhausted
+from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
+from curve_storage.snapshotclone.backup_steps import download
+from curve_storage.snapshotclone.context import IO_TIMEOUT_SECONDS, TaskRun, TermContext, data_bytes, read_chunk
+from curve_storage.snapshotclone.tasks import Task
+from curve_storage.units import CHUNK_SIZE, KiB
+
+STAGING_DIRECTORY = "/clone"
+_NODE_PREFIX = "snapshotclone:"
+"""The start of the node names to which staged volumes are attached. No real node has a colon in its name."""
+_ZEROS = bytes(64 * KiB)
+_POLL_SECONDS = 0.5
+
+
+def _staged(task: Task) -> mds_pb2.VolumeRef:
+    return mds_pb2.VolumeRef(path=f"{STAGING_DIRECTORY}/{task.id}")
+
+
+async def get_restore_time(context: TermContext) -> int:
+    """Return when the cluster's metadata was last restored, in milliseconds since 1970, or 0."""
+    return int((await context.mds.metadata.GetState(metadata_pb2.Empty())).restored_ms)
+
+
+async def _check_not_rolled_back(run: TaskRun) -> None:
+    """Fail if the metadata was restored, which may have moved a finished and used volume back to its staging path."""
+    # The MDS answers this only after any restore has finished.
+    await run.context.get_volume(_staged(run.task))
+    if await get_restore_time(run.context) != run.task.restored_ms:
+        raise FailedPrecondition(
+            "the cluster's metadata was restored after the task began, so this volume was left as it is",
+            where=_staged(run.task).path,
+            todo=f"If it was already in use, rename it to {run.task.target.path}. Otherwise delete it and start again",
+        )
+
+
+async def create(run: TaskRun) -> None:
+    """Create the target's directory, and an empty volume at the staging path."""
+    task, target, namespace = run.task, run.task.target, run.context.mds.namespace
+    if parent := target.path.rpartition("/")[0]:
+        await namespace.CreateDirectory(
+            mds_pb2.CreateDirectoryRequest(path=parent, owner=target.owner, create_parents=True)
+        )
+    request = mds_pb2.CreateVolumeRequest(
+        path=_staged(task).path,
+        size=max(target.size, task.source.size),
+        owner=target.owner,
+        poolset=target.poolset,
+        create_parents=True,
+    )
+    try:
+        volume = (await namespace.CreateVolume(request)).volume
+    # Waiting would hide the error from the caller, and there is no progress to lose yet.
+    except PoolsetFull as error:
+        raise ResourceExhausted(error.what, where=error.where, todo=error.todo) from error
+    await run.save(volume_id=volume.id)
+
+
+async def fill_from_backup(run: TaskRun) -> None:
+    chunks = {chunk.index: chunk for chunk in await run.context.repository.read_chunks(run.task.source.id)}
+    sizes = {index: chunk.data_bytes for index, chunk in chunks.items()}
+    await _fill(run, sizes, lambda index: download(run, chunks[index]))
+
+
+async def fill_from_snapshot(run: TaskRun) -> None:
+    async with await run.open_snapshot() as reader:
+        chunks = {chunk.index: chunk async for chunk in reader.chunks() if chunk.bitmap}
+        sizes = {index: data_bytes(chunk) for index, chunk in chunks.items()}
+        await _fill(run, sizes, lambda index: read_chunk(reader, chunks[index]))
+
+
+async def _fill(run: TaskRun, sizes: Mapping[int, int], read: Callable[[int], Awaitable[bytes]]) -> None:
+    async def move(index: int) -> None:
+        data = await read(index)
+        await gather_or_cancel(
+            volume.write(index * CHUNK_SIZE + start, memoryview(data)[start:end]) for start, end in nonzero_ranges(data)
+        )
+
+    epoch = await _take_over(run, "writer")
+    try:
+        volume = await BlockVolume.open(
+            run.context.cluster, path=_staged(run.task).path, epoch=epoch, timeout=IO_TIMEOUT_SECONDS
+        )
+        try:
+            # `transfer` begins with a commit. A successor can therefore only attach later, and so fences this epoch.
+            remaining = {index: size for index, size in sizes.items() if index >= run.task.cursor}
+            await run.transfer(remaining, sum(sizes.values()), move)
+        finally:
+            await volume.close(grace=0)
+    except Fenced as error:
+        raise Aborted(f"the staged volume was taken over and will be attached again: {error.what}") from error
+
+
+def nonzero_ranges(data: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the (start, end) of the parts of `data` that remain when aligned runs of 64 KiB of zeros are left out."""
+    start = 0
+    for offset in range(0, len(data), len(_ZEROS)):
+        if data.startswith(_ZEROS, offset):
+            if start < offset:
+                yield start, offset
+            start = offset + len(_ZEROS)
+    if start < len(data):
+        yield start, len(data)
+
+
+async def _take_over(run: TaskRun, role: str) -> int:
+    """Attach the staged volume under a name of this term, which fences all other names, and return the epoch."""
+    await _check_not_rolled_back(run)
+    request = mds_pb2.AttachVolumeRequest(
+        volume=_staged(run.task), node=f"{_NODE_PREFIX}{run.context.term}:{role}", force=True
+    )
+    return int((await run.context.mds.namespace.AttachVolume(request)).epoch)
+
+
+async def _fence_and_release(run: TaskRun) -> None:
+    await _take_over(run, "fence")
+    await run.context.mds.namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=_staged(run.task)))
+
+
+async def publish(run: TaskRun) -> None:
+    """Fence the writers of the staged volume, give it its labels and limits, and move it to the target path."""
+    target, staged, namespace = run.task.target, _staged(run.task), run.context.mds.namespace
+    by_id = mds_pb2.VolumeRef(id=run.task.volume_id)
+    volume = await run.context.get_volume(by_id)
+    if staged.path in (volume.path, volume.original_path):
+        await _fence_and_release(run)
+        throttle = mds_pb2.Throttle(iops=target.iops, bytes_per_second=target.bytes_per_second)
+        await namespace.UpdateVolume(
+            mds_pb2.UpdateVolumeRequest(volume=staged, throttle=throttle, labels=target.labels)
+        )
+        if target.replaces:
+            await run.context.table.confirm_leadership()
+            with suppress(NotFound):
+                await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=mds_pb2.VolumeRef(id=target.replaces)))
+        request = mds_pb2.RenameVolumeRequest(volume=staged, target_path=target.path)
+        volume = (await namespace.RenameVolume(request)).volume
+    # A deposed instance may have attached the volume just before it was renamed.
+    if volume.attached_node.startswith(_NODE_PREFIX):
+        await namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=by_id, node=volume.attached_node))
+
+
+async def clean_up(run: TaskRun) -> None:
+    """Delete the temporary snapshot and any volume that remains at the staging path."""
+    await run.delete_temporary_snapshot()
+    if await get_restore_time(run.context) != run.task.restored_ms:
+        return
+    with suppress(NotFound):
+        await _fence_and_release(run)
+        await run.context.mds.namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=_staged(run.task), force=True))
+
+
+async def clone(run: TaskRun) -> None:
+    """Have the MDS clone a volume within its poolset."""
+    task = run.task
+    request = snapshots_pb2.CloneRequest(
+        source=snapshots_pb2.SnapshotRef(volume=mds_pb2.VolumeRef(id=task.source.volume_id)),
+        target=mds_pb2.CreateVolumeRequest(path=task.target.path, owner=task.target.owner, create_parents=True),
+        non_lazy=not task.lazy,
+    )
+    await run.save(volume_id=(await run.context.mds.snapshots.Clone(request)).volume.id)
+
+
+async def flatten(run: TaskRun) -> None:
+    """If the clone is to become independent of its source, start that and wait for it."""
+    if not run.task.flatten:
+        return
+    reference = mds_pb2.VolumeRef(id=run.task.volume_id)
+    if run.task.lazy:
+        await run.context.mds.snapshots.Flatten(reference)
+    while (volume := await run.context.get_volume(reference)).dependent or (
+        volume.status == mds_pb2.VOLUME_STATUS_CLONING
+    ):
+        if (done := volume.size * volume.flatten_percent // 100) != run.task.done_bytes:
+            await run.save(done_bytes=done, total_bytes=volume.size)
+        await asyncio.sleep(_POLL_SECONDS)

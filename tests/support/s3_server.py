@@ -1,0 +1,33 @@
+"""Run a real S3 server that keeps each object as a file."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from e2e.testcluster.paths import ClusterPaths
+from tests.integration.fs.cluster import KEYS, until
+
+
+@contextmanager
+def s3_server(directory: Path) -> Iterator[str]:
+    """Yield the endpoint of a server that accepts `KEYS`. The bucket `bucket` is stored in `directory / "bucket"`."""
+    (directory / "bucket").mkdir()
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    command = [ClusterPaths.default().bin / "versitygw", "--port", f"127.0.0.1:{port}", "--quiet"]
+    command += ["--access", KEYS["AWS_ACCESS_KEY_ID"], "--secret", KEYS["AWS_SECRET_ACCESS_KEY"], "posix", directory]
+
+    def listens() -> bool:
+        with socket.socket() as client:
+            return client.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        try:
+            until(listens)
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            server.kill()

@@ -1,0 +1,65 @@
+"""Tests for `spec.snapShotClone`: the service's objects, its configuration and its condition."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from curve_storage.config import load
+from curve_storage.snapshotclone.config import SnapshotCloneConfig
+
+NAME = "demo-snapshotclone"
+S3 = {"bucket": "b", "path": "/p/", "endpoint": "https://s3", "secretRef": {"name": "keys"}}
+
+
+def start(world: Any, directory: Path, **spec: Any) -> tuple[SnapshotCloneConfig, dict[str, str]]:
+    """Return the configuration that a pod loads, and the Secrets that it mounts, by directory."""
+    world.resource["spec"].update(spec)
+    world.settle()
+    pod = world.objects["StatefulSet", NAME]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    file = directory / Path(container["command"][-1]).name
+    file.write_text(world.objects["ConfigMap", NAME]["data"][file.name])
+    config = load(SnapshotCloneConfig, file, {each["name"]: each.get("value", "pod") for each in container["env"]})
+    paths = {each["name"]: each["mountPath"] for each in container["volumeMounts"]}
+    assert "keyring" not in str(pod)
+    return config, {paths[each["name"]]: each["secret"]["secretName"] for each in pod["volumes"] if "secret" in each}
+
+
+def test_bucket_starts_the_service_and_disabling_removes_it(world: Any, tmp_path: Path) -> None:
+    world.settle()
+    before = set(world.objects)
+    assert not [name for _, name in before if NAME in name]
+    section = {"s3": S3, "bytesPerSecond": "1Mi", "restUsersSecret": "users"}
+    config, secrets = start(world, tmp_path, snapShotClone=section)
+    assert (config.store.location, config.bytes_per_second) == ("s3://b/p", 1 << 20)
+    directories = (config.store.credentials, config.rest.users, config.etcd.tls.key.parent)
+    assert [secrets[str(each)] for each in directories] == ["keys", "users", "demo-etcd-client-tls"]
+    assert (world.status().daemons.snapshotclone.ready, world.status().health) == (2, "Healthy")
+    world.resource["spec"]["snapShotClone"]["enable"] = False
+    world.step()
+    assert set(world.objects) == before
+
+
+@pytest.mark.parametrize(("section", "field"), [("snapShotClone", "s3Config"), ("snapshotclone", "s3")])
+def test_section_of_the_earlier_operator_works(world: Any, tmp_path: Path, section: str, field: str) -> None:
+    s3 = {"ak": "id", "sk": "hush", "nosAddress": "s3:9000", "bucketName": "b"}
+    config, secrets = start(world, tmp_path, **{section: {"enable": True, "dummyPort": 8800, field: s3}})
+    assert (config.store.location, config.store.options) == ("s3://b/", {"endpoint": "http://s3:9000"})
+    assert config.http.endswith(":8800") and config.rest is None
+    assert (
+        world.objects["Secret", secrets[str(config.store.credentials)]]["data"]["AWS_SECRET_ACCESS_KEY"] == "aHVzaA=="
+    )
+    assert "hush" not in str([world.objects[kind, NAME] for kind in ("ConfigMap", "StatefulSet")])
+
+
+def test_unready_service_degrades_the_cluster_but_leaves_it_ready(world: Any, tmp_path: Path) -> None:
+    start(world, tmp_path, snapShotClone={"s3": S3})
+    world.objects["StatefulSet", NAME]["status"]["readyReplicas"] = 0
+    world.step()
+    status = world.status()
+    condition = next(each for each in status.conditions if each.type == "SnapShotCloneReady")
+    assert (status.phase, status.health, condition.status) == ("Ready", "Degraded", "False")
+    assert "Secret keys" in condition.message

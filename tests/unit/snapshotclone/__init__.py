@@ -1,0 +1,1 @@
+"""Tests of the snapshotclone service that need no cluster."""
