@@ -10,7 +10,7 @@ export PATH := $(BIN):$(PATH)
 # ALL=1 runs all slow tests instead of one shard. It applies to test-long, sim, integration and e2e.
 SUITE := python -m tests.runner.suite $(if $(ALL),--all)
 
-.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools-packaged tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
+.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools-packaged tools up down bench bench-peers bench-compare bench-snapshots bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
 
 help: ## Show this list
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -127,6 +127,9 @@ bench-compare: tools ## Compare two commits: make bench-compare A=main~1 B=main 
 conformance: tools ## Run pjdfstest and fsx on the shared file system; needs cargo to build them once
 	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
 	PATH=$(CURVE_CACHE)/suites/bin:$$PATH pytest -q -rP --show-capture=stdout tests/integration/fs/conformance.py
+
+bench-snapshots: tools compiled ## Measure snapshots, clones and backups; CEPH=1 compares with Ceph RBD
+	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block.snapshots $(if $(CEPH),--ceph)
 
 bench-stalls: tools ## Measure I/O stalls when a chunkserver, an MDS or a data process dies
 	python -m bench.block.stalls

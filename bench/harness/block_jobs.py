@@ -31,6 +31,8 @@ JOBS: tuple[Job, ...] = (
     Job("read_1m_qd4", ("--rw=read", "--bs=1M", "--iodepth=4"), unit="MiB/s"),
 )
 KEYS = tuple(job.key for job in JOBS)
+NEW_OFFSETS = ("--randrepeat=0",)
+"""The fio options that make each run of a random job use other offsets."""
 
 
 @dataclass(frozen=True)

@@ -144,12 +144,24 @@ class BenchmarkCluster:
 
 @contextmanager
 def benchmark_cluster(
-    directory: Path, report: LogFunction, *, pool_size: int, volumehost: bool = True
+    directory: Path,
+    report: LogFunction,
+    *,
+    pool_size: int,
+    volumehost: bool = True,
+    sparse: bool = False,
+    backup_store: str | None = None,
 ) -> Iterator[BenchmarkCluster]:
     """Run a healthy three-chunkserver cluster in `directory`/playground for the duration of the block."""
     playground = Playground(directory / "playground", report)
     # Use the production WAL size instead of the playground's smaller default.
-    options = PlaygroundOptions(pool_size=pool_size, log_size=LogConfig().max_size, volumehost=volumehost)
+    options = PlaygroundOptions(
+        pool_size=pool_size,
+        log_size=LogConfig().max_size,
+        volumehost=volumehost,
+        sparse=sparse,
+        backup_store=backup_store,
+    )
     try:
         asyncio.run(playground.up(options, timeout=UP_TIMEOUT))
         yield BenchmarkCluster(playground)

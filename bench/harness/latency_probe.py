@@ -45,12 +45,13 @@ def waits(spans: Iterable[Span], start: float, end: float) -> Wait:
 
 
 class Probe:
-    """Threads that issue random direct I/O (70% writes) to the first `size` bytes of a device.
+    """Threads that issue random direct I/O (70% writes by default) to the first `size` bytes of a device.
 
     Each thread has one request in flight. An I/O error stops its thread, and is raised by `stop` and `check`.
     """
 
-    def __init__(self, device: str, size: int, *, threads: int = 8, seed: int = 1) -> None:
+    def __init__(self, device: str, size: int, *, threads: int = 8, seed: int = 1, write_share: float = 0.7) -> None:
+        self._write_share = write_share
         self._device, self._blocks = device, size // BLOCK
         self._stop = threading.Event()
         self._spans: list[list[Span]] = [[] for _ in range(threads)]
@@ -107,7 +108,7 @@ class Probe:
             descriptor = os.open(self._device, os.O_RDWR | os.O_DIRECT)
             while not self._stop.is_set():
                 offset = rng.randrange(self._blocks) * BLOCK
-                write = rng.random() < 0.7
+                write = rng.random() < self._write_share
                 began = self._pending[number] = time.monotonic()
                 if write:
                     os.pwrite(descriptor, buffer, offset)

@@ -96,6 +96,10 @@ class Ceph:
         command(image, timeout=180)
         return f"{POOL}/{IMAGE}"
 
+    def snapshot(self) -> None:
+        """Take a snapshot of the image."""
+        command(["rbd", "-c", str(self._file), "snap", "create", f"{POOL}/{IMAGE}@{uuid.uuid4()}"])
+
     def mounted(self) -> Path:
         """Start the cluster with CephFS, and return a ceph-fuse mount.
 

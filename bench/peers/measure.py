@@ -6,6 +6,7 @@ import argparse
 import json
 import sys
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from bench.harness import block_jobs
@@ -39,9 +40,23 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             )
             results[job.key] = {"value": round(found.value, 1), "p99_us": round(found.p99_us, 1)}
             report(f"{job.key}: {found.value:,.0f} {job.unit}")
+            if isinstance(peer, Ceph) and options.snapshots:
+                results[job.key]["after_snapshot"] = measure_after_snapshots(peer, place, job, options)
         return {"version": peer.version(), "jobs": results}
     finally:
         peer.down()
+
+
+def measure_after_snapshots(peer: Ceph, image: str, job: block_jobs.Job, options: argparse.Namespace) -> float:
+    """Return the median result of a job that starts right after a new snapshot."""
+    values, report = [], options.directory / "fio.json"
+    for _ in range(options.snapshots):
+        peer.snapshot()
+        found = block_jobs.run(
+            job, "rbd", image, size=options.size, runtime=options.runtime, report=report, extra=block_jobs.NEW_OFFSETS
+        )
+        values.append(found.value)
+    return median(values)
 
 
 def main() -> None:
@@ -51,6 +66,7 @@ def main() -> None:
     parser.add_argument("--size", type=int, required=True)
     parser.add_argument("--runtime", type=float, required=True)
     parser.add_argument("--jobs", type=subset_of(block_jobs.KEYS), default="")
+    parser.add_argument("--snapshots", type=int, default=0, help="repeat each job after this many snapshots (Ceph)")
     parser.add_argument("--output", type=Path, required=True)
     options = parser.parse_args()
     sandbox.inside()

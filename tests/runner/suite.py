@@ -87,6 +87,7 @@ MAIN_PATHS = (
     "tests/integration/playground/test_cli.py::test_ext4_on_attached_volume_survives_crash_resize_and_reattach",
     "tests/integration/playground/test_demo.py::test_demo_runs_as_the_tutorial_shows",
     "tests/integration/playground/test_fencing.py",
+    "tests/integration/playground/test_snapshots.py",
     "tests/integration/fs/test_coherence.py",
     "tests/integration/fs/test_sqlite.py",
 )

@@ -1,6 +1,6 @@
 """A guided first run: write data to a playground, kill daemons, and verify that nothing is lost.
 
-The demo uses a volume and a file system of its own, and removes them at the end. It also removes them at the start, in
+The demo uses volumes and a file system of its own, and removes them at the end. It also removes them at the start, in
 case an earlier run was interrupted. All other data in the playground is left alone.
 """
 
@@ -29,17 +29,20 @@ from curve_storage.errors import (
     FailedPrecondition,
     NotFound,
     PermissionDenied,
+    PoolsetFull,
 )
 from curve_storage.fs.admin import lifecycle
 from curve_storage.playground.cluster import Playground, PlaygroundOptions
 from curve_storage.playground.layout import NODE, PlaygroundLayout
 from curve_storage.playground.processes import kill
-from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
+from curve_storage.proto import mds_pb2, snapshots_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.units import CHUNK_SIZE, GiB, MiB, format_size
 
 VOLUME = "/playground-demo"
+CLONE = "/playground-demo-clone"
+_SNAPSHOT = "before"
 FILESYSTEM = "playground-demo"
 _REPLICAS = 3
 _PIECE_SIZE = MiB
@@ -188,6 +191,7 @@ class _Demo:
         self._reporter = reporter
         self._timeout = timeout
         self._volume = mds_pb2.VolumeRef(path=VOLUME)
+        self._snapshot = snapshots_pb2.SnapshotRef(volume=self._volume, name=_SNAPSHOT)
         self._mount_points = [(playground.directory / "demo" / name).resolve() for name in ("first", "second")]
         self._stop_io = threading.Event()
 
@@ -214,6 +218,7 @@ class _Demo:
             report.done(f"Wrote more data to the two remaining replicas; the slowest write took {slowest:.1f} s")
             await self._io("reading the volume", lambda: verify_pieces(device, pieces))
             report.done(f"Verified all {format_size(len(pieces) * _PIECE_SIZE)} on the volume")
+            await self._snapshot_and_clone(device, pieces)
         if mounted:
             await self._io("writing a file", lambda: write_file(second / "after", files))
             await self._io("reading the files", lambda: verify_files(first, files))
@@ -223,21 +228,46 @@ class _Demo:
         report.done(f"Restarted {' and '.join(killed)}; the cluster is healthy again")
         return DemoResult(self._layout, block_device=isinstance(device, DirectDevice), mounts=mounted)
 
+    async def _snapshot_and_clone(self, device: Device, pieces: Mapping[int, bytes]) -> None:
+        """Take a snapshot, overwrite the volume, and find the earlier data in a clone of the snapshot."""
+        snapshots, report = self._cluster.mds.snapshots, self._reporter
+        report.working("taking a snapshot")
+        started = time.monotonic()
+        await snapshots.Create(snapshots_pb2.CreateRequest(volumes=[self._volume], name=_SNAPSHOT))
+        report.done(f"Took the snapshot {VOLUME}@{_SNAPSHOT} in {time.monotonic() - started:.2f} s")
+        await self._io("overwriting the volume", lambda: write_pieces(device, 0, {}))
+        started = time.monotonic()
+        target = mds_pb2.CreateVolumeRequest(path=CLONE)
+        try:
+            await snapshots.Clone(snapshots_pb2.CloneRequest(source=self._snapshot, target=target))
+        except PoolsetFull as error:
+            report.skipped(f"No clone: {error.what}")
+            return
+        report.done(f"Overwrote the volume, and cloned the snapshot to {CLONE} in {time.monotonic() - started:.2f} s")
+        socket = (await self._attach(CLONE, volumehost_pb2.BACKEND_NBD)).nbd_socket
+        with closing(NbdClient(Path(socket), "", self._stop_io)) as clone:
+            await self._io("reading the clone", lambda: verify_pieces(clone, pieces))
+        report.done("Verified that the clone has the data from before the overwrite")
+
+    async def _attach(self, path: str, backend: volumehost_pb2.Backend.ValueType) -> volumehost_pb2.Attachment:
+        wanted = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path=path), node=NODE)
+        granted = await self._cluster.mds.namespace.AttachVolume(wanted)
+        request = volumehost_pb2.AttachRequest(
+            volume_id=granted.volume.id, path=path, epoch=granted.epoch, backend=backend
+        )
+        attachment: volumehost_pb2.Attachment = (await self._call_host("Attach", request)).attachment
+        return attachment
+
     async def _create_volume(self) -> Device:
         """Create the volume, and attach it as a block device if possible and otherwise over NBD."""
         self._reporter.working("creating and attaching a volume")
         namespace = self._cluster.mds.namespace
         await namespace.CreateVolume(mds_pb2.CreateVolumeRequest(path=VOLUME, size=GiB))
-        granted = await namespace.AttachVolume(mds_pb2.AttachVolumeRequest(volume=self._volume, node=NODE))
-        request = volumehost_pb2.AttachRequest(
-            volume_id=granted.volume.id, path=VOLUME, epoch=granted.epoch, backend=volumehost_pb2.BACKEND_LOOP
-        )
         try:
-            path = (await self._call_host("Attach", request)).attachment.device
+            path = (await self._attach(VOLUME, volumehost_pb2.BACKEND_LOOP)).device
         except (PermissionDenied, FailedPrecondition) as error:
             self._reporter.skipped(f"No block device: {error.what}")
-            request.backend = volumehost_pb2.BACKEND_NBD
-            path = (await self._call_host("Attach", request)).attachment.nbd_socket
+            path = (await self._attach(VOLUME, volumehost_pb2.BACKEND_NBD)).nbd_socket
             self._reporter.done(f"Created the volume {VOLUME} (1 GiB), and attached it over NBD")
             return NbdClient(Path(path), "", self._stop_io)
         self._reporter.done(f"Created the volume {VOLUME} (1 GiB), and attached it as {path}")
@@ -273,7 +303,7 @@ class _Demo:
         return name
 
     async def remove_data(self) -> None:
-        """Unmount, detach and delete the demo's file system and volume, as far as they exist."""
+        """Unmount, detach and delete the demo's file system, snapshot and volumes, as far as they exist."""
         if self._layout.state.metaservers:
             for mount in (await self._call_host("ListMounts", volumehost_pb2.ListRequest())).mounts:
                 if mount.filesystem == FILESYSTEM:
@@ -281,12 +311,18 @@ class _Demo:
                     await self._call_host("UnmountFilesystem", request)
             with suppress(NotFound):
                 await lifecycle.delete(self._cluster, FILESYSTEM)
+        await self._remove_volume(mds_pb2.VolumeRef(path=CLONE))
+        with suppress(NotFound):
+            await self._cluster.mds.snapshots.Delete(snapshots_pb2.DeleteRequest(snapshot=self._snapshot))
+        await self._remove_volume(self._volume)
+
+    async def _remove_volume(self, ref: mds_pb2.VolumeRef) -> None:
         namespace = self._cluster.mds.namespace
         with suppress(NotFound):
-            volume = (await namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=self._volume))).volume
+            volume = (await namespace.GetVolume(mds_pb2.GetVolumeRequest(volume=ref))).volume
             await self._call_host("Detach", volumehost_pb2.DetachRequest(volume_id=volume.id, force=True))
-            await namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=self._volume, node=NODE))
-            await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=self._volume, force=True))
+            await namespace.ReleaseVolume(mds_pb2.ReleaseVolumeRequest(volume=ref, node=NODE))
+            await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=ref, force=True))
 
     async def _io(self, action: str, work: Callable[[], T]) -> T:
         """Run blocking I/O in a thread. If it hangs, the forced detach in `remove_data` releases that thread."""

@@ -15,7 +15,6 @@ from curve_storage.errors import (
     NotFound,
     OutOfRange,
     PoolsetFull,
-    ResourceExhausted,
     Unavailable,
 )
 from curve_storage.feature_level import LEVEL
@@ -97,7 +96,7 @@ async def test_name_is_idempotent_per_volume_and_unique_on_request(pooled: MiniC
 async def test_number_of_snapshots_is_limited(pooled: MiniCluster, volume: int, monkeypatch: Any) -> None:
     monkeypatch.setattr(registry, "MAX_SNAPSHOTS_PER_VOLUME", 1)
     await take(pooled, volume)
-    with pytest.raises(ResourceExhausted, match="maximum of 1"):
+    with pytest.raises(FailedPrecondition, match="maximum of 1"):
         await take(pooled, volume, name="more")
 
 

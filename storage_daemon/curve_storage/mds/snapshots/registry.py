@@ -24,7 +24,6 @@ from curve_storage.errors import (
     InUse,
     InvalidArgument,
     NotFound,
-    ResourceExhausted,
     Unavailable,
 )
 from curve_storage.feature_level import Feature, FeatureLevel
@@ -168,7 +167,7 @@ class Snapshots:
                     todo=f"Upgrade Curve on {entry.attached_node or 'its node'}, or detach the volume",
                 )
         if len(self.select([volume])) >= MAX_SNAPSHOTS_PER_VOLUME:
-            raise ResourceExhausted(
+            raise FailedPrecondition(
                 f"cannot take a snapshot: the volume has the maximum of {MAX_SNAPSHOTS_PER_VOLUME} snapshots",
                 where=where,
                 todo=f"Delete some of them. To list them: curve snapshot list {where}",
