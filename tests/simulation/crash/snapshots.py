@@ -10,16 +10,20 @@ import random
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from crc32c import crc32c
+
 from curve_storage.block.chunkserver.copyset import layer_commands
+from curve_storage.block.chunkserver.copyset.chunk_directory import chunk_file_name
 from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT, is_layer
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
 from curve_storage.block.chunkserver.disk.block_bitmap import to_mask
+from curve_storage.block.chunkserver.integrity.repair import FetchRequest, Repairer
 from curve_storage.block.chunkserver.snapshot_service import chunk_changes, survey
 from curve_storage.block.chunkserver.space.compaction import read_move
 from curve_storage.units import BLOCK_SIZE
 from curve_storage.wire.snapshots import CloneRequest, CutRequest, RetireRequest, VolumeRequest
 from tests.simulation.crash import crash_sweep
-from tests.simulation.crash.member import GROUP, Loss, Member, SweepOs
+from tests.simulation.crash.member import GROUP, MEMBERS, NODE, Loss, Member, SweepOs
 from tests.simulation.crash.model import SPAN, Command, State, Volume, content
 from tests.simulation.runtime.disk import Disk
 
@@ -143,7 +147,7 @@ class SnapshotWorkload(crash_sweep.Workload):
         await super().step()
 
     async def _compact(self, leader: Copyset) -> None:
-        """Queue what a leader would propose. Other commands overtake it, and some of it is proposed twice."""
+        """Queue what a leader would propose. Other commands may overtake it, or it may be proposed twice."""
         for volume, cuts in leader.layers.volumes.items():
             if cuts.older_chunks is None and self.rng.random() < 0.2:
                 self._queued.append(encoded(survey(leader, volume)))
@@ -164,7 +168,13 @@ class SnapshotWorkload(crash_sweep.Workload):
         self._compare(copyset, state)
         _set_full(member, False)
         await copyset.checkpoint()
+        # One power failure can tear a header on every replica, so no view may depend on it.
+        for file in filter(is_layer, copyset.chunks.with_files()):
+            stored: Any = disk.get(copyset.path / chunk_file_name(file))
+            if rng.random() < 0.1:
+                stored.flip(rng.randrange(512), 0)
         copyset.load()
+        await _lose_and_repair_blocks(copyset, rng)
         self._compare(copyset, state)
         used = {layer.file for stack in copyset.layers.stacks.values() for layer in stack.layers if layer.stored}
         if (found := set(filter(is_layer, copyset.chunks.with_files()))) != used:
@@ -207,6 +217,27 @@ def _read_file(copyset: Copyset, file: int) -> list[bytes]:
         bad = opened.verify(0, data)
     data, bad = copyset.deferred.overlay(file, 0, data, bad)
     return [content(0) if at in bad else bytes(data[at * BLOCK_SIZE : (at + 1) * BLOCK_SIZE]) for at in range(SPAN)]
+
+
+class _Twin:
+    """A peer that serves single blocks, as the replica had them when the peer was created."""
+
+    def __init__(self, copyset: Copyset) -> None:
+        self._files = {file: _read_file(copyset, file) for file in copyset.chunks.ids()}
+
+    async def fetch(self, member_id: int, request: FetchRequest) -> tuple[bytes, bytes]:
+        data = self._files.get(request.chunk, [content(0)] * SPAN)[request.offset // BLOCK_SIZE]
+        return (0 if data == content(0) else crc32c(data)).to_bytes(4, "little"), data
+
+
+async def _lose_and_repair_blocks(copyset: Copyset, rng: random.Random) -> None:
+    repairer = Repairer(NODE, _Twin(copyset))
+    copyset.on_membership(MEMBERS)
+    for file in copyset.chunks.with_files():
+        opened, blocks = copyset.chunks.get(file), [rng.randrange(SPAN)]
+        assert opened is not None
+        opened.mark_bad(blocks)
+        await repairer.repair(copyset, file, blocks)
 
 
 def _compare_view(

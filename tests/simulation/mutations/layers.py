@@ -6,11 +6,9 @@ from typing import Any
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset.holds import WriteHolds
 from curve_storage.block.chunkserver.copyset.layer_stack import PRESENT, LayerStack
 from curve_storage.block.chunkserver.copyset.layer_table import LayerTable, Move
 from curve_storage.block.chunkserver.copyset.state_machine import Copyset
-from curve_storage.block.chunkserver.copyset.volume_cuts import VolumeCuts
 from curve_storage.block.chunkserver.integrity.repair import Repairer
 from tests.simulation.mutations.registry import LAYERS, SNAPSHOTS, mutation
 
@@ -20,19 +18,12 @@ def _stack_of(copyset: Copyset, file: int) -> LayerStack | None:
     return next((stack for stack in stacks if any(layer.file == file for layer in stack.layers)), None)
 
 
-@mutation("Writers are not held while a group snapshot is taken", SNAPSHOTS)
-def group_snapshots_do_not_hold_writers(patch: pytest.MonkeyPatch) -> None:
-    original = VolumeCuts.cut
-
-    def cut(self: VolumeCuts, request: Any) -> Any:
-        request.hold_ms = 0
-        return original(self, request)
-
-    patch.setattr(VolumeCuts, "cut", cut)
-    patch.setattr(WriteHolds, "set", lambda self, volume, milliseconds: None)
+@mutation("A write after a snapshot goes to the frozen file", SNAPSHOTS)
+def snapshots_do_not_freeze_files(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LayerStack, "writable", lambda self, snapshots: len(self.layers) - 1)
 
 
-@mutation("A bad block of a snapshot is repaired with the volume's present data", SNAPSHOTS)
+@mutation("A bad block of a snapshot is repaired with the volume's present data", LAYERS)
 def repair_ignores_the_view(patch: pytest.MonkeyPatch) -> None:
     original = Repairer.fetch
 
