@@ -26,6 +26,7 @@ from bench.harness.history import ROOT
 from bench.harness.latency_probe import Probe
 from bench.peers import ceph, sandbox
 from bench.peers.installation import install
+from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
@@ -103,7 +104,7 @@ class SnapshotBench:
         return ref
 
     def _layer_files(self) -> list[Path]:
-        return list(self._layout.chunkserver_data(1).rglob("chunk_*.*"))
+        return list(self._layout.chunkserver_data(1).rglob(f"{LAYER_PREFIX}*"))
 
     def _delete_and_merge(self, snapshots: list[pb.SnapshotRef]) -> None:
         for ref in snapshots:
@@ -123,6 +124,8 @@ class SnapshotBench:
             written += self._fio(_WRITE, "--time_based=0", f"--io_size={amount}", seconds=60).operations * BLOCK_SIZE
         yield ratio(f"Random reads with {_LAYERS} layers / with one", self._rate(_READ), plain, "IOPS", at_least=0.8)
         stored = sum(path.stat().st_blocks * 512 for path in self._layer_files())
+        if not stored:
+            raise RuntimeError("found no layer files, so their space cannot be measured")
         yield ratio("New bytes per replica / bytes written at random", stored / MiB, written / MiB, "MiB", at_most=1.2)
         self._delete_and_merge(snapshots)
         merged = self._rate(_SEQUENTIAL)

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from typing import Any
 
+from curve_storage.block.chunkserver.disk.released_files import LAYER_PREFIX
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.cli.connect import snapshot_ref, volume_ref
@@ -163,7 +164,10 @@ class Administrator(ClientMachine):
             for each in self.world.chunkservers
             for path, _ in each.disk.files(each.disk.find(SimPath(f"/{each.process.name}/data")))
         )
-        return [name for path in paths if (name := path.rpartition("/")[2]).startswith("chunk_")]
+        return [name for path in paths if (name := path.rpartition("/")[2]).startswith(("chunk_", LAYER_PREFIX))]
+
+    def count_layers(self) -> int:
+        return sum(name.startswith(LAYER_PREFIX) for name in self.chunk_files())
 
     async def delete_everything(self) -> None:
         """Delete all snapshots and volumes, and check that no record of them remains."""

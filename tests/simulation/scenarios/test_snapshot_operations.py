@@ -206,12 +206,12 @@ async def test_deleting_100_snapshots_in_random_order_under_load_frees_all_layer
         taken[str(number)] = await writer.take_snapshot(str(number))
         await asyncio.sleep(0.2)
     await admin.until("the layers count as provisioned", lambda: admin.world.term().context.snapshot_bytes("default"))
-    assert sum("." in name for name in admin.chunk_files()) > 300
+    assert admin.count_layers() > 300
     for name in rng.sample(sorted(taken), len(taken)):
         assert await writer.last_write_in(name) == taken[name]
         await admin.delete(f"/v@{name}")
         await asyncio.sleep(0.2)
-    await admin.until("no layer is left", lambda: not any("." in name for name in admin.chunk_files()))
+    await admin.until("no layer is left", lambda: not admin.count_layers())
     assert admin.world.term().context.provisioned_bytes("default") == 2 * GiB
     await writer.take_snapshot("last")
     await writer.stop()
