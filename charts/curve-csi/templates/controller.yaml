@@ -104,6 +104,10 @@ spec:
       {{- /* Immediate topology is off. Otherwise the provisioner would take the topology of an arbitrary node,
              cache it for the PVC, and fail forever if that node loses its zone label. */}}
       {{- $provisioner := list "--extra-create-metadata" "--default-fstype=ext4" "--feature-gates=Topology=true" "--immediate-topology=false" }}
+      {{- if include "curve-csi.snapshots" $ }}
+      {{- /* After a restore that was abandoned, the VolumeSnapshot cannot be deleted until the next sweep. */}}
+      {{- $provisioner = append $provisioner "--snapshot-orphan-sweep-interval=15s" }}
+      {{- end }}
       {{- if $.Values.csiDriver.storageCapacity }}
       {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=2") }}
       {{- end }}

@@ -32,6 +32,8 @@ from tests.support.waiting import WaitTimeout
 
 CONTROLLERS = [f"persistentvolume{name}-controller" for name in ("-binder", "-protection", "claim-protection")]
 BLOCK = 4096
+LONG_LEASE = ("--leader-election-lease-duration=10m", "--leader-election-renew-deadline=9m")
+"""Nothing here restarts a process that has lost its lease on a busy machine."""
 
 
 class LocalInstallation:
@@ -74,7 +76,7 @@ class LocalInstallation:
 
     def _start_container(self, deployment: str, name: str, binary: str, *more: str) -> None:
         arguments = (*self._arguments(deployment, name), f"--kubeconfig={self.kubeconfig(deployment)}", *more)
-        self.start(name, program(binary), *arguments)
+        self.start(name, program(binary), *arguments, *LONG_LEASE)
 
     def _arguments(self, deployment: str, name: str) -> list[str]:
         pod = self.get("deployment", deployment, "-n", NAMESPACE)["spec"]["template"]["spec"]
