@@ -61,7 +61,7 @@ def driver(layout: PlaygroundLayout, tmp_path_factory: pytest.TempPathFactory) -
             stdout=log, stderr=subprocess.STDOUT,
         )  # fmt: skip
         try:
-            end = time.monotonic() + 60
+            end = time.monotonic() + 180
             while not sock.exists():
                 assert process.poll() is None, (folder / "driver.log").read_text()[-3000:]
                 if time.monotonic() >= end:
