@@ -13,7 +13,7 @@ SUITE = python -m tests.runner.suite $(if $(ALL),--all) $(if $(BUILD_AHEAD),$(NE
 test: NEEDED_NEXT := tools compiled
 test-long: NEEDED_NEXT := images
 
-.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools-packaged tools up down bench bench-peers bench-compare bench-space bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
+.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools-packaged tools up down bench bench-peers bench-compare bench-snapshots bench-space bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
 
 help: ## Show this list
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -138,6 +138,9 @@ conformance: tools ## Run pjdfstest and fsx on the shared file system; needs car
 
 bench-space: tools compiled ## Measure compaction, garbage collection and small writes; JOBS=neighbour MINUTES=10 fills a store
 	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.space $(JOBS) $(if $(MINUTES),--minutes $(MINUTES))
+
+bench-snapshots: tools compiled ## Measure snapshots, clones and backups; CEPH=1 compares with Ceph RBD
+	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block.snapshots $(if $(CEPH),--ceph)
 
 bench-stalls: tools ## Measure I/O stalls when a chunkserver, an MDS or a data process dies
 	python -m bench.block.stalls

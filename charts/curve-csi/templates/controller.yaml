@@ -104,14 +104,23 @@ spec:
       {{- /* Immediate topology is off. Otherwise the provisioner would take the topology of an arbitrary node,
              cache it for the PVC, and fail forever if that node loses its zone label. */}}
       {{- $provisioner := list "--extra-create-metadata" "--default-fstype=ext4" "--feature-gates=Topology=true" "--immediate-topology=false" }}
+      {{- if include "curve-csi.snapshots" $ }}
+      {{- /* After a restore that was abandoned, the VolumeSnapshot cannot be deleted until the next sweep. */}}
+      {{- $provisioner = append $provisioner "--snapshot-orphan-sweep-interval=15s" }}
+      {{- end }}
       {{- if $.Values.csiDriver.storageCapacity }}
       {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=2") }}
       {{- end }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" $provisioner) | nindent 6 }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
+      {{- with include "curve-csi.snapshots" $ | fromYaml }}
+      {{- $snapshotter := list "--extra-create-metadata" "--kube-api-qps=50" "--kube-api-burst=100" (printf "--feature-gates=CSIVolumeGroupSnapshot=%t" .groups) }}
+      {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "snapshotter" "args" $snapshotter) | nindent 6 }}
+      {{- end }}
       {{- end }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
       {{- end }}
+      {{- with $.Values.controller.extraContainers }}{{ toYaml . | nindent 6 }}{{ end }}
       volumes:
       - {name: socket, emptyDir: {}}
       {{- if eq (len $drivers) 2 }}

@@ -69,6 +69,8 @@ def process_names(state: PlaygroundState) -> list[str]:
     found += [f"metaserver{n}" for n in range(1, state.metaservers + 1)]
     if state.metaservers:
         found.append("fs-worker")
+    if state.backup_store:
+        found.append("snapshotclone")
     if state.volumehost:
         found += ["keeper", "volumehost"]
     return found
@@ -84,6 +86,8 @@ def needed_ports(state: PlaygroundState) -> list[str]:
         found += [f"metaserver{n}.data", f"metaserver{n}.http"]
     if state.metaservers:
         found.append("fs-worker.http")
+    if state.backup_store:
+        found += ["snapshotclone.grpc", "snapshotclone.http", "snapshotclone.rest"]
     if state.volumehost:
         found.append("volumehost.http")
     return found
@@ -144,6 +148,7 @@ DAEMON_MODULES = {
     "metaserver": "curve_storage.fs.metaserver.main",
     "fs-worker": "curve_storage.fs.worker.main",
     "objectserver": "curve_storage.fs.objectserver.main",
+    "snapshotclone": "curve_storage.snapshotclone.main",
     "volumehost": "curve_storage.volumehost.main",
 }
 """The module that `python -m` runs for each kind of daemon."""
@@ -160,6 +165,7 @@ class PlaygroundLayout:
         self.host_root = directory / "volumehost"
         self.host_socket = self.host_root / "host.sock"
         self.objects = directory / "objects"
+        self.rest_users = directory / "config" / "rest-users"
         self.keyring = directory / "keyring.json"
 
     def address(self, port: str) -> str:
@@ -171,6 +177,8 @@ class PlaygroundLayout:
         parts = ["etcd", f"{MDS_COUNT} MDS", f"{self.state.chunkservers} chunkservers"]
         if self.state.metaservers:
             parts.append(f"{self.state.metaservers} metaservers, maintenance worker")
+        if self.state.backup_store:
+            parts.append("snapshotclone")
         if self.state.volumehost:
             parts.append("volume host")
         return ", ".join(parts)
@@ -206,6 +214,9 @@ class PlaygroundLayout:
             self._yaml(f"config/metaserver{n}.yaml", self._metaserver(n))
         if self.state.metaservers:
             self._yaml("config/fs-worker.yaml", self._fs_worker())
+        if self.state.backup_store:
+            self.rest_users.mkdir(mode=0o700, exist_ok=True)
+            self._yaml("config/snapshotclone.yaml", self._snapshotclone())
         self._yaml("config/client.yaml", {"mds": self.mds_addresses})
         if self.state.volumehost:
             self.host_root.mkdir(exist_ok=True)
@@ -279,6 +290,18 @@ class PlaygroundLayout:
             "zone": f"z{n}",
             "log": {"segment_size": LOG_SEGMENT, "max_size": self.state.log_size},
             "keyring": str(self.keyring),
+        }
+
+    def _snapshotclone(self) -> dict[str, Any]:
+        return {
+            "name": "snapshotclone",
+            "listen": self.address("snapshotclone.grpc"),
+            "advertise": self.address("snapshotclone.grpc"),
+            "http": self.address("snapshotclone.http"),
+            "mds": self.mds_addresses,
+            "etcd": {"endpoints": [self.address("etcd.client")]},
+            "store": {"location": self.state.backup_store},
+            "rest": {"listen": self.address("snapshotclone.rest"), "users": str(self.rest_users)},
         }
 
     def _volumehost(self) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from curve_storage.client.config import ClientConfig
 from curve_storage.config import load
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.mds.config import MdsConfig
+from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.volumehost.config import VolumeHostConfig
 from tests.unit.docs.documents import ROOT
 
@@ -50,7 +51,14 @@ def words(path: Path) -> list[str]:
 
 def test_every_block_storage_daemon_and_the_worker_have_a_unit() -> None:
     started = {words(path)[0].removeprefix(INSTALLED) for path in UNITS}
-    assert started == {"curve-mds", "curve-chunkserver", "curve-keeper", "curve-volumehost", "curve-fs-worker"}
+    assert started == {
+        "curve-mds",
+        "curve-chunkserver",
+        "curve-keeper",
+        "curve-volumehost",
+        "curve-fs-worker",
+        "curve-snapshotclone",
+    }
 
 
 @pytest.mark.parametrize("path", UNITS, ids=lambda path: path.name)
@@ -123,6 +131,7 @@ def test_units_restart_except_after_a_configuration_error(path: Path) -> None:
         "curve-chunkserver@.service": str(chunkserver),
         "curve-fs-worker.service": str(os.EX_CONFIG),
     }
+    expected["curve-snapshotclone.service"] = "2"
     assert service.get("RestartPreventExitStatus") == expected.get(path.name)
 
 
@@ -131,6 +140,7 @@ def test_units_restart_except_after_a_configuration_error(path: Path) -> None:
     [
         ("mds.yaml", MdsConfig), ("chunkserver-disk0.yaml", ChunkServerConfig),
         ("client.yaml", ClientConfig), ("volumehost.yaml", VolumeHostConfig), ("fs-worker.yaml", WorkerConfig),
+        ("snapshotclone.yaml", SnapshotCloneConfig),
     ],
 )  # fmt: skip
 def test_configuration_files_are_valid(name: str, model: type[BaseModel]) -> None:
