@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.snapshot_reader import ChunkChange, SnapshotReader
-from curve_storage.block.client.throttle import TokenBucket
 from curve_storage.client.cluster import Cluster
+from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import FailedPrecondition, NotFound
 from curve_storage.proto import mds_pb2, snapshots_pb2
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
