@@ -45,7 +45,7 @@ class Command:
 def blocks(page: Path) -> list[Block]:
     """Return the fenced code blocks of a page."""
     found: list[Block] = []
-    language, start, lines = "", 0, []
+    language, start, lines = "", 0, list[str]()
     inside = False
     for number, line in enumerate(page.read_text().splitlines(), 1):
         if _FENCE.match(line):
@@ -96,7 +96,7 @@ def split(line: str) -> list[tuple[str, ...]]:
 def inline_commands(page: Path) -> list[Command]:
     """Return the commands that a page mentions as inline code, except those with placeholders."""
     text = re.sub(r"```.*?```", lambda match: "\n" * match.group(0).count("\n"), page.read_text(), flags=re.S)
-    found = []
+    found: list[Command] = []
     for number, line in enumerate(text.splitlines(), 1):
         for code in re.findall(r"(?<!`)`([^`]+)`(?!`)", line):
             if "…" in code or "[" in code:
