@@ -118,7 +118,8 @@ async def _read_parent(run: TaskRun) -> list[StoredChunk]:
     """Return the chunks of the readable backup whose snapshot is closest to this one, if there is any."""
     if run.task.full:
         return []
-    repository, distances = run.context.repository, {}
+    repository = run.context.repository
+    distances: dict[str, int] = {}
     for sibling in await _list_siblings(run) - _list_unfinished(run):
         with suppress(NotFound, Corruption, NewerVersion):
             distances[sibling] = abs((await repository.read_header(sibling)).sn - run.task.source.sn)

@@ -130,7 +130,9 @@ class TaskTable:
 
     async def _commit(self, changes: dict[str, Task | None]) -> None:
         async def commit() -> None:
-            bodies = {_PREFIX + key.encode(): task and msgspec.json.encode(task) for key, task in changes.items()}
+            bodies = {
+                _PREFIX + key.encode(): msgspec.json.encode(task) if task else b"" for key, task in changes.items()
+            }
             async with self._writing:
                 if self._closed:
                     raise NotLeader("this snapshotclone instance is no longer active", todo="Retry the request")
