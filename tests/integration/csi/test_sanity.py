@@ -39,7 +39,7 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlaygroundLayou
     directory = tmp_path_factory.mktemp("csi")
     playground = Playground(directory, lambda text: print(text, flush=True))
     try:
-        yield asyncio.run(playground.up(PlaygroundOptions(pool_size=5 * GiB), timeout=180))
+        yield asyncio.run(playground.up(PlaygroundOptions(pool_size=16 * GiB, sparse=True), timeout=180))
     finally:
         problems = asyncio.run(playground.down(delete=True))
         assert not problems
@@ -102,6 +102,6 @@ def test_csi_sanity_suite_passes(driver: Path, layout: PlaygroundLayout, access:
     passed, failed = int(summary.group(1)), int(summary.group(2))
     print(f"csi-sanity {access}: {passed} passed")
     # The minimum fails if the cases for snapshots, clones or groups are skipped.
-    assert failed == 0 and passed >= 45
+    assert failed == 0 and passed >= 95
     left = [mount.target for mount in mountinfo.mounts() if mount.target.is_relative_to(base)]
     assert not left
