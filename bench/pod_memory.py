@@ -2,7 +2,7 @@
 
 Memory is the proportional set size of a pod's processes, which excludes the page cache. To measure it under load, start
 a workload and pass `--watch`: the table then shows the peak, including that of pods that have been replaced. Ctrl-C
-ends the measurement early. Requires root.
+or `make down` ends the measurement early. Requires root.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from rich.table import Table
 
 from bench.harness import output, proc_stats
 from curve_operator import names
+from curve_storage.errors import CurveError
 from curve_storage.units import MiB, parse_size
 from e2e.smoke.install import NAMESPACE
 from e2e.testcluster.cluster import KubeCluster
-from e2e.testcluster.command import CommandFailed
 
 SAMPLE_SECONDS = 5.0
 """The time between samples. Each one reads the page tables of all processes, which slows them down."""
@@ -100,20 +100,28 @@ def main() -> None:
     cluster = KubeCluster()
     if not cluster.running():
         sys.exit("bench: the test cluster is not running; start it with `make up`")
-    peak = memory_by_pod()
+
+    def list_pods() -> list[Any]:
+        return list(cluster.get("pods", "-n", NAMESPACE)["items"])
+
+    peak, pods = memory_by_pod(), list_pods()
     seen: dict[str, Any] = {}
     looked_up: set[str] = set()
     with suppress(KeyboardInterrupt):
-        while time.monotonic() < end:
+        while time.monotonic() < end and cluster.running():
             if peak.keys() - looked_up:
-                with suppress(CommandFailed):
-                    seen |= {pod["metadata"]["uid"]: pod for pod in cluster.get("pods", "-n", NAMESPACE)["items"]}
+                with suppress(CurveError):
+                    pods = list_pods()
+                    seen |= {pod["metadata"]["uid"]: pod for pod in pods}
                     looked_up.update(peak)
             time.sleep(SAMPLE_SECONDS)
             peak |= memory_by_pod()
     if not peak:
         sys.exit("bench: cannot read the memory of the pods' processes; run the command as root")
-    pods = cluster.get("pods", "-n", NAMESPACE, "--field-selector=status.phase=Running")["items"]
+    # The measurement must survive the end of the cluster.
+    with suppress(CurveError):
+        pods = list_pods()
+    pods = [pod for pod in pods if pod["metadata"]["uid"] in peak and pod["status"]["phase"] in ("Pending", "Running")]
     output.console(120).print(table(pods, peak, seen.values()))
 
 

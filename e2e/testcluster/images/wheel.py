@@ -96,7 +96,15 @@ def build(places: ClusterPaths, directory: Path, *, compiled: bool, repository: 
         shutil.copyfile(file, copy)
     # ccache compares the paths of mypyc's headers. Through this link, they are the same in every checkout.
     (directory / "venv").symlink_to(sys.prefix)
-    command = [str(directory / "venv/bin/python3"), "-m", "pip", "wheel", "-q", "--disable-pip-version-check", "--no-deps"]
+    command = [
+        str(directory / "venv/bin/python3"),
+        "-m",
+        "pip",
+        "wheel",
+        "-q",
+        "--disable-pip-version-check",
+        "--no-deps",
+    ]
     command += ["--no-index", "--no-build-isolation", "--wheel-dir", str(made), str(source)]
     environment = {"CURVE_COMPILE": str(int(compiled)), **_compiler(places, directory)}
     run(command, env=environment, timeout=3600, todo="Is a C compiler installed? See `setup.py`." if compiled else "")

@@ -32,7 +32,9 @@ async def found(served: Any) -> Mock:
 async def adopting(*processes: Mock) -> Any:
     """Adopt `processes`, given newest first, with a freshly started keeper."""
     node = Mock(clock=SystemClock(), keeper=AsyncMock(names=AsyncMock(return_value={})))
-    attachment: Any = Attachment(node, Mock(path="/a", size=0, fenced=False, phase=Phase.ATTACHED, backend=Backend.LOOP))
+    attachment: Any = Attachment(
+        node, Mock(path="/a", size=0, fenced=False, phase=Phase.ATTACHED, backend=Backend.LOOP)
+    )
     attachment._find_processes = AsyncMock(return_value=processes)
     attachment._supervise = attachment._keeper_blob = Mock()
     await attachment._adopt()
