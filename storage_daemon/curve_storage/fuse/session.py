@@ -653,7 +653,7 @@ class FuseSession:
         failed = 0
         window_start = max(0, next_request_id - 2 * _LOST_REQUEST_WINDOW)
         older = [each for each in self._earlier_long_running if 0 < each <= window_start]
-        for fuse_request_id in chain(range(next_request_id - 2, window_start, -2), older):
+        for fuse_request_id in chain(older, range(next_request_id - 2, window_start, -2)):
             if fuse_request_id in self._inflight or fuse_request_id in self._kept_withheld:
                 continue
             try:

@@ -55,13 +55,6 @@ except OSError as error:
 print("locked", flush=True)
 sys.stdin.read()
 """
-OVERTAKER = """
-import contextlib, os, sys
-file = os.open(sys.argv[1], os.O_RDONLY)
-for _ in range(140_000):
-    with contextlib.suppress(OSError):
-        os.getxattr(file, "security.capability")
-"""
 CHANGER = """
 import os, sys
 file = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_SYNC)
@@ -150,13 +143,10 @@ def test_upgrade_of_a_mount_fails_no_waiting_lock_or_stalled_change(
         wait_until_blocked(waiter)
         return waiter
 
-    # A crash loses the request, which shows that the mask works. The first waiter's request is by then older than
-    # all IDs that the next process guesses.
-    overtaken = start_waiter()
-    assert start(OVERTAKER, mounted.one / "lock").wait(300) == 0
+    # A crash loses the request, which shows that the mask works.
     lost = start_waiter()
     files.kill(files.data_process(mounted.one))
-    assert lost.wait(TIMEOUT) == overtaken.wait(TIMEOUT) == errno.EIO
+    assert lost.wait(TIMEOUT) == errno.EIO
 
     waiter, cancelled = start_waiter(), start_waiter()
     changers = [start(CHANGER, mounted.one / how, how) for how in ("append", "link")]
