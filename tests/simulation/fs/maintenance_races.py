@@ -59,6 +59,7 @@ class _Script:
 
     async def run(self) -> None:
         await self._truncate_during_compaction()
+        await self._close_while_the_store_is_away()
         await self._compact_concurrently()
         await self._compact_above_a_hole()
         await self._compact_more_than_a_window()
@@ -98,6 +99,19 @@ class _Script:
         compact = await self._plan(handle)
         await self._kernel.truncate(handle.node, 0)
         await compact()
+
+    async def _close_while_the_store_is_away(self) -> None:
+        """A journal must not overtake its upload. Random runs store most small writes inline, so they rarely try."""
+        kernel, store = self._kernel, self._world.store
+        while not await self._is_leased(handle := await self._create(kernel, b"%d" % next(self._numbers), (0, 1))):
+            await asyncio.sleep(0.1)
+        await kernel.write_through(handle, _BLOCK, bytes(_BLOCK))
+        store.away = True
+        self._world.scheduler.later(2.0, lambda: setattr(store, "away", False))
+        await kernel.flush(handle)
+        await kernel.sync(handle)
+        while store.away:
+            await asyncio.sleep(0.1)
 
     async def _compact_concurrently(self) -> None:
         """The faster compaction moves a separate range to a sequence number that the slower one removes."""

@@ -78,7 +78,7 @@ def unlock_does_not_flush(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LockManager, "_flush", _nothing)
 
 
-@mutation("An object counts as stored before the object store has replied", FILES, "store away")
+@mutation("An object counts as stored before the object store has replied", FILES, "maintenance races")
 def uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
     original = SliceStore._with_retries
 
@@ -213,7 +213,7 @@ def leases_end_early(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(partition, "LEASE_TTL", 0.3)
 
 
-@mutation("A journal references a closed file's object before the object store has it", FILES)
+@mutation("A journal references a closed file's object before the object store has it", FILES, "maintenance races")
 def small_file_uploads_are_not_confirmed(patch: pytest.MonkeyPatch) -> None:
     original = SliceStore.upload_inline
 
