@@ -152,12 +152,16 @@ def _rewrite(window: Sequence[NumberedSlice], *, move_inline: bool = False) -> P
         removed: list[NumberedSlice] = []
         # Groups do not overlap each other, so each can be rewritten or left alone by itself.
         for group in _adjoining_groups(window):
-            if len(removed) >= _USUAL_WINDOW:
+            if removed and len(removed) + len(group) > _USUAL_WINDOW:
                 break
-            for part in _adjoining_groups(group[: limit - len(removed)]):
+            for part in _adjoining_groups(group[:limit]):
                 first = part[0][1]
                 if len(part) > 1 or first.is_hole or (move_inline and first.is_temporarily_inline):
                     removed += part
+            # The oldest part of a group must be rewritten alone. Its data could otherwise take a sequence number from
+            # another group, and hide the newer slices of its own.
+            if removed and len(group) > limit:
+                break
         if removed:
             removed.sort()
             sources = _overlay(removed)

@@ -239,3 +239,17 @@ def test_chunk_whose_oldest_slices_do_not_touch_each_other_is_still_merged() -> 
     assert policy.choose(slices[:2500], Conditions(idle=True)) is None
     rewritten_bytes(slices, Conditions(idle=True))
     assert slices == [(4999, stored(0, 5000 * 4096))]
+
+
+@pytest.mark.parametrize(
+    "offsets", [[100, 101, 102, 103, 104, 105, 0, 1], [0, 1, 16, 32, 8, 24, 100, 101]], ids=["before", "after"]
+)
+async def test_partly_compacted_range_stays_below_its_newer_slices_despite_another_range(
+    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch, offsets: list[int]
+) -> None:
+    monkeypatch.setattr(policy, "_USUAL_WINDOW", 4)
+    for number, offset in enumerate(offsets, 1):
+        await worker.do(r.Write(world.node, [Slice(offset, 10, data=bytes([number]) * 10)], 1))
+    before = await world.mount(1).read()
+    await worker.compact(1)
+    assert await world.mount(2).read() == before and len((await worker.chunk()).slices) == 2
