@@ -18,8 +18,8 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
-from curve_storage.fs.protocol.model import MAX_INT64
-from curve_storage.fs.protocol.requests import SESSION_TTL, EndSession, RenewMaintenance
+from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO
+from curve_storage.fs.protocol.requests import SESSION_TTL, EndSession, GetSpace, RenewMaintenance, ReportStore
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 
@@ -42,6 +42,14 @@ class MaintenanceSession:
         In another store, uploads and deletions would appear to succeed.
         """
         await lifecycle.check_store(self.store, self.filesystem)
+
+    async def report_store(self) -> None:
+        """Tell the metaservers the store's size and free space, and that a worker is active. Raises CurveError."""
+        usage = (await self.metadata.query(ROOT_INO, GetSpace())).usage.total
+        # S3 reports no size and bills for each request, so an idle file system causes none.
+        if (space := await self.store.space()) is not None:
+            await self.check_store()
+        await self.metadata.execute(ROOT_INO, ReportStore() if space is None else ReportStore(*space, usage))
 
 
 @asynccontextmanager

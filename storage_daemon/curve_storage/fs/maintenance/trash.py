@@ -101,18 +101,22 @@ def select(items: list[TrashItem], path: PurePosixPath, last_id: int | None = No
 def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
     """Return the newest items, back to the first pause of more than `max_gap` seconds between two removals.
 
-    Only the newest item of each path is included. The result is sorted so that directories precede their contents.
+    Only the newest item of each path is included, and the contents of an older directory are left out with it. The
+    result is sorted so that directories precede their contents.
     """
     chosen: dict[PurePosixPath, TrashItem] = {}
     whole_quota_dirs: set[int] = set()
+    left_out: set[int] = set()
     later: TrashEntry | None = None
     for item in reversed(items):
         if later is not None and later.clock - item.entry.clock > max_gap * 1000:
             break
         later = item.entry
         # A quota directory comes back as it was when it was deleted, without the files that it had lost before.
-        if item.entry.quota_dir not in whole_quota_dirs:
-            chosen.setdefault(item.path, item)
+        if item.entry.quota_dir in whole_quota_dirs or item.path in chosen or item.entry.parent in left_out:
+            left_out.add(item.entry.ino)
+        else:
+            chosen[item.path] = item
         if item.entry.is_quota_dir:
             whole_quota_dirs.add(item.entry.ino)
     return [chosen[path] for path in sorted(chosen)]

@@ -192,7 +192,9 @@ class Inode(msgspec.Struct, array_like=True):
         """What the file's slices contribute to the space usage, apart from `SpaceUsage.inline`."""
         if self.links or self.open_unlinked:
             return SpaceUsage(live=self.used_bytes, hidden=self.stored_bytes - self.used_bytes)
-        return SpaceUsage(trash=self.stored_bytes) if self.trash_links else SpaceUsage(unlinked=self.stored_bytes)
+        if self.trash_links:
+            return SpaceUsage(trash=self.used_bytes, hidden=self.stored_bytes - self.used_bytes)
+        return SpaceUsage(unlinked=self.stored_bytes)
 
     @property
     def charged_bytes(self) -> int:

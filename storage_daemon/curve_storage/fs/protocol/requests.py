@@ -572,11 +572,15 @@ class RenewMaintenance(BaseCommand[Reply], tag=48):
 
 
 class ReportStore(BaseCommand[Reply], tag=49):
-    """Record that a worker is active, and the object store's `StoreSpace`. All sizes are 0 if unknown."""
+    """Record that a worker is active, and the object store's `StoreSpace`. All sizes are 0 if unknown.
+
+    `usage` is the partition's `SpaceUsage.total` from just before the store was measured.
+    """
 
     capacity: Number = 0
     free: Number = 0
     limit: Number = 0
+    usage: Number = 0
 
 
 class CollectGarbage(BaseCommand[Reply], tag=17):

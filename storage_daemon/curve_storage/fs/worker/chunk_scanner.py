@@ -17,7 +17,7 @@ from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata.ops.space import MAX_DIRECTORY_INLINE_BYTES, MAX_INLINE_BYTES
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT_INO, Inode
+from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, Inode
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.telemetry import logs
@@ -35,11 +35,15 @@ _log = logs.get("fs-worker")
 
 
 class _Examination(NamedTuple):
-    """The state in which a chunk was last left alone, and the monotonic time until which that result is used."""
+    """The state in which a chunk was last left alone, and the monotonic time until which that result is used.
+
+    The result also ends when the store has `awaited_space` free bytes.
+    """
 
     version: int
     conditions: Conditions
     valid_until: float
+    awaited_space: int
 
 
 class ChunkScanner:
@@ -52,6 +56,7 @@ class ChunkScanner:
     def __init__(self, session: MaintenanceSession, compactor: Compactor, config: WorkerConfig) -> None:
         self.urgent: set[int] = set()
         self._too_much_inline: set[int] = set()
+        self._free = 0
         self._metadata = session.metadata
         self._name = session.filesystem.name
         self._now = session.metadata.clock.monotonic
@@ -62,6 +67,7 @@ class ChunkScanner:
     def update_space(self, space: r.SpaceReply) -> None:
         """Use this space usage for the following decisions."""
         self.urgent = {each.quota_dir for each in space.directories if each.urgent}
+        self._free = space.free or 0
         inline_limit = 0 if space.usage.inline > MAX_INLINE_BYTES // 2 else MAX_DIRECTORY_INLINE_BYTES // 2
         self._too_much_inline = {each.quota_dir for each in space.directories if each.usage.inline > inline_limit}
 
@@ -72,7 +78,11 @@ class ChunkScanner:
         long as it is urgent.
         """
         is_routine, after, now = urgent_dir is None, b"", self._now()
-        self._examined = {key: each for key, each in self._examined.items() if each.valid_until > now}
+        self._examined = {
+            key: each
+            for key, each in self._examined.items()
+            if each.valid_until > now and each.awaited_space > self._free
+        }
         while True:
             page = await self._metadata.query(ROOT_INO, r.ListChangedChunks(urgent_dir, after))
             finished = []
@@ -100,7 +110,7 @@ class ChunkScanner:
         inode = (await self._metadata.query(changed.ino, r.PeekInode(changed.ino))).inode
         if inode is None:
             return True
-        if not (inode.links or inode.open_unlinked):
+        if not (inode.links or inode.open_unlinked or inode.trash_links):
             self._leave_alone(changed, conditions)
         # Loading the slices would recall a lease, which slows its holder down.
         elif not inode.lease or conditions.short_of_space:
@@ -126,10 +136,11 @@ class ChunkScanner:
                 await asyncio.sleep(min(_MAX_PAUSE, _PAUSE_PER_EXAMINATION * (self._now() - started)))
             return finished
         # The old and the new objects exist together for a while. Only an urgent compaction may use all free space.
-        room = await self._compactor.free_bytes(inode.ino) // (1 if conditions.short_of_space else 2)
-        if plan.rewritten_bytes > room:
-            plan = policy.choose(chunk.slices, effective, room)
+        needed = plan.rewritten_bytes * (1 if conditions.short_of_space else 2)
+        if needed > await self._compactor.free_bytes(inode.ino):
+            plan = policy.choose(chunk.slices, effective, max_bytes=0)
         if plan is None:
+            self._leave_alone(changed, conditions, awaited_space=needed)
             metrics.COMPACTIONS.labels(self._name, "no_space").inc()
         elif await self._compactor.execute(chunk, plan):
             metrics.COMPACTIONS.labels(self._name, "done").inc()
@@ -145,6 +156,6 @@ class ChunkScanner:
         usage = (await self._metadata.query(inode.ino, r.GetUsage(inode.ino), expected=(errno.ESTALE,))).usage
         return usage is not None and 0 < usage.max_bytes * _NEAR_QUOTA_PERCENT <= usage.bytes * 100
 
-    def _leave_alone(self, changed: r.ChangedChunk, conditions: Conditions) -> None:
-        examination = _Examination(changed.version, conditions, self._now() + _RECHECK_SECONDS)
+    def _leave_alone(self, changed: r.ChangedChunk, conditions: Conditions, awaited_space: int = MAX_INT64) -> None:
+        examination = _Examination(changed.version, conditions, self._now() + _RECHECK_SECONDS, awaited_space)
         self._examined[changed.ino, changed.chunk] = examination

@@ -15,7 +15,7 @@ from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.session import RENEW_INTERVAL, MaintenanceSession
 from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import SESSION_TTL, ExpireTrash, ReportStore, SpaceReply
+from curve_storage.fs.protocol.requests import SESSION_TTL, ExpireTrash, SpaceReply
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
@@ -52,7 +52,7 @@ class Maintainer:
         try:
             await gather_or_cancel(
                 [
-                    self._repeat("store", RENEW_INTERVAL, self._report_store),
+                    self._repeat("store", RENEW_INTERVAL, self._session.report_store),
                     self._repeat("space", _POLL_INTERVAL, self._refresh_space),
                     self._repeat("garbage", _POLL_INTERVAL, self._collect_garbage),
                     self._repeat("trash", _POLL_INTERVAL, self._expire_trash),
@@ -78,12 +78,6 @@ class Maintainer:
                 "a maintenance task failed; it will be retried", filesystem=self._name, task=task, reason=str(error)
             )
             await asyncio.sleep(_RETRY_SECONDS)
-
-    async def _report_store(self) -> None:
-        # S3 reports no size and bills for each request, so an idle file system causes none.
-        if (space := await self._session.store.space()) is not None:
-            await self._session.check_store()
-        await self._session.metadata.execute(ROOT_INO, ReportStore() if space is None else ReportStore(*space))
 
     async def _refresh_space(self) -> None:
         """Read the space usage, and start a separate scan for each quota directory that urgently needs space."""

@@ -16,6 +16,8 @@ from curve_storage.fs.metadata import consistency
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.worker.chunk_scanner import ChunkScanner
+from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.objectstore.api import MARKER_NAME
 from curve_storage.objectstore.directory import DirectoryStore
 from curve_storage.proto import filesystems_pb2 as pb
@@ -34,6 +36,10 @@ class Maintenance:
 
     def another(self) -> Maintenance:
         return Maintenance(self.world, self.metadata.session + 1)
+
+    def scanner(self) -> ChunkScanner:
+        """Return a scanner for which every chunk is idle."""
+        return ChunkScanner(self.session, self.compactor, WorkerConfig(mds=["unused:1"], idle_seconds=0))
 
     async def do(self, command: r.Command) -> Any:
         if isinstance(command, r.AdminCommand):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import stat
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -100,3 +102,38 @@ async def test_objects_are_held_for_a_dump_beyond_the_retention_period(world: An
 def test_df_shows_no_more_than_the_store_has(quota: int, store_free: int, size: int, available: int) -> None:
     blocks, _, usable, *_ = abi.STATFS_OUT.unpack(replies.statfs(QuotaUsage(MiB, 1, quota * MiB), store_free * MiB))
     assert (blocks * 4096, usable * 4096) == (size * MiB, available * MiB)
+
+
+async def test_removal_of_a_large_quota_directory_does_not_delay_its_neighbours(world: Any, worker: Any) -> None:
+    await worker.do(r.CreateQuotaDirectory(b"large", 0o777, 1, 0, 0))
+    large = (await worker.ask(r.GetQuotaDirectory(b"large"))).quota_dir.ino
+    await worker.do(r.CreateInode(large, b"directory", stat.S_IFDIR, 0, 0, 0, 1))
+    await worker.do(r.DeleteQuotaDirectory(large, 1, to_trash=False))
+    await worker.do(r.Remove(ROOT_INO, b"file", False, 1))
+    world.wait(3)
+    await worker.do(r.CollectGarbage(early=True))
+    assert (await worker.ask(r.GetGcWork())).inodes_due and (await worker.ask(r.PeekInode(world.node))).inode is None
+
+
+async def test_deleting_files_does_not_block_writes_to_a_store_of_unknown_size(
+    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(space, "_UNKNOWN_STORE_ALLOWANCE", MiB // 2)
+    await world.mount(1).write(bytes(MiB), flags=os.O_DSYNC)
+    await worker.do(r.Remove(ROOT_INO, b"file", False, 1))
+    assert (await worker.ask(r.GetWriteBudget(0))).bytes > 0
+
+
+async def test_chunk_is_not_loaded_again_until_the_store_has_room_to_compact_it(
+    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, scanner = world.mount(1), worker.scanner()
+    for offset in range(2):
+        await writer.write(bytes(MiB), offset, os.O_DSYNC)
+    monkeypatch.setattr(world, "query", queries := Mock(wraps=world.query))
+    for free in (KiB, KiB, KiB, 2 * MiB):
+        await worker.do(r.ReportStore(16 * MiB, free, 16 * MiB))
+        scanner.update_space(await worker.ask(r.GetSpace()))
+        await scanner.scan(0)
+    assert sum(isinstance(call.args[1], r.GetSlices) for call in queries.call_args_list) == 2
+    assert (await worker.ask(r.GetSpace())).usage.hidden == 0

@@ -13,8 +13,10 @@ from curve_storage.errors import FailedPrecondition
 from curve_storage.fs.admin import paths
 from curve_storage.fs.maintenance import trash
 from curve_storage.fs.metadata.ops import trash as rules
+from curve_storage.fs.protocol import model
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice, SpaceUsage
+from curve_storage.objectstore.api import StoreSpace
 
 
 @pytest.fixture
@@ -122,3 +124,46 @@ async def test_expired_quota_directory_takes_its_trash_with_it(
     await create(worker, claim, "b", remove=True)
     await worker.do(r.DeleteQuotaDirectory(claim, 1, to_trash=True))
     assert await maintain(worker, 10) == [] and (await worker.ask(r.GetSpace())).usage == SpaceUsage()
+
+
+async def test_overwritten_data_does_not_push_a_file_out_of_the_trash(worker: Any, claim: int) -> None:
+    ino = await create(worker, claim, "database", 600)
+    await worker.do(r.Write(ino, [Slice(0, 500, data=bytes(500))], 1))
+    await worker.do(r.Remove(claim, b"database", False, 1))
+    assert await maintain(worker) == ["/claim/database"]
+    await worker.scanner().scan()
+    assert (await worker.ask(r.GetSpace())).usage == SpaceUsage(trash=600, trash_entries=1)
+
+
+async def test_purged_files_that_await_collection_do_not_empty_the_trash(
+    worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "abcd":
+        await create(worker, claim, name, remove=True)
+    monkeypatch.setattr(model, "DELETED_BYTES_ALLOWANCE", 500)
+    assert await maintain(worker) == ["/claim/c", "/claim/d"]
+
+
+async def test_restore_does_not_mix_two_directories_that_had_the_same_path(worker: Any, claim: int) -> None:
+    for name in ("old", "new"):
+        directory = (await worker.do(r.CreateInode(claim, b"build", stat.S_IFDIR, 0, 0, 0, 1))).inode.ino
+        await create(worker, directory, name, remove=True)
+        await worker.do(r.Remove(claim, b"build", True, 1))
+    await restore(worker, "/claim/build")
+    assert await maintain(worker) == ["/claim/build/old", "/claim/build"]
+
+
+async def test_garbage_that_is_collected_while_the_store_is_measured_purges_nothing(
+    worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create(worker, claim, "kept", remove=True)
+    await create(worker, claim, "purged", remove=True)
+    await worker.do(r.PurgeTrash([(await worker.ask(r.ListTrash())).last_id]))
+
+    async def measure_then_collect() -> StoreSpace:
+        await maintain(worker)
+        return StoreSpace(10_000, 1400, 10_000)
+
+    monkeypatch.setattr(worker.session.store, "space", measure_then_collect)
+    await worker.session.report_store()
+    assert await maintain(worker) == ["/claim/kept"]

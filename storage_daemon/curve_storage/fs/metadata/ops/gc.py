@@ -24,7 +24,7 @@ from curve_storage.fs.protocol.model import OBJECT_SIZE, Inode
 from curve_storage.fs.protocol.requests import CollectGarbage, DeletionBacklog, GarbageSlice, Reply
 
 _MAX_INODES_PER_STEP: Final = 128
-"""The maximum number of inodes that one step removes."""
+"""The maximum number of unlinked inodes that one step removes, and of inodes in deleted directories."""
 _MAX_GARBAGE_PER_REPLY: Final = 512
 """The maximum number of garbage slices in one reply."""
 _XATTR_BYTES_PER_SLICE: Final = 256
@@ -144,9 +144,8 @@ def collect(partition: Partition, request: CollectGarbage) -> Reply:
         if (found := partition.get(key)) is not None:
             partition.delete(key)
             partition.space_change(keys.unpack(key, 5)[4]).garbage -= slices.decode_slice(found).length
-    if deleted_dirs := partition.scan_prefix(keys.DELETED_DIR, _MAX_INODES_PER_STEP):
-        _remove_deleted_dirs(partition, deleted_dirs)
-        return Reply()
+    # Each step does both kinds of work, because other directories' writes may be waiting for their unlinked files.
+    _remove_deleted_dirs(partition, partition.scan_prefix(keys.DELETED_DIR, _MAX_INODES_PER_STEP))
     work = 0
     for key, _ in _due_inodes(partition, _MAX_INODES_PER_STEP, request.early):
         inode = partition.inode(keys.unpack(key, 2)[1])

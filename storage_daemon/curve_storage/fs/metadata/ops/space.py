@@ -25,7 +25,7 @@ MAX_INLINE_BYTES: Final = 256 * MiB
 MAX_DIRECTORY_INLINE_BYTES: Final = 64 * MiB
 """The same limit for one quota directory."""
 _UNKNOWN_STORE_ALLOWANCE: Final = 16 * GiB
-"""In a store of unknown size, a directory may have this many reclaimable bytes more than it has live bytes."""
+"""In a store of unknown size, a directory may have this many overwritten bytes more than its files contain."""
 _MIN_ALLOWANCE: Final = MiB
 _MAX_BUDGET: Final = 512 * MiB
 _MAX_INLINE_BUDGET: Final = MiB
@@ -81,7 +81,8 @@ def report_store(partition: Partition, request: r.ReportStore) -> r.Reply:
         capacity=request.capacity,
         free=request.free,
         limit=max(request.limit, request.capacity),
-        usage=partition.space().total,
+        # Garbage that was collected since the measurement must count as free, or the trash would be purged for it.
+        usage=max(request.usage, partition.space().total),
         reported_at=partition.state.clock,
         reported_wall=partition.state.wall,
     )
@@ -147,12 +148,15 @@ def _total_usage(partition: Partition) -> SpaceUsage:
 
 def _reclaimable(usage: SpaceUsage) -> int:
     """Return the bytes that compaction and garbage collection will free."""
-    return usage.pending + max(0, usage.hidden - usage.live * TOLERATED_HIDDEN_PERCENT // 100)
+    return usage.pending + max(0, usage.hidden - (usage.live + usage.trash) * TOLERATED_HIDDEN_PERCENT // 100)
 
 
 def _allowance(usage: SpaceUsage, free: int | None) -> int:
     """Return the reclaimable bytes at which a quota directory's writes have to wait."""
-    return usage.live + _UNKNOWN_STORE_ALLOWANCE if free is None else max(_MIN_ALLOWANCE, free // 4)
+    if free is None:
+        # Deleted files do not count, because one unreachable mount delays their removal for longer than a write waits.
+        return usage.live + usage.trash + usage.unlinked + _UNKNOWN_STORE_ALLOWANCE
+    return max(_MIN_ALLOWANCE, free // 4)
 
 
 def write_budget(partition: Partition, quota_dir: int) -> r.WriteBudgetReply:

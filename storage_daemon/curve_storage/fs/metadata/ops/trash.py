@@ -91,14 +91,18 @@ def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
         (ino,), usage = keys.unpack(key, 1), decode_space(value)
         if not usage.trash_entries:
             continue
-        quota_dir = partition.get_quota_dir(ino)
-        if quota_dir is None or quota_dir.has_too_much_deleted:
-            return trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), quota_dir is not None
+        if (quota_dir := partition.get_quota_dir(ino)) is None:
+            return trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), False
         excess_bytes = usage.trash - (quota_dir.usage.max_bytes or MAX_INT64)
         excess_entries = usage.trash_entries - (quota_dir.usage.max_files or MAX_INT64)
         if excess_bytes > 0 or excess_entries > 0:
             candidates = trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP)
             return _take(candidates, excess_bytes, excess_entries), True
+        # Purged files count as deleted until they are collected, which must not cause more purging. This is a copy.
+        quota_dir.deleted.bytes -= usage.unlinked
+        # Extended attributes count only here, and could otherwise keep the directory from growing until they expire.
+        if quota_dir.has_too_much_deleted:
+            return trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), True
     # Files go first, so that a tenant who deletes many of them does not push another's whole PVC out of the trash.
     return _take(files if partition.space().trash else quota_dirs, space.shortfall(partition), 0), True
 
