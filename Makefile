@@ -8,9 +8,12 @@ unexport PYTHONDONTWRITEBYTECODE
 BIN := $(CURDIR)/.venv/bin
 export PATH := $(BIN):$(PATH)
 # ALL=1 runs all slow tests instead of one shard. It applies to test-long, sim, integration and e2e.
-SUITE := python -m tests.runner.suite $(if $(ALL),--all)
+SUITE = python -m tests.runner.suite $(if $(ALL),--all) $(if $(BUILD_AHEAD),$(NEEDED_NEXT:%=--build-ahead=%))
+# BUILD_AHEAD=1 uses the idle CPU time of each suite to build what the next one needs.
+test: NEEDED_NEXT := tools compiled
+test-long: NEEDED_NEXT := images
 
-.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools-packaged tools up down bench bench-peers bench-compare bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
+.PHONY: help setup proto crds docs site check unit compiled sim integration real e2e box test test-long packages tools-packaged tools up down bench bench-peers bench-compare bench-snapshots bench-space bench-stalls bench-footprint bench-kubernetes chaos lifecycle year conformance playground lock
 
 help: ## Show this list
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -45,7 +48,8 @@ site: setup ## Build the documentation site in build/site; fails on broken links
 check: setup ## Check formatting, lint, types and import layers
 	ruff format --check .
 	ruff check .
-	mypy
+	@mkdir -p "$(CURVE_CACHE)/mypy"
+	flock "$(CURVE_CACHE)/mypy" mypy --cache-dir "$(CURVE_CACHE)/mypy"
 	lint-imports
 
 unit: setup ## Run the unit tests
@@ -60,6 +64,10 @@ tools-packaged: setup ## Install the packaged programs that the tests need: Debi
 
 tools: setup packages ## Install all programs for the tests, and compile those that no package provides
 	python -m e2e.testcluster tools
+
+.PHONY: images
+images: setup ## Build the container images of the test cluster, with the compiled data path
+	python -m e2e.testcluster build-images
 
 compiled: build/compiled/ready ## Compile the data path with mypyc into build/compiled (for PYTHONPATH)
 
@@ -127,6 +135,12 @@ bench-compare: tools ## Compare two commits: make bench-compare A=main~1 B=main 
 conformance: tools ## Run pjdfstest and fsx on the shared file system; needs cargo to build them once
 	cargo install -q --locked --root $(CURVE_CACHE)/suites pjdfstest@0.2.2 fsx@0.3.2
 	PATH=$(CURVE_CACHE)/suites/bin:$$PATH pytest -q -rP --show-capture=stdout tests/integration/fs/conformance.py
+
+bench-space: tools compiled ## Measure compaction, garbage collection and small writes; JOBS=neighbour MINUTES=10 fills a store
+	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.fs.space $(JOBS) $(if $(MINUTES),--minutes $(MINUTES))
+
+bench-snapshots: tools compiled ## Measure snapshots, clones and backups; CEPH=1 compares with Ceph RBD
+	PYTHONPATH=$(CURDIR)/build/compiled python -m bench.block.snapshots $(if $(CEPH),--ceph)
 
 bench-stalls: tools ## Measure I/O stalls when a chunkserver, an MDS or a data process dies
 	python -m bench.block.stalls

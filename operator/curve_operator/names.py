@@ -16,6 +16,8 @@ KIND = "CurveCluster"
 PLURAL = "curveclusters"
 CURVEFS_KIND = "Curvefs"
 FILESYSTEM_KIND = "CurveFilesystem"
+SCHEDULE_KIND = "CurveSnapshotSchedule"
+SNAPSHOT_API = "snapshot.storage.k8s.io/v1"
 FIELD_MANAGER = "curve-operator"
 FINALIZER = f"{GROUP}/cluster-protection"
 FILESYSTEM_FINALIZER = f"{GROUP}/filesystem-protection"
@@ -101,6 +103,11 @@ def chunkserver_name(cluster: str, node: str, path: str) -> str:
 def claim_chunkserver_name(cluster: str, claim_set: str, zone: str, index: int) -> str:
     """Return the name of a chunkserver of a volume claim set. `index` counts the set's chunkservers in `zone`."""
     return _disk_name(cluster, "cs", f"{claim_set}/{zone}", str(index))
+
+
+def claim_metaserver_name(cluster: str, claim_set: str, zone: str, index: int) -> str:
+    """Return the name of a metaserver of a volume claim set. `index` counts the set's metaservers in `zone`."""
+    return metaserver_name(cluster, f"{claim_set}/{zone}", str(index))
 
 
 def data_claim(workload: str) -> str:

@@ -227,11 +227,6 @@ spec:
                             minimum: 1
                             type: integer
                             description: Request timeout; the default is 30
-                          bucket:
-                            description: Name of an existing bucket
-                            maxLength: 255
-                            pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
-                            type: string
                           path:
                             maxLength: 512
                             pattern: ^\S*$
@@ -254,9 +249,14 @@ spec:
                                 maxLength: 253
                                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                                 type: string
-                            required:
+                            required: &id001
                             - name
                             type: object
+                          bucket:
+                            description: Name of an existing bucket
+                            maxLength: 255
+                            pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
+                            type: string
                         required:
                         - bucket
                         type: object
@@ -485,67 +485,177 @@ spec:
                 type: string
                 description: 'Ignored: daemons log to standard error'
               snapShotClone:
-                description: 'Deprecated and ignored: the snapshot service of the earlier operator.'
+                description: The service that backs up, restores and copies volumes. It does not run by default
                 properties:
-                  enable:
-                    default: false
-                    type: boolean
-                  port:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  dummyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  proxyPort:
-                    maximum: 65535
-                    minimum: 1
-                    type: integer
-                  s3Config:
-                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
-                    properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: Ignored. Do not put credentials in a resource
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: Ignored. Do not put credentials in a resource
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                      bucketName:
-                        maxLength: 256
-                        type: string
+                  resources:
                     type: object
-                  s3:
-                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    description: Resource requests and limits of the container
+                    x-kubernetes-preserve-unknown-fields: true
+                  placement:
+                    description: Scheduling constraints for pods.
                     properties:
-                      ak:
-                        maxLength: 256
-                        type: string
-                        description: Ignored. Do not put credentials in a resource
-                      sk:
-                        maxLength: 256
-                        type: string
-                        description: Ignored. Do not put credentials in a resource
-                      nosAddress:
-                        maxLength: 512
-                        type: string
-                      bucketName:
-                        maxLength: 256
+                      nodeSelector:
+                        type: object
+                        additionalProperties:
+                          type: string
+                        maxProperties: 100
+                      tolerations:
+                        items:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        maxItems: 32
+                        type: array
+                      nodeAffinity:
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      priorityClassName:
+                        maxLength: 253
                         type: string
                     type: object
                   config:
-                    type: object
-                    additionalProperties:
-                      type: string
                     maxProperties: 100
+                    type: object
+                    description: Overrides for the daemon's configuration file. Dots in a key separate sections,
+                      and values are YAML
+                    additionalProperties:
+                      maxLength: 4096
+                      type: string
+                  enable:
+                    type: boolean
+                    description: Whether to run the service. Defaults to true if s3.bucket is set
+                  count:
+                    default: 2
+                    description: Number of pods, of which one is active
+                    maximum: 7
+                    minimum: 1
+                    type: integer
+                  s3:
+                    description: S3 bucket for the backups of volumes
+                    properties:
+                      caBundle:
+                        maxLength: 65536
+                        type: string
+                        description: CA certificates of the server in PEM format, if its CA is private
+                      addressingStyle:
+                        enum:
+                        - virtual
+                        - path
+                        type: string
+                        description: Whether the bucket is named in the host name or in the path (the default)
+                      proxy:
+                        maxLength: 512
+                        pattern: ^https?://\S+$
+                        type: string
+                        description: URL of an HTTP proxy
+                      serverSideEncryption:
+                        enum:
+                        - AES256
+                        - aws:kms
+                        type: string
+                        description: The encryption to request for every upload
+                      kmsKeyId:
+                        maxLength: 2048
+                        type: string
+                        description: The key for aws:kms
+                      timeoutSeconds:
+                        maximum: 9999
+                        minimum: 1
+                        type: integer
+                        description: Request timeout; the default is 30
+                      path:
+                        maxLength: 512
+                        pattern: ^\S*$
+                        type: string
+                        description: Key prefix within the bucket
+                      endpoint:
+                        maxLength: 512
+                        pattern: ^https?://\S+$
+                        type: string
+                        description: URL of the S3 server. Defaults to Amazon S3
+                      region:
+                        maxLength: 64
+                        type: string
+                        description: Region of the bucket
+                      secretRef:
+                        description: S3 credentials. If unset, the node's IAM role is used
+                        properties:
+                          name:
+                            description: Secret in this namespace with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+                            maxLength: 253
+                            pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
+                            type: string
+                        required: *id001
+                        type: object
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Deprecated: use s3.secretRef'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Deprecated: use s3.secretRef'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                        description: Deprecated alias of s3.endpoint
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                        description: Deprecated alias of s3.bucket
+                      bucket:
+                        maxLength: 255
+                        pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
+                        type: string
+                        description: Name of an existing bucket
+                    type: object
+                  bytesPerSecond:
+                    maxLength: 32
+                    pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
+                    type: string
+                    description: Limit on the volume data that all tasks together transfer. Defaults to 128Mi
+                  restUsersSecret:
+                    maxLength: 253
+                    type: string
+                    description: Secret whose keys are user names and whose values are passwords. It enables the
+                      REST interface
+                  port:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Port of the REST interface. Defaults to 5555
+                  dummyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: Port for metrics and health checks. Defaults to 5557
+                  proxyPort:
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                    description: 'Ignored: every pod serves the REST interface'
+                  s3Config:
+                    description: 'Deprecated: use s3'
+                    properties:
+                      ak:
+                        maxLength: 256
+                        type: string
+                        description: 'Deprecated: use s3.secretRef'
+                      sk:
+                        maxLength: 256
+                        type: string
+                        description: 'Deprecated: use s3.secretRef'
+                      nosAddress:
+                        maxLength: 512
+                        type: string
+                        description: Deprecated alias of s3.endpoint
+                      bucketName:
+                        maxLength: 256
+                        type: string
+                        description: Deprecated alias of s3.bucket
+                    type: object
                 type: object
               snapshotclone:
-                description: 'Deprecated and ignored: the snapshot service of the earlier operator.'
+                description: 'Deprecated: use snapShotClone.'
                 properties:
                   enable:
                     default: false
@@ -563,40 +673,44 @@ spec:
                     minimum: 1
                     type: integer
                   s3Config:
-                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    description: 'Deprecated: use bucket, endpoint and secretRef of snapShotClone.s3.'
                     properties:
                       ak:
                         maxLength: 256
                         type: string
-                        description: Ignored. Do not put credentials in a resource
+                        description: 'Deprecated: use s3.secretRef'
                       sk:
                         maxLength: 256
                         type: string
-                        description: Ignored. Do not put credentials in a resource
+                        description: 'Deprecated: use s3.secretRef'
                       nosAddress:
                         maxLength: 512
                         type: string
+                        description: Deprecated alias of s3.endpoint
                       bucketName:
                         maxLength: 256
                         type: string
+                        description: Deprecated alias of s3.bucket
                     type: object
                   s3:
-                    description: 'Deprecated and ignored: the S3 settings of the earlier snapshot service.'
+                    description: 'Deprecated: use bucket, endpoint and secretRef of snapShotClone.s3.'
                     properties:
                       ak:
                         maxLength: 256
                         type: string
-                        description: Ignored. Do not put credentials in a resource
+                        description: 'Deprecated: use s3.secretRef'
                       sk:
                         maxLength: 256
                         type: string
-                        description: Ignored. Do not put credentials in a resource
+                        description: 'Deprecated: use s3.secretRef'
                       nosAddress:
                         maxLength: 512
                         type: string
+                        description: Deprecated alias of s3.endpoint
                       bucketName:
                         maxLength: 256
                         type: string
+                        description: Deprecated alias of s3.bucket
                     type: object
                   config:
                     type: object
@@ -728,6 +842,57 @@ spec:
                     description: Host directory in which new metaservers create meta0, meta1 and so on. Defaults
                       to a directory named after the cluster in dataDir, or in /var/lib/curve-meta if dataDir is
                       a chunkserver's disk
+                  volumeClaimSets:
+                    items:
+                      description: A group of daemons that each store their data on a PersistentVolumeClaim and
+                        can move between nodes.
+                      properties:
+                        name:
+                          description: Name of the set
+                          maxLength: 63
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                        count:
+                          default: 3
+                          description: Number of daemons
+                          maximum: 1000
+                          minimum: 1
+                          type: integer
+                        storageClassName:
+                          description: StorageClass of the claims. It must not be served by this cluster, and should
+                            have the volumeBindingMode WaitForFirstConsumer
+                          maxLength: 253
+                          minLength: 1
+                          type: string
+                        size:
+                          description: Size of each claim
+                          maxLength: 32
+                          pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i?|k)?$
+                          type: string
+                        zones:
+                          items:
+                            maxLength: 63
+                            pattern: ^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$
+                            type: string
+                          maxItems: 32
+                          type: array
+                          description: Values of the node label topology.kubernetes.io/zone over which the daemons
+                            are spread evenly. Without them, each daemon is its own zone and needs its own node
+                      required:
+                      - name
+                      - storageClassName
+                      - size
+                      type: object
+                      x-kubernetes-validations:
+                      - message: size and storageClassName of a volume claim set cannot change. Add a set with another
+                          name, and remove this one
+                        rule: self.size == oldSelf.size && self.storageClassName == oldSelf.storageClassName
+                    maxItems: 16
+                    type: array
+                    description: Metaservers on PersistentVolumeClaims, instead of count, nodes and directory
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
                   port:
                     default: 6800
                     maximum: 65535
@@ -757,7 +922,7 @@ spec:
                         type: integer
                         description: Total number of copysets. By default the MDS chooses it
                     type: object
-                    default: &id001 {}
+                    default: &id002 {}
                   worker:
                     description: The worker that compacts files and frees space in all file systems. It always runs,
                       by default with the placement of the metaservers
@@ -832,7 +997,7 @@ spec:
                 default:
                   port: 6800
                   httpPort: 6801
-                  pool: *id001
+                  pool: *id002
               copysets:
                 maximum: 1000
                 minimum: 1
@@ -930,6 +1095,14 @@ spec:
                       desired:
                         type: integer
                     type: object
+                  snapshotclone:
+                    description: The number of ready and desired pods of one component.
+                    properties:
+                      ready:
+                        type: integer
+                      desired:
+                        type: integer
+                    type: object
                 type: object
               disks:
                 items:
@@ -953,7 +1126,7 @@ spec:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
-                      enum: &id002
+                      enum: &id003
                       - Waiting
                       - Preparing
                       - Formatting
@@ -977,7 +1150,7 @@ spec:
                     removedAt:
                       description: Time at which the disk was removed from spec
                       type: string
-                  required: &id003
+                  required: &id004
                   - name
                   - node
                   - path
@@ -1005,7 +1178,7 @@ spec:
                       description: Zone to which the disk is moving while replicas are spread over more nodes
                       type: string
                     state:
-                      enum: *id002
+                      enum: *id003
                       type: string
                     progress:
                       description: Percentage of the chunk files that have been preallocated
@@ -1023,7 +1196,7 @@ spec:
                     removedAt:
                       description: Time at which the disk was removed from spec
                       type: string
-                  required: *id003
+                  required: *id004
                   type: object
                 type: array
               metaserversReleased:
@@ -1044,13 +1217,13 @@ spec:
                     state:
                       description: For a former member, Removed means that its data will be deleted, and Kept that
                         it will not
-                      enum: &id004
+                      enum: &id005
                       - Voter
                       - Learner
                       - Removed
                       - Kept
                       type: string
-                  required: &id005
+                  required: &id006
                   - name
                   - node
                   type: object
@@ -1069,9 +1242,9 @@ spec:
                     state:
                       description: For a former member, Removed means that its data will be deleted, and Kept that
                         it will not
-                      enum: *id004
+                      enum: *id005
                       type: string
-                  required: *id005
+                  required: *id006
                   type: object
                 type: array
               copysets:

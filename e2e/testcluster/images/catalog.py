@@ -17,7 +17,7 @@ from e2e.testcluster.kubernetes.node import PAUSE_IMAGE
 from e2e.testcluster.paths import ClusterPaths
 from e2e.testcluster.progress import Progress
 
-RECIPE = "1"
+RECIPE = "2"
 PRODUCT = "localhost/curve:dev"
 WORKLOAD = "localhost/curve-workload:dev"
 
@@ -53,7 +53,7 @@ class GoImage:
         return self.reference or f"localhost/{self.name}:{version}"
 
 
-SIDECARS = ("csi-provisioner", "csi-attacher", "csi-resizer")
+SIDECARS = ("csi-provisioner", "csi-attacher", "csi-resizer", "csi-snapshotter", "snapshot-controller")
 GO_IMAGES = (
     GoImage("pause", (("pause", "pause"),), ("/pause",), PAUSE_IMAGE),
     GoImage("coredns", (("coredns", "coredns"),), ("/coredns",)),

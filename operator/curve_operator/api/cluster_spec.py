@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field
 
-from curve_operator.api.backup import Backup
+from curve_operator.api.backup import Backup, VolumeBackupS3
 from curve_operator.api.base import (
     ABSOLUTE_PATH,
     IMAGE,
@@ -22,7 +22,7 @@ from curve_operator.api.base import (
     rule,
     rules,
 )
-from curve_operator.api.legacy import ChunkserverSection, CurveVersion, Monitor, SnapShotClone
+from curve_operator.api.legacy import ChunkserverSection, CurveVersion, Monitor, S3Config, SnapshotCloneAlias
 
 IMMUTABLE = "self == oldSelf"
 ZONE = Annotated[str, Field(max_length=63, pattern=r"^[a-zA-Z0-9]([a-zA-Z0-9._-]*[a-zA-Z0-9])?$")]
@@ -250,7 +250,7 @@ class SelectedNode(ApiModel):
 
 
 class VolumeClaimSet(ApiModel):
-    """A group of chunkservers that each store their data on a PersistentVolumeClaim and can move between nodes."""
+    """A group of daemons that each store their data on a PersistentVolumeClaim and can move between nodes."""
 
     model_config = ConfigDict(
         json_schema_extra=rules(
@@ -262,7 +262,7 @@ class VolumeClaimSet(ApiModel):
         )
     )
     name: str = Field(max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$", description="Name of the set")
-    count: int = Field(default=3, ge=1, le=1000, description="Number of chunkservers")
+    count: int = Field(default=3, ge=1, le=1000, description="Number of daemons")
     storage_class_name: str = Field(
         min_length=1,
         max_length=253,
@@ -270,14 +270,19 @@ class VolumeClaimSet(ApiModel):
         "volumeBindingMode WaitForFirstConsumer",
     )
     size: QUANTITY = Field(description="Size of each claim")
-    percentage: int = Field(
-        default=90, ge=1, le=100, description="Percentage of the free space to preallocate as chunk files"
-    )
     zones: list[ZONE] | None = Field(
         default=None,
         max_length=32,
-        description="Values of the node label topology.kubernetes.io/zone over which the chunkservers are spread "
-        "evenly. Without them, each chunkserver is its own zone and needs its own node",
+        description="Values of the node label topology.kubernetes.io/zone over which the daemons are spread "
+        "evenly. Without them, each daemon is its own zone and needs its own node",
+    )
+
+
+class ChunkserverClaimSet(VolumeClaimSet):
+    """A group of chunkservers that each store their data on a PersistentVolumeClaim and can move between nodes."""
+
+    percentage: int = Field(
+        default=90, ge=1, le=100, description="Percentage of the free space to preallocate as chunk files"
     )
 
 
@@ -328,7 +333,7 @@ class Storage(Daemon):
     selected_nodes: list[SelectedNode] | None = Field(default=None, max_length=1000)
     devices: list[Device] | None = Field(default=None, max_length=64)
     directories: list[Directory] | None = Field(default=None, max_length=64)
-    volume_claim_sets: list[VolumeClaimSet] | None = Field(
+    volume_claim_sets: list[ChunkserverClaimSet] | None = Field(
         default=None,
         max_length=16,
         description="Chunkservers on PersistentVolumeClaims, instead of on the disks of storage nodes",
@@ -405,6 +410,12 @@ class Metaserver(Daemon):
         description="Host directory in which new metaservers create meta0, meta1 and so on. Defaults to a directory "
         "named after the cluster in dataDir, or in /var/lib/curve-meta if dataDir is a chunkserver's disk",
     )
+    volume_claim_sets: list[VolumeClaimSet] | None = Field(
+        default=None,
+        max_length=16,
+        description="Metaservers on PersistentVolumeClaims, instead of count, nodes and directory",
+        json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"]},
+    )
     port: PORT = 6800
     http_port: PORT = 6801
     pool: MetaPool = MetaPool()
@@ -416,6 +427,28 @@ class Metaserver(Daemon):
     external_port: PORT | None = Field(default=None, description="Ignored: all clients connect to port")
     copy_sets: int | None = Field(default=None, ge=1, le=1000, description="Ignored: use pool.copysets")
     instances: int | None = Field(default=None, ge=1, le=64, description="Ignored: use count")
+
+
+class SnapShotClone(Daemon):
+    """The snapshotclone service. Local snapshots and clones work without it."""
+
+    enable: bool | None = Field(
+        default=None, description="Whether to run the service. Defaults to true if s3.bucket is set"
+    )
+    count: int = Field(default=2, ge=1, le=7, description="Number of pods, of which one is active")
+    s3: VolumeBackupS3 | None = Field(default=None, description="S3 bucket for the backups of volumes")
+    bytes_per_second: QUANTITY | None = Field(
+        default=None, description="Limit on the volume data that all tasks together transfer. Defaults to 128Mi"
+    )
+    rest_users_secret: str | None = Field(
+        default=None,
+        max_length=253,
+        description="Secret whose keys are user names and whose values are passwords. It enables the REST interface",
+    )
+    port: PORT | None = Field(default=None, description="Port of the REST interface. Defaults to 5555")
+    dummy_port: PORT | None = Field(default=None, description="Port for metrics and health checks. Defaults to 5557")
+    proxy_port: PORT | None = Field(default=None, description="Ignored: every pod serves the REST interface")
+    s3_config: S3Config | None = Field(default=None, description="Deprecated: use s3")
 
 
 class Tls(ApiModel):
@@ -485,8 +518,10 @@ class _Cluster(ApiModel):
     data_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Deprecated alias of dataDir")
     log_dir: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
     log_dir_host_path: ABSOLUTE_PATH | None = Field(default=None, description="Ignored: daemons log to standard error")
-    snap_shot_clone: SnapShotClone | None = None
-    snapshotclone: SnapShotClone | None = None
+    snap_shot_clone: SnapShotClone | None = Field(
+        default=None, description="The service that backs up, restores and copies volumes. It does not run by default"
+    )
+    snapshotclone: SnapshotCloneAlias | None = None
     monitor: Monitor | None = None
 
 

@@ -116,7 +116,7 @@ class MetaserverSettings:
     """The resolved settings of the metaservers.
 
     Attributes:
-        nodes: Their nodes. If empty, they run on the storage nodes.
+        nodes: Their nodes. If empty, they run on the storage nodes, or anywhere if they have `claim_sets`.
         copysets: The total number of copysets, or 0 to let the MDS choose.
         worker: The options of the file system worker.
         worker_account: The worker's ServiceAccount.
@@ -133,6 +133,24 @@ class MetaserverSettings:
     pods: PodOptions
     worker: PodOptions
     worker_account: str
+    claim_sets: tuple[VolumeClaimSet, ...] = ()
+
+
+@dataclass(frozen=True)
+class SnapshotCloneSettings:
+    """The resolved settings of the snapshotclone service. Settings that the spec omits are empty."""
+
+    count: int
+    rpc_port: int
+    rest_port: int
+    http_port: int
+    location: str
+    store_options: dict[str, str]
+    credentials_secret: str
+    inline_credentials: dict[str, str] = field(repr=False)
+    users_secret: str
+    bytes_per_second: str
+    pods: PodOptions
 
 
 @dataclass(frozen=True)
@@ -164,6 +182,7 @@ class ClusterSettings:
     mds: MdsSettings
     storage: StorageSettings
     metaserver: MetaserverSettings | None = None
+    snapshotclone: SnapshotCloneSettings | None = None
     backup: Backup | None = None
     kind: str = names.KIND
     shared_certificate: bool | None = None

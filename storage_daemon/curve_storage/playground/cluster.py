@@ -17,7 +17,9 @@ from pathlib import Path
 
 from grpc.aio import AioRpcError
 
+from curve_storage.client.backups import BackupClient
 from curve_storage.errors import CurveError, FailedPrecondition, InvalidArgument, NoSpace, NotFound, Unavailable
+from curve_storage.objectstore import location
 from curve_storage.playground import cleanup, state
 from curve_storage.playground.detach import detach_all
 from curve_storage.playground.layout import (
@@ -46,10 +48,9 @@ from curve_storage.proto import mds_pb2, volumehost_pb2, volumehost_pb2_grpc
 from curve_storage.rpc.channel import unix_channel
 from curve_storage.rpc.errors import from_rpc_error
 from curve_storage.rpc.mds_client import MdsClient
-from curve_storage.units import GiB, MiB, format_size
+from curve_storage.units import GiB, format_size
 
 POOL = "default"
-MIN_POOL_SIZE = 512 * MiB
 POLL_INTERVAL = 0.1
 WRITE_BACK_TIMEOUT = 60.0
 METASERVERS = 3
@@ -66,8 +67,10 @@ class PlaygroundOptions:
 
     Attributes:
         sparse: Whether a new playground allocates disk space only when it is written, instead of in advance.
+            The commands set it to save space. Tests and benchmarks do not, so that they run as production does.
         volumehost: Whether to run a volume host, as a new playground does by default. Without root it serves only NBD.
         files: Add metaservers for shared file systems. They remain part of the playground.
+        backup_store: Run the snapshotclone service with this directory or s3:// location. `down` never deletes it.
         places: The address, network namespace and data directory of processes, by name. The caller must be able to
             reach these addresses.
         file_cache: The `file_cache` settings of the volume host. They apply from its next start.
@@ -80,6 +83,7 @@ class PlaygroundOptions:
     sparse: bool = False
     volumehost: bool | None = None
     files: bool = False
+    backup_store: str | None = None
     places: Mapping[str, state.Place] | None = None
     file_cache: Mapping[str, bool | float | str] | None = None
     fs_worker: Mapping[str, int | float | str] | None = None
@@ -189,6 +193,8 @@ class Playground:
                 if layout.state.metaservers:
                     await self._wait_for_meta_pool(layout, client, deadline)
                 await self._wait_for_health(layout, client, deadline, began)
+                if layout.state.backup_store:
+                    await self._wait_for_snapshotclone(layout, client, deadline)
             finally:
                 await client.close()
             if layout.state.volumehost:
@@ -230,7 +236,7 @@ class Playground:
         if known is None:
             count = 3 if options.chunkservers is None else options.chunkservers
             size = DEFAULT_POOL_SIZE if options.pool_size is None else options.pool_size
-            _check_size(count, size)
+            _check_count(count)
             places = dict(options.places or {})
             known = state.PlaygroundState(
                 mark=state.new_mark(),
@@ -252,6 +258,10 @@ class Playground:
             known.file_cache = dict(options.file_cache)
         if options.fs_worker is not None:
             known.fs_worker = dict(options.fs_worker)
+        if options.backup_store and (store := _prepare_backup_store(options.backup_store)) != known.backup_store:
+            known.backup_store = store
+            if service := known.identity("snapshotclone"):
+                terminate([service])
         adds_files = options.files and not known.metaservers
         known.metaservers = METASERVERS if adds_files else known.metaservers
         layout = PlaygroundLayout(self.directory, known)
@@ -396,6 +406,14 @@ class Playground:
 
         await self._wait_until("the cluster to be healthy", layout, deadline, healthy)
 
+    async def _wait_for_snapshotclone(self, layout: PlaygroundLayout, client: MdsClient, deadline: float) -> None:
+        async def answers() -> str | None:
+            await client.admin.RaiseFeatureLevel(mds_pb2.Empty(), timeout=5.0)
+            await BackupClient(client, None).list_backups()
+            return None
+
+        await self._wait_until("the snapshotclone service", layout, deadline, answers)
+
     async def _wait_for_volumehost(self, layout: PlaygroundLayout, deadline: float) -> None:
         async def answers() -> str | None:
             async with unix_channel(layout.host_socket) as channel:
@@ -492,7 +510,7 @@ class Playground:
             known = layout.state.identity(name)
             if known is not None:
                 kinds.setdefault(kind_of(name), []).append(known)
-        for kind in ("keeper", "fs-worker", "metaserver", "chunkserver", "mds", "etcd"):
+        for kind in ("keeper", "fs-worker", "snapshotclone", "metaserver", "chunkserver", "mds", "etcd"):
             left += terminate(kinds.get(kind, []))
         left += terminate(find_marked(layout.state.mark))
         return [f"process {known.pid} did not exit after SIGKILL" for known in left if is_alive(known)]
@@ -519,14 +537,24 @@ def _online(reply: mds_pb2.ListChunkServersReply, kind: int) -> int:
     return sum(1 for c in reply.chunkservers if c.kind == kind and c.online == mds_pb2.ONLINE_STATE_ONLINE)
 
 
-def _check_size(chunkservers: int, pool_size: int) -> None:
+def _prepare_backup_store(store: str) -> str:
+    """Return the absolute location of a backup store, creating it if it is a directory."""
+    if "://" in store:
+        location.check(store)
+        return store
+    try:
+        Path(store).mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InvalidArgument(
+            f"cannot create the directory for backups: {error.strerror}", where=store, todo="Choose another --backups"
+        ) from error
+    return str(Path(store).absolute())
+
+
+def _check_count(chunkservers: int) -> None:
     if not 1 <= chunkservers <= 32:
         raise InvalidArgument(
             f"a playground cannot have {chunkservers} chunkservers", todo="Choose 1 to 32; 3 replicas need at least 3"
-        )
-    if pool_size < MIN_POOL_SIZE:
-        raise InvalidArgument(
-            f"a pool of {format_size(pool_size)} is too small", todo=f"Use at least {format_size(MIN_POOL_SIZE)}"
         )
 
 

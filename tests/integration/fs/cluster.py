@@ -8,18 +8,15 @@ import os
 import subprocess
 import sys
 import time
-import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from prometheus_client.parser import text_string_to_metric_families
-
+from bench.harness.fs_cluster import on_cluster, read_metric
 from curve_storage.cli.connect import connect_volume_host
 from curve_storage.client.cluster import Cluster
-from curve_storage.client.config import load_client_config
 from curve_storage.fs.admin import lifecycle
 from curve_storage.playground import Playground, PlaygroundOptions
 from curve_storage.playground.processes import identity, kill
@@ -88,14 +85,7 @@ class FsPlayground:
         return asyncio.run(call())
 
     def on_cluster(self, work: Callable[[Cluster], Any]) -> Any:
-        async def connected() -> Any:
-            cluster = Cluster(load_client_config(self.playground.layout().client_file))
-            try:
-                return await work(cluster)
-            finally:
-                await cluster.close()
-
-        return asyncio.run(connected())
+        return on_cluster(self.playground.layout(), work)
 
     def mount_at(self, path: Path) -> pb.Mount | None:
         return next((one for one in self.host("ListMounts", pb.ListRequest()).mounts if one.path == str(path)), None)
@@ -144,11 +134,7 @@ class FsPlayground:
 
     def worker_metric(self, name: str, **labels: str) -> float:
         """Return the value of one series of the maintenance worker, or 0 if it does not exist."""
-        with urllib.request.urlopen(f"http://{self.playground.layout().address('fs-worker.http')}/metrics") as page:
-            samples = [
-                each for family in text_string_to_metric_families(page.read().decode()) for each in family.samples
-            ]
-        return sum(each.value for each in samples if (each.name, each.labels) == (name, labels))
+        return read_metric(self.playground.layout(), "fs-worker", name, **labels)
 
     def make_lead(self, name: str, change: Callable[[], Any]) -> None:
         """Make the named metaserver the Raft leader.

@@ -33,6 +33,7 @@ def test_default_installation_requests_at_most_4_gib_as_documented() -> None:
         **dict.fromkeys(("etcd", "mds", "chunkserver", "metaserver", "node", "volumehost", "keeper"), 3),
         **dict.fromkeys(("objectserver", "controller", "curve-operator"), 2),
         "fs-worker": 1,
+        "snapshot-controller": 1,
     }
     assert all(each["resources"]["requests"]["memory"] for pod in pods for each in pod["spec"]["containers"])
     requests = [requests_of(pod["spec"]) for pod in pods]
@@ -56,3 +57,5 @@ def test_table_shows_largest_pod_of_each_kind_and_totals() -> None:
         ("mds", "2", "1020m", "1024 MiB", "50 MiB"),
         ("total", "2", "2040m", "2048 MiB", "90 MiB"),
     ]
+    after_replacement = table(pods[:1], {"a": 40 * MiB, "b": 50 * MiB}, seen=pods).columns
+    assert list(after_replacement[-1].cells) == ["50 MiB", "40 MiB"]

@@ -158,8 +158,8 @@ def _rewrite(window: Sequence[NumberedSlice], *, move_inline: bool = False) -> P
                 first = part[0][1]
                 if len(part) > 1 or first.is_hole or (move_inline and first.is_temporarily_inline):
                     removed += part
-            # The oldest part of a group must be rewritten alone. Its data could otherwise take a sequence number from
-            # another group, and hide the newer slices of its own.
+            # The oldest part of a group must be rewritten alone. With a sequence number from another group, the result
+            # could hide the newer slices of its own.
             if removed and len(group) > limit:
                 break
         if removed:
