@@ -9,6 +9,8 @@ metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace }}
   labels: {{- include "curve-csi.labels" . | nindent 4 }}
+  annotations:
+    csi.curve.io/installed-crds: {{ include "curve-csi.snapshotCrds" . | quote }}
 spec:
   replicas: {{ $controller.replicas }}
   selector:
