@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import yaml
 
@@ -10,7 +12,7 @@ from curve_csi.block.backend import CREATOR_LABEL
 from curve_csi.block.snapshots import claims, ids, restore_claims
 from curve_csi.server.status_codes import for_caller
 from curve_csi.spec.validation import MAX_ID_LENGTH
-from curve_storage.errors import Internal, InvalidArgument, NotFound
+from curve_storage.errors import FailedPrecondition, Internal, InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.units import GiB
 
@@ -89,3 +91,26 @@ def test_restored_claim_does_not_refer_to_the_lost_volume() -> None:
 def test_bucket_without_matching_backups_is_an_error() -> None:
     with pytest.raises(NotFound, match="none of the 1 backup"):
         restore_claims.render([backup("a", 1)], restore_claims.parse(["--namespace=b"]))
+
+
+def test_backups_of_several_clusters_are_not_mixed() -> None:
+    backups = [backup("a", 1), backup("a", 2)]
+    backups[0].cluster_id, backups[1].cluster_id = "production", "staging"
+    with pytest.raises(InvalidArgument, match=r"production .*00:00:01.*staging .*00:00:02"):
+        restore_claims.render(backups, restore_claims.parse([]))
+    assert "backup-id.a1" in restore_claims.render(backups, restore_claims.parse(["--cluster-id=production"]))
+
+
+async def test_lost_backup_is_not_repeated_with_later_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    snapshot = {"spec": {"source": {"persistentVolumeClaimName": "db"}}, "status": {"readyToUse": False}}
+
+    async def read(path: str) -> object:
+        return snapshot if "/volumesnapshots/" in path else {"metadata": {"name": "db", "namespace": "a"}, "spec": {}}
+
+    monkeypatch.setattr(claims.credentials, "in_cluster_or_kubeconfig", lambda: None)
+    monkeypatch.setattr(claims, "KubeApi", lambda *_, **__: SimpleNamespace(read=read))
+    request = {f"csi.storage.k8s.io/volumesnapshot/{key}": "a" for key in ("namespace", "name")}
+    assert (await claims.labels_for_backup(request))[claims.CLAIM_LABEL] == "a/db"
+    snapshot["status"]["creationTime"] = "2027-01-01T00:00:00Z"
+    with pytest.raises(FailedPrecondition, match="2027-01-01"):
+        await claims.labels_for_backup(request)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from curve_csi.block.snapshots import ids
 from curve_csi.kube import credentials
 from curve_csi.kube.client import KubeApi, Manifest
 from curve_csi.spec.validation import RESERVED_PREFIX
+from curve_storage.errors import FailedPrecondition
 from curve_storage.proto import backups_pb2 as pb
 from curve_storage.units import GiB
 
@@ -22,12 +23,22 @@ _KEPT_FIELDS = ("accessModes", "storageClassName", "volumeMode", "volumeAttribut
 
 
 async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
-    """Return the labels for the PVC behind a CreateSnapshot request, or none if Kubernetes did not send it."""
+    """Return the labels for the PVC behind a CreateSnapshot request, or none if Kubernetes did not send it.
+
+    Raises:
+        FailedPrecondition: The VolumeSnapshot already had a backup. A new one would hold later data than it states.
+    """
     namespace, name = (parameters.get(f"{RESERVED_PREFIX}volumesnapshot/{key}") for key in ("namespace", "name"))
     if not name:
         return {}
     api = KubeApi(credentials.in_cluster_or_kubeconfig(), short_lived=True)
     snapshot = await api.read(f"/apis/{_SNAPSHOT_GROUP}/v1/namespaces/{namespace}/volumesnapshots/{name}")
+    if taken := (snapshot.get("status") or {}).get("creationTime"):
+        raise FailedPrecondition(
+            f"the backup that began at {taken} has failed or was deleted",
+            where=f"{namespace}/{name}",
+            todo="Delete the VolumeSnapshot and create another",
+        )
     claim = snapshot["spec"]["source"]["persistentVolumeClaimName"]
     return labels_of(await api.read(f"/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"))
 
@@ -44,12 +55,6 @@ def labels_of(claim: Manifest) -> dict[str, str]:
         CLAIM_LABEL: f"{metadata['namespace']}/{metadata['name']}",
         MANIFEST_LABEL: json.dumps({"metadata": metadata, "spec": spec}, separators=(",", ":")),
     }
-
-
-def newest_by_claim(backups: Iterable[pb.Backup]) -> dict[str, pb.Backup]:
-    """Return the most recent complete backup of each PVC, by NAMESPACE/NAME."""
-    complete = [each for each in backups if each.state == pb.STATE_DONE and MANIFEST_LABEL in each.labels]
-    return {each.labels[CLAIM_LABEL]: each for each in sorted(complete, key=lambda each: each.created_ms)}
 
 
 def restoring_manifests(backup: pb.Backup, driver: str) -> list[Manifest]:

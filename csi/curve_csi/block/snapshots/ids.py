@@ -2,8 +2,8 @@
 
 - A local snapshot is `<volume ID>.<snapshot number in hex>`.
 - A group is `group.<cluster>.<name>`.
-- A backup is `backup.<name>` if the driver made it, which stays valid if a failed backup is started again. Any backup
-  is also `backup-id.<UUID>`. Neither names a cluster, because a backup outlives its cluster.
+- A backup is `backup.<name>` if the driver made it. Any backup is also `backup-id.<UUID>`. Neither names a cluster,
+  because a backup outlives its cluster.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from curve_csi.block.snapshots.backups import describe_unreadable
 from curve_storage.client.backups import BackupClient
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.errors import NotFound
+from curve_storage.errors import InvalidArgument, NotFound
 from curve_storage.proto import backups_pb2 as pb
 
 COMMAND = "restore-claims"
@@ -26,6 +26,7 @@ COMMAND = "restore-claims"
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog=f"curve-csi {COMMAND}", description=__doc__)
     parser.add_argument("--client", type=Path, help="client configuration; by default, that of the curve command")
+    parser.add_argument("--cluster-id", help="ID of the lost cluster, if the bucket has backups of several")
     parser.add_argument("--namespace", help="restore only the PVCs of this namespace")
     parser.add_argument(
         "--before", type=datetime.fromisoformat, help="ignore backups from this time on, such as 2027-01-31T12:00Z"
@@ -35,21 +36,43 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def render(backups: Sequence[pb.Backup], options: argparse.Namespace) -> str:
-    """Return the manifests as YAML. Raises NotFound if no backup of a PVC matches the options."""
+    """Return the manifests as YAML.
+
+    Raises:
+        NotFound: No backup of a PVC matches the options.
+        InvalidArgument: Backups of several clusters match, whose PVCs may have the same names.
+    """
     before_ms = options.before.timestamp() * 1000 if options.before else math.inf
-    documents: list[str] = []
-    for claim, backup in sorted(claims.newest_by_claim(b for b in backups if b.created_ms < before_ms).items()):
-        if options.namespace in (None, claim.partition("/")[0]):
-            taken = datetime.fromtimestamp(backup.created_ms / 1000, UTC)
-            manifests = claims.restoring_manifests(backup, options.driver_name or backup.labels[CREATOR_LABEL])
-            text = yaml.safe_dump_all(manifests, sort_keys=False)
-            documents.append(f"# PVC {claim} as of {taken:%Y-%m-%d %H:%M:%S} UTC\n{text}")
-    if not documents:
+    matching = [
+        each
+        for each in sorted(backups, key=lambda each: each.created_ms)
+        if each.state == pb.STATE_DONE
+        and claims.MANIFEST_LABEL in each.labels
+        and each.created_ms < before_ms
+        and options.cluster_id in (None, each.cluster_id)
+        and options.namespace in (None, each.labels[claims.CLAIM_LABEL].partition("/")[0])
+    ]
+    if not matching:
         raise NotFound(
             f"none of the {len(backups)} backup(s) in the bucket is a complete backup of a matching PVC",
             todo="Check the bucket and path in spec.snapShotClone.s3, and see `curve backup list`",
         )
+    clusters = {each.cluster_id: f"{each.cluster_id} (latest: {_describe(each)})" for each in matching}
+    if len(clusters) > 1:
+        raise InvalidArgument(
+            f"the bucket has backups of several clusters: {', '.join(clusters.values())}",
+            todo="Choose one with --cluster-id",
+        )
+    documents = []
+    for _, backup in sorted({each.labels[claims.CLAIM_LABEL]: each for each in matching}.items()):
+        manifests = claims.restoring_manifests(backup, options.driver_name or backup.labels[CREATOR_LABEL])
+        documents.append(f"# {_describe(backup)}\n{yaml.safe_dump_all(manifests, sort_keys=False)}")
     return "---\n".join(documents)
+
+
+def _describe(backup: pb.Backup) -> str:
+    taken = datetime.fromtimestamp(backup.created_ms / 1000, UTC)
+    return f"PVC {backup.labels[claims.CLAIM_LABEL]} as of {taken:%Y-%m-%d %H:%M:%S} UTC"
 
 
 async def run(arguments: Sequence[str]) -> None:
