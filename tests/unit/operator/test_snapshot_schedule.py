@@ -110,3 +110,13 @@ def test_selector_becomes_a_list_query() -> None:
     expressions = [{"key": "b", "operator": "NotIn", "values": ["2", "3"]}, {"key": "c", "operator": "DoesNotExist"}]
     selector = LabelSelector.model_validate({"matchLabels": {"a": "1"}, "matchExpressions": expressions})
     assert plan.selector_query(selector) == "a=1,b notin (2,3),!c"
+
+
+def test_long_upload_that_once_had_an_error_is_kept_until_a_later_backup_is_ready() -> None:
+    def uploading(day: int) -> ScheduledSnapshot:
+        status = {"creationTime": night(day), "error": {"message": "the backup is waiting"}}
+        return plan.parse_snapshot(planned(day, day - 1).create[0] | {"status": status})
+
+    first, second, third = map(uploading, (3, 4, 5))
+    assert planned(5, 5, taken(2), first, second, third).delete == [second.name]
+    assert planned(4, 4, taken(2), first, taken(4)).delete == [first.name]

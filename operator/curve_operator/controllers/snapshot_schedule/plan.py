@@ -19,7 +19,10 @@ ANNOTATION_RUN = f"{names.GROUP}/scheduled-at"
 
 @dataclass(frozen=True, order=True)
 class ScheduledSnapshot:
-    """A VolumeSnapshot that a schedule created for the run at the time `run`."""
+    """A VolumeSnapshot that a schedule created for the run at the time `run`.
+
+    `taken` means that its content is fixed, although a backup may still be uploading.
+    """
 
     run: str
     name: str
@@ -27,6 +30,7 @@ class ScheduledSnapshot:
     class_name: str
     ready: bool
     error: str = ""
+    taken: bool = False
 
 
 @dataclass(frozen=True)
@@ -52,7 +56,8 @@ def parse_snapshot(item: Mapping[str, Any]) -> ScheduledSnapshot | None:
         return None
     ready = bool(status.get("readyToUse"))
     error = "" if ready else (status.get("error") or {}).get("message", "")
-    return ScheduledSnapshot(run, metadata["name"], claim, spec.get("volumeSnapshotClassName", ""), ready, error)
+    class_name, taken = spec.get("volumeSnapshotClassName", ""), bool(status.get("creationTime"))
+    return ScheduledSnapshot(run, metadata["name"], claim, class_name, ready, error, taken)
 
 
 def selector_query(selector: LabelSelector | None) -> str:
@@ -116,7 +121,11 @@ def plan_schedule(
 
 def _expired(history: Sequence[ScheduledSnapshot], keep: int) -> list[ScheduledSnapshot]:
     """Return the snapshots to delete from one PVC's history. Failures never displace a snapshot that is ready."""
-    return [each for each in history if each.ready][:-keep] + [each for each in history[:-1] if each.error]
+    ready = [each for each in history if each.ready]
+    # Kubernetes clears an error only when the snapshot becomes ready, so the oldest unfinished backup may be uploading
+    # again. Deleting it would discard its progress, and an upload that outlasts the interval might never finish.
+    uploading = next((each for each in history if each.taken and (not ready or each.run > ready[-1].run)), None)
+    return ready[:-keep] + [each for each in history[:-1] if each.error and each != uploading]
 
 
 def _manifest(schedule: Mapping[str, Any], spec: ScheduleSpec, claim: str, run: datetime) -> dict[str, Any]:
