@@ -167,7 +167,9 @@ class Manager:
         """Start a task that creates a volume, and return once the MDS has accepted the volume's size and poolset."""
         task = replace(task, id=str(uuid.uuid4()), target=replace(task.target, path=task.target.path.rstrip("/")))
         target = task.target
-        if not target.path.startswith("/") or f"{target.path}/".startswith((f"{STAGING_DIRECTORY}/", "/RecycleBin/")):
+        # The MDS ignores repeated leading slashes, with which a path would evade this check and the lock below.
+        refused = ("//", f"{STAGING_DIRECTORY}/", "/RecycleBin/")
+        if not target.path.startswith("/") or f"{target.path}/".startswith(refused):
             raise InvalidArgument(f"cannot create a volume at {target.path[:80]!r}", todo="Use a path such as /team/db")
         if 0 < target.size < task.source.size:
             raise OutOfRange(

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NoReturn
 
 import pytest
@@ -16,13 +17,16 @@ import pytest
 from curve_operator.pki import authority
 from curve_storage.client.backups import BackupClient
 from curve_storage.config import TlsFiles
-from curve_storage.errors import CurveError, NotLeader, PermissionDenied, Unauthenticated
+from curve_storage.errors import CurveError, InvalidArgument, NotLeader, PermissionDenied, Unauthenticated
 from curve_storage.proto import backups_pb2, backups_pb2_grpc
 from curve_storage.rpc.mds_client import MdsClient
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.snapshotclone import rest_server
 from curve_storage.snapshotclone.config import RestConfig
+from curve_storage.snapshotclone.format import BackupHeader
+from curve_storage.snapshotclone.manager import Manager
 from curve_storage.snapshotclone.service import BackupsService
+from curve_storage.snapshotclone.tasks import TargetVolume, Task
 from curve_storage.wire.tls import SERVER_NAME
 from tests.support.ports import free_ports
 
@@ -65,6 +69,13 @@ async def test_every_call_needs_an_administrator(tmp_path: Path, names: list[str
     finally:
         await client.close()
         await server.stop(0)
+
+
+@pytest.mark.parametrize("path", ["/clone/x", "//clone/x", "//clone"])
+async def test_no_spelling_of_the_staging_directory_is_a_valid_target(path: str) -> None:
+    task = Task(id="", kind="copy", source=BackupHeader(id=""), target=TargetVolume(path=path))
+    with pytest.raises(InvalidArgument, match="cannot create a volume"):
+        await Manager(SimpleNamespace(table=None))._create_volume(task)
 
 
 @pytest.fixture
