@@ -8,17 +8,19 @@ from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.errors import CurveError, Unavailable
 from curve_storage.fs.client.data.object_io import object_names
 from curve_storage.fs.maintenance.session import MaintenanceSession
-from curve_storage.fs.protocol.requests import CollectGarbage, GarbageSlice, GetGcWork
+from curve_storage.fs.protocol.requests import CollectGarbage, GarbageSlice, GetGcWork, GetSpace
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 
 MAX_CONCURRENT_DELETIONS: Final = 8
 
 
 async def collect(session: MaintenanceSession, *, early: bool = False) -> int:
-    """Collect garbage until nothing more is due, and return the bytes deleted. Raises as `collect_batch`."""
+    """Collect the garbage that is due, and return the bytes deleted. Raises as `collect_batch`."""
     total = 0
     for partition_ino in session.metadata.partition_inos:
-        while (deleted := await collect_batch(session, partition_ino, early=early)) is not None:
+        # Without this limit, a writer that keeps producing garbage would keep the loop running.
+        limit = total + (await session.metadata.query(partition_ino, GetSpace())).usage.total
+        while total <= limit and (deleted := await collect_batch(session, partition_ino, early=early)) is not None:
             total += deleted
     return total
 

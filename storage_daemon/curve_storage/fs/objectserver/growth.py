@@ -6,7 +6,7 @@ from typing import Final
 
 from curve_storage.block.client.volume import BlockVolume
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, DeadlineExceeded, Unavailable
 from curve_storage.fs.objectserver.volume_backend.store import VolumeObjectStore
 from curve_storage.objectstore.api import StoreSpace
 from curve_storage.proto import mds_pb2 as pb
@@ -72,5 +72,7 @@ class VolumeGrowth:
                 log.warning("the object store volume cannot grow because its poolset is full", volume=volume.path)
             objects.growth_limit = limit
         except CurveError as error:
-            objects.growth_limit = 0
+            # A store that reports that it cannot grow has its trash purged, which an MDS outage must not cause.
+            if not isinstance(error, Unavailable | DeadlineExceeded):
+                objects.growth_limit = 0
             log.warning("the object store volume cannot grow; retrying later", volume=volume.path, error=str(error))
