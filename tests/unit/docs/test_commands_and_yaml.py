@@ -22,6 +22,7 @@ from tests.unit.docs.documents import PAGES, ROOT, Command
 GENERATOR = ROOT / "docs" / "generate.py"
 CRD = ROOT / "crds" / "operator.curve.io_curveclusters.yaml"
 
+CURVE = typer.main.get_command(cli.app)
 COMMANDS = documents.all_commands()
 BLOCKS = [block for page in PAGES for block in documents.blocks(page)]
 LANGUAGES = {"sh", "yaml", "mermaid", "python", "text"}
@@ -63,7 +64,7 @@ def test_config_keys_do_not_collide_with_other_environment_variables() -> None:
 
 def test_every_command_is_in_the_reference() -> None:
     text = (ROOT / "docs" / "reference" / "cli.md").read_text()
-    found = list(generator().commands(typer.main.get_command(cli.app)))
+    found = list(generator().commands(CURVE))
     assert len(found) > 25
     for path, _ in found:
         assert f"### `curve {' '.join(path)}" in text
@@ -86,7 +87,7 @@ def test_pages_call_only_known_programs() -> None:
 
 def check_curve(words: tuple[str, ...]) -> None:
     """Parse a `curve` command line, raising typer's usage error if it is invalid."""
-    program: Any = typer.main.get_command(cli.app)
+    program: Any = CURVE
     context = program.make_context("curve", list(words), resilient_parsing=False)
     while hasattr(context.command, "commands"):
         rest = [*context._protected_args, *context.args]
@@ -101,7 +102,7 @@ def test_curve_commands_parse(command: Command) -> None:
 
 @pytest.mark.parametrize("command", [c for c in of("curve") if c.mention], ids=str)
 def test_curve_commands_in_the_text_exist(command: Command) -> None:
-    node: Any = typer.main.get_command(cli.app)
+    node: Any = CURVE
     words = list(command.words[1:])
     while words and hasattr(node, "commands") and not words[0].startswith("-"):
         node = node.commands[words.pop(0)]
