@@ -232,7 +232,7 @@ class MdsContext:
         return self.tables.live_bytes[poolset] + recycled + reserved + self.snapshot_bytes(poolset)
 
     def snapshot_bytes(self, poolset: str) -> int:
-        """Return the bytes per replica that snapshots may take in addition to the sizes of their volumes."""
+        """Return the bytes per replica in the layers that were written on top of snapshots, as last measured."""
         total = 0
         for volume, snapshots in self.tables.snapshots.items():
             if self.tables.entries[volume].poolset == poolset:

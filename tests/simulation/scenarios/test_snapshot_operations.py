@@ -6,14 +6,16 @@ import asyncio
 import itertools
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
 import pytest
 
+from curve_storage.block.client.volume import BlockVolume
 from curve_storage.errors import Fenced, InUse, SnapshotGone
 from curve_storage.mds.api import snapshot_service
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.snapshots.clones import Clones
 from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.state.tables import ClusterState
 from curve_storage.mds.volumes.cuts import Cuts
@@ -243,6 +245,77 @@ async def test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback(admin:
     with pytest.raises(InUse):
         await admin.delete(newer)
     await admin.check_nothing_leaks()
+
+
+def back_up_pending_clones(admin: Administrator, patch: pytest.MonkeyPatch) -> list[dict[str, bytes]]:
+    """Return a list that receives a backup of the metadata before each clone or rollback is carried out."""
+    complete, backups = Clones.complete, []
+
+    async def back_up_and_complete(*arguments: Any) -> None:
+        backups.append(admin.back_up_metadata())
+        await complete(*arguments)
+
+    patch.setattr(Clones, "complete", back_up_and_complete)
+    return backups
+
+
+def test_restore_of_a_backup_with_a_pending_rollback_keeps_a_later_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "aaaa")
+        await admin.snapshot("/v@a")
+        await admin.write("/v", "bbbb")
+        await admin.snapshot("/v@b")
+        backups = back_up_pending_clones(admin, monkeypatch)
+        await admin.rollback("/v@a")
+        await admin.rollback("/v@b")
+        await admin.settle()
+        await admin.restore_metadata(backups[0])
+        await admin.settle()
+        await admin.expect({"/v": "bbbb", "/v@a": "aaaa", "/v@b": "bbbb"})
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("name", ["clone", "rollback", "clone that is reattached"])
+def test_restore_of_a_backup_with_a_pending_operation_keeps_later_writes(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "aaa.")
+        await admin.snapshot("/v@s")
+        backups = back_up_pending_clones(admin, monkeypatch)
+        path = "/v" if name == "rollback" else "/c"
+        await (admin.rollback("/v@s") if name == "rollback" else admin.clone("/v@s", path))
+        await admin.write(path, "b..b")
+        async with AsyncExitStack() as writers:
+            if name == "clone that is reattached":
+                request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path=path), node="node")
+                epoch = (await admin.call(admin.mds.namespace.AttachVolume, request)).volume.epoch
+                writers.push_async_callback((await BlockVolume.open(admin.connection, path=path, epoch=epoch)).close)
+            await admin.restore_metadata(backups[0])
+        await admin.settle()
+        await admin.expect({path: "baab", "/v@s": "aaa."})
+
+    run_scenario(scenario)
+
+
+@simulated
+async def test_restore_does_not_mistake_a_deallocation_for_a_rollback(admin: Administrator) -> None:
+    await admin.create("/v", "aaaa")
+    backup = admin.back_up_metadata()
+    writer = await admin.open("/v")
+    await writer.discard(GiB, CHUNK_SIZE)
+    session = writer._session
+    request = mds_pb2.DeallocateSegmentRequest(
+        volume_id=session.volume_id, offset=GiB, session=session.id, epoch=session.epoch
+    )
+    await admin.call(admin.mds.namespace.DeallocateSegment, request)
+    await writer.close()
+    await admin.write("/v", "...b")
+    await admin.snapshot("/v@s")
+    await admin.restore_metadata(backup)
+    await admin.settle()
+    await admin.expect({"/v": "aaab"})
 
 
 # ---- A fault at every step

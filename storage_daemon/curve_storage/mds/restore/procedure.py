@@ -435,6 +435,8 @@ class RestoreProcedure:
                 # An object server attaches its volume again automatically, so the administrator need not be notified.
                 lost = [] if VOLUME_LABEL in entry.labels else [context.tables.path(entry)]
                 await context.state.commit(entry, *(restore_findings.attachment_lost(volume, path) for path in lost))
+            if not snapshots.is_still_pending(entry, traces):
+                entry = entry.without_pending_clone()
             entry = volumes.with_new_epoch(entry, traces, context.next_epoch(max(entry.epoch, traces.newest[0])))
             await self._sessions.commit_epoch(entry)
             context.on_event("unclaimed_volume_fenced", {"volume": volume, "epoch": entry.epoch})

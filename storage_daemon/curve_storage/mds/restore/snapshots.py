@@ -1,7 +1,8 @@
 """Reconcile the restored records of snapshots, clones and rollbacks with the copysets. This module performs no I/O.
 
 The copysets know each volume's latest cut, the chunks that still depend on a source, and all allocated chunks. A newer
-segment at the index of an older one can only stem from a rollback, and its chunk IDs reveal when that happened.
+segment at the index of an older one can only stem from a rollback (see `Segments.deallocate`), and its chunk IDs reveal
+when that happened.
 """
 
 from __future__ import annotations
@@ -39,9 +40,16 @@ def _serial(segment: SegmentRecord) -> int:
 
 
 def is_still_pending(entry: EntryRecord, traces: VolumeTraces) -> bool:
-    """Return whether the backup shows a clone or rollback in progress, and the volume has not been used since."""
-    used = traces.written >= (entry.epoch, 1) or any(cut.sn > entry.sn for cut in traces.cuts.values())
-    return entry.pending_clone is not None and not used
+    """Return whether the backup shows a clone or rollback in progress, and the volume has not been used since.
+
+    Later writes are recognized by their epoch, so this must be settled before the restore changes `entry.epoch`.
+    """
+    pending = entry.pending_clone
+    return pending is not None and not (
+        traces.written >= (entry.epoch, 1)
+        or any(cut.sn > entry.sn for cut in traces.cuts.values())
+        or any(chunk_ids.serial_of(chunk) > pending.serial for chunk in traces.allocated)
+    )
 
 
 def with_rollbacks(
@@ -150,7 +158,7 @@ def surviving_snapshots(
 
 def _updated_entry(entry: EntryRecord, traces: VolumeTraces, sn_limit: int) -> EntryRecord:
     """Return the volume with numbers that no copyset exceeds, with its sources, and with a pending cut."""
-    if entry.pending_clone is not None and not is_still_pending(entry, traces):
+    if not is_still_pending(entry, traces):
         entry = entry.without_pending_clone()
     sources = sorted({*entry.sources, *((each.source_volume, each.snapshot) for each in traces.clones)})
     numbers = (cut.sn if cut.sn <= sn_limit else max(cut.live, default=0) + 1 for cut in traces.cuts.values())
@@ -158,7 +166,7 @@ def _updated_entry(entry: EntryRecord, traces: VolumeTraces, sn_limit: int) -> E
     return replace(
         entry,
         sn=max([entry.sn, *numbers]),
-        # The lost metadata was one version ahead of the copysets after each snapshot.
+        # Exceed the lost metadata too, which is one version ahead of the copysets after a snapshot is taken.
         cut_version=max([entry.cut_version, *(cut.version for cut in traces.cuts.values())]) + 2,
         sources=tuple(sources),
         origin=entry.origin or next(origins, None),

@@ -79,6 +79,8 @@ def is_in_use(tables: Tables, volume: int, traces: VolumeTraces) -> bool:
 def apply_claim(entry: EntryRecord, claim: WriterClaim) -> EntryRecord:
     """Return the volume's record updated with what its client has reported, so that the session stays valid."""
     session, claimed_entry = claim.session, claim.entry
+    # The client could open the volume only after any clone or rollback in the backup was complete.
+    entry = entry.without_pending_clone()
     if session.epoch != entry.epoch or not entry.hosts:
         attach_epoch = claimed_entry.attach_epoch if claimed_entry.attach_epoch < session.epoch else 0
         kept = entry.attach_epoch if session.epoch == entry.epoch else 0

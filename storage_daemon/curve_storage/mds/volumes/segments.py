@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter as Tally
 
 from curve_storage.errors import Fenced, NoSpace, OutOfRange, PermissionDenied, Unavailable
+from curve_storage.feature_level import Feature, FeatureLevel
 from curve_storage.mds.context import MdsContext
 from curve_storage.mds.state.records import EntryRecord, PoolRecord, SegmentRecord, pack_ids
 from curve_storage.mds.state.tables import CopysetKey
@@ -85,15 +86,18 @@ class Segments:
             return segment
 
     async def deallocate(self, volume: int, offset: int, *, session: str, epoch: int, node: str = "") -> None:
-        """Deallocate the segment that contains `offset`, whose chunks the client has already deleted."""
+        """Deallocate the segment that contains `offset`, whose chunks the client has already deleted.
+
+        The segment is kept if the feature level allows snapshots. A snapshot may include it, and a restore of the
+        metadata would mistake its successor for a rollback.
+        """
         entry = self._namespace.find_volume("", volume)
         async with self._context.locks.hold(volume):
             entry = self._namespace.find_volume("", volume)
             self._check_offset(entry, offset)
             await self._check_writer(entry, session, epoch, node)
             segment = self._context.tables.segments.get(volume, {}).get(offset // SEGMENT_SIZE)
-            # Snapshots may include the segment, so such a volume keeps it. Its chunks read as zeros.
-            if segment is not None and not entry.sn:
+            if segment is not None and not FeatureLevel(self._context.tables.level).allows(Feature.SNAPSHOTS):
                 await self._context.state.commit(segment.as_freed(), delete=[segment])
 
     def _check_offset(self, entry: EntryRecord, offset: int) -> None:
