@@ -1,4 +1,4 @@
-"""Snapshots stay intact when their files are repaired, scrubbed, or left to the other replicas of a full disk."""
+"""Layer files stay intact when they are repaired, scrubbed, copied, or left to the other replicas of a full disk."""
 
 from __future__ import annotations
 
@@ -9,9 +9,12 @@ import pytest
 
 from curve_storage.block.chunkserver.copyset import layer_commands
 from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER, PRESENT
+from curve_storage.block.chunkserver.copyset.layer_table import Move
+from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS
+from curve_storage.block.chunkserver.disk.chunk_file import DATA_START
 from curve_storage.block.chunkserver.integrity.layered_read import read_view, read_view_into
 from curve_storage.clock import ManualClock
-from curve_storage.wire.snapshots import CutRequest
+from curve_storage.wire.snapshots import CloneRequest, CutRequest
 from tests.unit.block.chunkserver.replica_group import Group, block
 
 EXPECTED = [block(1) + block(1), block(2) + block(1), block(3) + block(1)]
@@ -80,3 +83,40 @@ async def test_read_is_repeated_if_a_peer_has_already_merged_the_layer_under_rep
             group.apply(merge, nodes=(1,))
 
     assert await read_view(group.mine, 1, 5, PRESENT, 0b1, group.repairer, barrier) == block(3)
+
+
+async def test_layer_that_a_full_receiver_replaces_early_does_not_enter_the_pool(group: Group) -> None:
+    overwrite_after_two_snapshots(group)
+    source, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    pool = group.disks[1].pool
+    before = pool.used, pool.free
+    async for piece in source.pieces():
+        await sink.piece(piece)
+    assert await sink._replace_early()
+    await sink.commit(source.index)
+    group.disks[1].settle()
+    assert (pool.used, pool.free) == before
+    assert await read_views(group) == EXPECTED
+
+
+async def test_layer_that_a_full_sender_fetches_from_its_peers_stays_sparse(group: Group) -> None:
+    group.use_up(1)
+    overwrite_after_two_snapshots(group)
+    await group.relief().drain_copyset(group.mine)
+    group.mine.context.peers = group.repairer
+    pieces = [each async for each in (await group.mine.snapshot()).pieces() if each.name.startswith("layer_")]
+    assert [bytes(each.data) for each in pieces if each.offset >= DATA_START] == [block(2), block(3)]
+
+
+async def test_layer_that_is_written_and_emptied_in_one_batch_leaves_no_file(group: Group) -> None:
+    group.apply(layer_commands.encode(CutRequest(0, 5, 1, 11, [10])))
+    group.apply(layer_commands.encode(CloneRequest(0, 6, 11, 5, 10, [(100, 1, 1)])))
+    group.apply(layer_commands.encode(CutRequest(0, 5, 2, 11, [])))
+    group.apply((layer_commands.move_header(Move(100, 0, 100, ALL_BLOCKS ^ 0b1, 0b10)), block(1)))
+    # The write to the clone completes its flattening, so the last write goes to the source's base again.
+    for seq, (chunk, volume) in enumerate([(1, 5), (100, 6), (1, 5)], 2):
+        header, payload = group.parts.write(chunk, 0, block(seq), seq, sn=11, volume=volume)
+        group.apply((header, payload), nodes=(2,))
+        group.mine.apply(group.mine.applied + 1, 1, header, memoryview(payload))
+    group.mine.flush_applied()
+    assert group.mine.chunks.ids() == group.machines[2].chunks.ids() == [1, 100]

@@ -409,9 +409,9 @@ class ChunkDirectory:
             DiskFailed: The link or the rename failed.
         """
         chunk_file, path = self._chunks[chunk], self.path / received.name
-        # The name lacks the chunk prefix, so cleanup after a crash only unlinks it and does not recycle a file still in
-        # use.
-        old_path = received.with_name(f"replaced_{chunk:016x}")
+        # The name starts with another prefix, so cleanup after a crash only unlinks it and does not recycle a file
+        # still in use. The rest of the name tells the pool whether it is a layer.
+        old_path = received.with_name(f"replaced_{received.name}")
         try:
             os.link(path, old_path)
             os.rename(received, path)

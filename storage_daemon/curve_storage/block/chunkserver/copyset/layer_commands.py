@@ -2,7 +2,7 @@
 
 After the usual prefix (see `commands`), the header of MOVE holds the chunk, the source file and the target file (u64
 each) and two bitmaps of 512 bytes: the blocks that move, and those of them that are in the payload. The other commands
-have a MessagePack payload, which is the request of the same name in `wire.snapshots`, or a `Survey`.
+have a MessagePack payload, whose type is listed in `_TYPES`.
 """
 
 from __future__ import annotations

@@ -210,7 +210,10 @@ class LayerTable:
         self._assign(files, stack, position, len(stack.layers), blocks, blocks)
 
     def discard(self, files: ChunkFiles, chunk: int, volume: int, blocks: int) -> None:
-        """Make blocks read as zeros in the present view of a chunk. This never needs space."""
+        """Make blocks read as zeros in the present view of a chunk.
+
+        This never needs space. A layer file keeps the space of discarded blocks until it is emptied or merged.
+        """
         stack = self.stack(chunk, volume)
         if stack.origin is not None or self.locate(chunk, volume, PRESENT, blocks):
             position = self._prepare_change(stack)

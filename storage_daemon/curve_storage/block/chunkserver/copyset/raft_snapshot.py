@@ -45,6 +45,7 @@ from curve_storage.block.chunkserver.copyset.chunk_directory import (
 from curve_storage.block.chunkserver.copyset.deferred_writes import DeferredWrites
 from curve_storage.block.chunkserver.copyset.raft_snapshot_delta import ReceiverState, SnapshotDelta
 from curve_storage.block.chunkserver.copyset.raft_snapshot_merge import ChunkMerger
+from curve_storage.block.chunkserver.disk.block_bitmap import extents
 from curve_storage.block.chunkserver.disk.chunk_file import (
     BLOCKS,
     DATA_START,
@@ -176,8 +177,9 @@ class CopysetSource:
             except Corruption:
                 entries, data = await self._fetch_individually(chunk_id, first, lost)
             table += entries
-            if any(entries):
-                yield SnapshotPiece(name, DATA_START + first * BLOCK_SIZE, data)
+            # Send only written blocks, so that a layer file stays sparse.
+            for offset, length in extents(sum(1 << block for block, entry in enumerate(entries) if entry)):
+                yield SnapshotPiece(name, DATA_START + first * BLOCK_SIZE + offset, data[offset : offset + length])
         owner = self._copyset.owner(chunk_id)
         yield SnapshotPiece(name, 0, head_from_checksums(self._copyset.group, chunk_id, owner, table, lost))
 

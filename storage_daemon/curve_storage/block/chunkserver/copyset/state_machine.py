@@ -304,7 +304,9 @@ class Copyset:
         return len(self.chunks) - self.layers.file_count + self.layers.size // CHUNK_SIZE
 
     def delete_files(self, files: Sequence[int]) -> None:
-        """Delete the chunk or layer files with these IDs, and any writes to them that are waiting for disk space."""
+        """Delete the chunk or layer files with these IDs, and any writes to them that are still waiting."""
+        # A write can empty a layer that an earlier write of the same batch has yet to create.
+        self._unwritten[:] = [write for write in self._unwritten if write[0] not in files]
         if self.has_deferred_writes:
             for chunk_id in files:
                 self.deferred.drop(chunk_id)

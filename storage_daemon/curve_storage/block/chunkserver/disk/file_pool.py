@@ -210,7 +210,7 @@ class ChunkPool:
     def take(self, destination: Path) -> None:
         """Move a blank, preallocated chunk file to `destination`, or raise NoSpace if the pool is empty.
 
-        The next checkpoint syncs the destination's directory.
+        A layer file is created instead. The next checkpoint syncs the destination's directory.
         """
         if destination.name.startswith(LAYER_PREFIX):
             self._create_layer(destination, FILE_SIZE)
@@ -304,12 +304,12 @@ class ChunkPool:
         )
 
     def recycle(self, path: Path) -> None:
-        """Return a chunk file to the pool for cleaning, or delete it if the pool exceeds `pool.size`.
+        """Return a chunk file to the pool for cleaning, or delete it if it is a layer or the pool exceeds `pool.size`.
 
         Raises:
             OSError: The file cannot be moved or deleted.
         """
-        if path.name.startswith(LAYER_PREFIX):
+        if LAYER_PREFIX in path.name:
             os.unlink(path)
             return
         if self._total > self._target:
