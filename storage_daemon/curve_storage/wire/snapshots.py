@@ -2,7 +2,8 @@
 
 Every write carries its volume's snapshot sequence number, `sn`. Snapshot `s` consists of the writes with `sn <= s`, so
 taking it means raising the volume's number above `s` in every copyset. That step is called a cut. Both numbers fit in
-32 bits.
+32 bits. The MDS and the user documentation call `sn` the snapshot number. It is unrelated to `seq`, which numbers a
+writer's requests.
 
 All requests go to the copyset's leader and are idempotent. Replies are sent as the payload.
 """
