@@ -422,8 +422,9 @@ class RestoreProcedure:
             entry = context.tables.entries.get(volume)
             if entry is None:
                 pool = next((context.tables.pools[key[0]] for key in (*traces.chunks.values(), *traces.cuts)), None)
+                size = max(SEGMENT_SIZE, context.config.min_volume_size, snapshots.source_size(context.tables, traces))
                 blank = EntryRecord(
-                    id=volume, parent=0, name="", size=max(SEGMENT_SIZE, context.config.min_volume_size),
+                    id=volume, parent=0, name="", size=size,
                     created_ms=context.now_ms(), poolset=pool.poolset if pool is not None else DEFAULT_POOLSET,
                 )  # fmt: skip
                 entry, path = await self._assign_path(blank, "/")

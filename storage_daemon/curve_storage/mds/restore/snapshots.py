@@ -52,6 +52,15 @@ def is_still_pending(entry: EntryRecord, traces: VolumeTraces) -> bool:
     )
 
 
+def source_size(tables: Tables, traces: VolumeTraces) -> int:
+    """Return the size in bytes of the snapshot, or else the volume, that a clone reads from, or 0 if it is unknown."""
+    sources = (
+        tables.snapshots.get(each.source_volume, {}).get(each.snapshot) or tables.entries.get(each.source_volume)
+        for each in traces.clones
+    )
+    return max((source.size for source in sources if source is not None), default=0)
+
+
 def with_rollbacks(
     tables: Tables, entry: EntryRecord, traces: VolumeTraces, layout: SegmentLayout, *, all_answered: bool
 ) -> SegmentLayout:
