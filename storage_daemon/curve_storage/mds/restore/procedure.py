@@ -422,8 +422,9 @@ class RestoreProcedure:
             entry = context.tables.entries.get(volume)
             if entry is None:
                 pool = next((context.tables.pools[key[0]] for key in (*traces.chunks.values(), *traces.cuts)), None)
+                size = max(SEGMENT_SIZE, context.config.min_volume_size, snapshots.source_size(context.tables, traces))
                 blank = EntryRecord(
-                    id=volume, parent=0, name="", size=max(SEGMENT_SIZE, context.config.min_volume_size),
+                    id=volume, parent=0, name="", size=size,
                     created_ms=context.now_ms(), poolset=pool.poolset if pool is not None else DEFAULT_POOLSET,
                 )  # fmt: skip
                 entry, path = await self._assign_path(blank, "/")
@@ -435,6 +436,8 @@ class RestoreProcedure:
                 # An object server attaches its volume again automatically, so the administrator need not be notified.
                 lost = [] if VOLUME_LABEL in entry.labels else [context.tables.path(entry)]
                 await context.state.commit(entry, *(restore_findings.attachment_lost(volume, path) for path in lost))
+            if not snapshots.is_still_pending(entry, traces):
+                entry = entry.without_pending_clone()
             entry = volumes.with_new_epoch(entry, traces, context.next_epoch(max(entry.epoch, traces.newest[0])))
             await self._sessions.commit_epoch(entry)
             context.on_event("unclaimed_volume_fenced", {"volume": volume, "epoch": entry.epoch})
