@@ -326,7 +326,10 @@ def chart_values(chart: Path) -> dict[str, Any]:
 @pytest.mark.parametrize("command", of("helm"), ids=str)
 def test_helm_commands_parse_and_set_existing_values(command: Command) -> None:
     words = [word for word in command.words[1:] if word]
-    if words in (["template"], ["test"], ["upgrade"], ["uninstall"]):
+    if words in (["template"], ["test"], ["upgrade"], ["rollback"], ["uninstall"]):
+        return
+    if words[:2] == ["get", "values"]:
+        assert (ROOT / "charts" / words[2] / "Chart.yaml").exists()
         return
     if words[0] == "show":
         assert (ROOT / words[2] / "Chart.yaml").exists()

@@ -13,6 +13,7 @@ import yaml
 
 from curve_csi.block import io_limits
 from curve_csi.block.parameters import KNOWN as BLOCK_PARAMETERS
+from curve_csi.fs import volume_id
 from curve_csi.fs.parameters import KNOWN as FS_PARAMETERS
 from curve_operator.api.kinds import ALL
 from curve_operator.controllers.cluster.parse_spec import parse_cluster
@@ -60,6 +61,11 @@ def test_example_manifest_is_valid(path: Path) -> None:
             assert parameters <= set(PARAMETERS[item["provisioner"]])
         elif item["kind"] == "VolumeAttributesClass":
             io_limits.parse_mutable(item["parameters"])
+        elif item["kind"] == "PersistentVolume":
+            assert item["spec"]["csi"]["driver"] in PARAMETERS
+            volume_id.parse(item["spec"]["csi"]["volumeHandle"])
+        elif item["kind"] == "PersistentVolumeClaim" and "volumeName" in item["spec"]:
+            assert item["spec"]["volumeName"] in names_of_kind("PersistentVolume", [path])
         elif item["kind"] == "PersistentVolumeClaim":
             assert item["spec"]["storageClassName"] in names_of_kind("StorageClass", MANIFESTS)
         elif item["kind"] == "Pod":

@@ -6,6 +6,18 @@ spec:
     useAllNodes: false
     nodes: [n0, n1, n2]
     directories: [{path: /srv/disk, size: 77Gi}]
+  snapShotClone:
+    count: 3
+    bytesPerSecond: 36Mi
+    restUsersSecret: rest-users
+    resources: {requests: {cpu: 37m}}
+    placement:
+      nodeSelector: {for: backups}
+      tolerations: [{key: backups, operator: Exists}]
+      nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: []}
+      priorityClassName: backups-class
+    s3: {bucket: backups, path: team, endpoint: "https://s3.example.com", region: here, secretRef: {name: s3-keys},
+         caBundle: pem, addressingStyle: virtual, proxy: "http://proxy", serverSideEncryption: "aws:kms", kmsKeyId: key, timeoutSeconds: 60}
 labels: {example.com/mark: labelled}
 annotations: {example.com/note: annotated}
 storageClasses:
@@ -25,6 +37,7 @@ filesystem:
     quota: {size: 33Gi, files: 3000}
     objectServer:
       size: 34Gi
+      maxSize: 340Gi
       storageClassName: for-objects
       resources: {requests: {cpu: 35m}}
       config: {log_level: warning}
