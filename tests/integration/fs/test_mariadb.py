@@ -69,7 +69,7 @@ def transaction(batch: int) -> str:
 def verify(database: MariaDb) -> int:
     """Check that the batches from 1 to some number are complete and that no others exist. Return that number."""
     count = int(database.query("select batches from total")[0][0])
-    found = database.query(f"select batch, count(*), sum(payload = {PAYLOAD}) from item group by 1 order by 1")
+    found = database.query(f"select batch, count(*), sum(payload = binary {PAYLOAD}) from item group by 1 order by 1")
     assert [list(map(int, row)) for row in found] == [[n, row_count(n), row_count(n)] for n in range(1, count + 1)]
     assert [row[-1] for row in database.query("check table item, total extended")] == ["OK", "OK"]
     return count

@@ -157,7 +157,9 @@ def read_files(items: list[dict[str, Any]]) -> set[str]:
     data = [item.get("data", {}) for item in items if item["kind"] == "ConfigMap"]
     files = {(name, text) for each in data for name, text in each.items() if name in FILES}
     for name, text in files:
-        own = {} if name == "volumehost.yaml" else {"name": "from-the-pod", "advertise": "10.0.0.1:1"}
+        own = (
+            {} if name in ("volumehost.yaml", "fs-worker.yaml") else {"name": "from-the-pod", "advertise": "10.0.0.1:1"}
+        )
         parse(FILES[name], {**own, **yaml.load(text, yaml.CSafeLoader)}, where=name)
     return {name for name, _ in files}
 
@@ -181,6 +183,9 @@ def test_operator_daemons_and_drivers_accept_rendered_cluster_settings() -> None
             elif item["kind"] == "StorageClass":
                 driver = fs_parameters if item["provisioner"].startswith("fs.") else block_parameters
                 driver.parse(item.get("parameters", {}))
+    # The worker is created only after the MDS has become ready, which takes more than one reconcile.
+    (default,) = [item for item in results("curve-cluster")[0][1] if item["kind"] == "CurveCluster"]
+    made += cluster_objects(default["spec"], "curve")
     assert read_files(made) == FILES.keys() - {"volumehost.yaml"}
 
 

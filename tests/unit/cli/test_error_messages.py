@@ -33,5 +33,5 @@ def test_dump_write_error_names_the_output_file(tmp_path: Path, monkeypatch: pyt
     Path("file").touch()
     Path("client.yaml").write_text("mds: ['127.0.0.1:1']")
     with pytest.raises(CurveError) as raised:
-        filesystem_tools.dump("shared", Path(folder, "mine"), Path("client.yaml"))
+        filesystem_tools.dump("shared", Path(folder, "mine"), config=Path("client.yaml"))
     assert raised.value.where == f"{folder}/mine"

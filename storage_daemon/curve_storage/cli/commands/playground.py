@@ -113,7 +113,7 @@ def up(
         str | None,
         typer.Option(
             metavar="LOCATION",
-            help="Add the snapshotclone service, which keeps backups in this directory or in s3://BUCKET[/PATH]. "
+            help="Add the snapshotclone service, which keeps backups in this directory or in s3://BUCKET/PATH. "
             "It takes the S3 endpoint and credentials from the AWS variables of the environment.",
         ),
     ] = None,

@@ -191,7 +191,7 @@ class Clones:
                         "cannot roll back a volume that holds the objects of a file system, "
                         "because they would no longer match its metadata",
                         where=where,
-                        todo="To examine the snapshot, clone it: curve volume clone",
+                        todo="To examine the snapshot, clone it: curve volume clone SOURCE PATH",
                     )
                 self._namespace.check_unused(entry, where)
                 # Clients that have the volume open know only the old segments, so a new epoch must fence them.

@@ -42,6 +42,15 @@ async def test_directory_with_too_much_garbage_is_refused_until_it_is_collected(
     await waiting
 
 
+async def test_writes_do_not_wait_for_a_compaction_that_has_no_room(world: Any, worker: Any) -> None:
+    writer = world.mount(1)
+    for offset in range(4):
+        await writer.write(bytes(MiB), offset, os.O_DSYNC)
+    await worker.do(r.ReportStore(4 * MiB, 0, 4 * MiB))
+    budget = await worker.ask(r.GetWriteBudget(0))
+    assert budget.bytes and not budget.inline_bytes and not (await worker.do(r.RequestSpace())).expected
+
+
 async def test_small_synced_writes_need_no_object_until_they_are_compacted(world: Any, worker: Any) -> None:
     writer, line = world.mount(1), os.urandom(4 * KiB)
     handle = await writer.open()

@@ -16,7 +16,7 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import MAX_INT64, TOLERATED_HIDDEN_PERCENT, SpaceUsage
+from curve_storage.fs.protocol.model import MAX_INT64, OBJECT_SIZE, TOLERATED_HIDDEN_PERCENT, SpaceUsage
 from curve_storage.units import GiB, MiB
 
 NEARLY_FULL_PERCENT: Final = 85
@@ -151,6 +151,11 @@ def _reclaimable(usage: SpaceUsage) -> int:
     return usage.pending + max(0, usage.hidden - (usage.live + usage.trash) * TOLERATED_HIDDEN_PERCENT // 100)
 
 
+def _worth_waiting_for(usage: SpaceUsage, free: int | None) -> int:
+    """Return the reclaimable bytes, without the hidden ones if the store has no room to compact them."""
+    return usage.pending if free is not None and free < OBJECT_SIZE else _reclaimable(usage)
+
+
 def _allowance(usage: SpaceUsage, free: int | None) -> int:
     """Return the reclaimable bytes at which a quota directory's writes have to wait."""
     if free is None:
@@ -161,9 +166,11 @@ def _allowance(usage: SpaceUsage, free: int | None) -> int:
 
 def write_budget(partition: Partition, quota_dir: int) -> r.WriteBudgetReply:
     """Return how much a mount may write to a quota directory before it asks again."""
-    usage = partition.space(quota_dir)
-    room = _allowance(usage, free_bytes(partition)) - _reclaimable(usage)
-    inline_room = min(MAX_DIRECTORY_INLINE_BYTES - usage.inline, MAX_INLINE_BYTES - partition.space().inline)
+    usage, free = partition.space(quota_dir), free_bytes(partition)
+    room = _allowance(usage, free) - _worth_waiting_for(usage, free)
+    # Inline data moves to the store later, so the store must have room for it too.
+    inline_limit = MAX_INLINE_BYTES if free is None else min(MAX_INLINE_BYTES, free)
+    inline_room = min(MAX_DIRECTORY_INLINE_BYTES - usage.inline, inline_limit - partition.space().inline)
     return r.WriteBudgetReply(
         bytes=max(0, min(room, _MAX_BUDGET)),
         # Budgets are not recorded, so each mount gets only a small part of what is left.
@@ -177,7 +184,8 @@ def request_space(partition: Partition) -> r.RequestSpaceReply:
     store, usage, now = _load(partition), _total_usage(partition), partition.state.clock
     _update(partition, full_until=now + _FULL_MS, usage_when_full=usage.total)
     has_worker = store.reported_at is not None and now - store.reported_at <= r.SESSION_TTL * 1000
-    can_free = bool(_reclaimable(usage) or usage.trash or partition.scan_prefix(keys.DELETED_DIR, 1))
+    freeable = _worth_waiting_for(usage, free_bytes(partition)) + usage.trash
+    can_free = bool(freeable or partition.scan_prefix(keys.DELETED_DIR, 1))
     return r.RequestSpaceReply(expected=store.limit > store.capacity or (has_worker and can_free))
 
 
@@ -190,7 +198,8 @@ def describe(partition: Partition, query: r.GetSpace, *, trash_due: bool) -> r.S
         usage = decode_space(value)
         reclaimable, allowance = _reclaimable(usage), _allowance(usage, free)
         urgent = reclaimable > (0 if now < store.full_until else allowance // 2)
-        directories.append(r.DirectorySpace(keys.unpack(key, 1)[0], usage, urgent, reclaimable >= allowance))
+        throttled = _worth_waiting_for(usage, free) >= allowance
+        directories.append(r.DirectorySpace(keys.unpack(key, 1)[0], usage, urgent, throttled))
     return r.SpaceReply(
         usage=_total_usage(partition),
         capacity=store.capacity,
