@@ -115,7 +115,7 @@ def test_legacy_certificate_is_kept_while_cluster_is_paused(upgraded: Any) -> No
 def test_no_daemonset_pod_has_administrator_certificate(off: str) -> None:
     found = templates(off)
     for name, template in found.items():
-        assert ("demo-admin-tls" in str(template)) == name.endswith("controller"), name
+        assert ("demo-admin-tls" in str(template)) == name.endswith("csi-controller"), name
     (asking,) = (each for each in found["curve-csi-node"]["spec"]["containers"] if "signer" in str(each["args"]))
     (host,) = found["curve-volumehost"]["spec"]["containers"]
     (directory,) = (each["value"] for each in host["env"] if each["name"] == "CURVE_NODE_CERTIFICATE_DIR")
