@@ -225,6 +225,8 @@ def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
         site.until("the run has succeeded", lambda now=now: asyncio.run(has_succeeded(now)))
     site.until("the oldest backup is deleted", lambda: len(listed(channel)) == 2)
 
+    # The provisioner prefers this variable to its --kubeconfig option.
+    monkeypatch.delenv("KUBECONFIG")
     with installed(tmp_path_factory.mktemp("second"), site.bucket) as new:
         in_pod = f"kubectl -n {NAMESPACE} exec deploy/curve-csi-controller -c driver -- "
         local = f"CURVE_CLIENT_CONFIG={new.layout.client_file} {Path(sys.executable).parent}/"
