@@ -33,9 +33,9 @@ log = logs.get("snapshotclone")
 async def upload(run: TaskRun) -> None:
     """Upload the chunks that the store lacks, and then the index, which makes the backup visible."""
     async with run.context.lock(format.series_of(run.task.id)):
-        if not await _is_complete(run):
+        if not await is_complete(run):
             await _upload(run)
-            if not await _is_complete(run):
+            if not await is_complete(run):
                 raise Aborted("objects of the backup were deleted or damaged during its upload, which will be repeated")
         await run.save(source=await run.context.repository.read_header(run.task.id))
 
@@ -129,7 +129,7 @@ async def _read_parent(run: TaskRun) -> list[StoredChunk]:
     return []
 
 
-async def _is_complete(run: TaskRun) -> bool:
+async def is_complete(run: TaskRun) -> bool:
     """Return whether the backup has an index and all its objects, none of which a deletion may be about to remove."""
     repository, backup_id = run.context.repository, run.task.id
     try:

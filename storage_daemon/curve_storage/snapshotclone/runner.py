@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from curve_storage.client.retry import Backoff
-from curve_storage.errors import CurveError, Internal, NotFound, Overloaded, Unauthenticated
+from curve_storage.errors import CurveError, Internal, NotFound, NotLeader, Overloaded, Unauthenticated
 from curve_storage.proto import snapshots_pb2
 from curve_storage.snapshotclone import backup_steps, volume_steps
 from curve_storage.snapshotclone.context import TASK_LABEL, TaskRun, TermContext
@@ -167,7 +167,12 @@ class TaskRunner:
         now = self._context.clock.monotonic()
         for task in self.list_tasks():
             if task.ended and not task.user and now - self._ended_at.setdefault(task.id, now) >= retention:
-                await self.forget(task)
+                try:
+                    await self.forget(task)
+                except NotLeader:
+                    raise
+                except CurveError as error:
+                    log.warning("cannot clean up after an expired task; will retry", task=task.id, error=str(error))
         for snapshot in (await self._context.mds.snapshots.List(snapshots_pb2.ListRequest())).snapshots:
             # Task records are not part of a metadata backup, so a restore can leave such a snapshot without its task.
             if TASK_LABEL in snapshot.labels and snapshot.labels[TASK_LABEL] not in self._table.tasks:
@@ -176,8 +181,11 @@ class TaskRunner:
 
     async def forget(self, task: Task) -> None:
         """Remove an ended task, after cleaning up once more whatever late requests of a deposed instance created."""
-        if clean_up := STEPS[task.kind].get(CLEAN_UP):
-            await clean_up(TaskRun(self._context, task))
+        run = TaskRun(self._context, task)
+        # An administrator may have recovered a deleted backup from a copy of the store.
+        is_recovered = task.kind == "delete" and await backup_steps.is_complete(run)
+        if not is_recovered and (clean_up := STEPS[task.kind].get(CLEAN_UP)):
+            await clean_up(run)
         async with self._context.lock(task.id):
             if self._table.tasks.get(task.id) == task:
                 await self._table.remove(task.id)
