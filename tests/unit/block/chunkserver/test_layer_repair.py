@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from curve_storage.block.chunkserver.copyset import layer_commands
+from curve_storage.block.chunkserver.copyset import layer_commands, raft_snapshot
 from curve_storage.block.chunkserver.copyset.layer_stack import NEW_LAYER, PRESENT
 from curve_storage.block.chunkserver.copyset.layer_table import Move
 from curve_storage.block.chunkserver.disk.block_bitmap import ALL_BLOCKS
@@ -96,6 +96,17 @@ async def test_layer_that_a_full_receiver_replaces_early_does_not_enter_the_pool
     await sink.commit(source.index)
     group.disks[1].settle()
     assert (pool.used, pool.free) == before
+    assert await read_views(group) == EXPECTED
+
+
+async def test_receiver_keeps_a_limited_number_of_layers_open(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raft_snapshot, "MAX_OPEN_LAYERS", 1)
+    overwrite_after_two_snapshots(group)
+    source, sink = await group.machines[2].snapshot(), await group.mine.restore()
+    async for piece in source.pieces():
+        await sink.piece(piece)
+        assert sum(name.startswith("layer_") for name in sink._handles) <= 1
+    await sink.commit(source.index)
     assert await read_views(group) == EXPECTED
 
 

@@ -76,6 +76,8 @@ _REPAIR_TIMEOUT = 10.0
 
 It is limited because the receiver times out when idle.
 """
+MAX_OPEN_LAYERS = 512
+"""The most received layer files that are open at a time."""
 _CLEANING_TIMEOUT = 5.0
 """Seconds that a snapshot receiver on a full disk waits for the chunk files it has freed to become reusable."""
 _POLL_INTERVAL = 0.05
@@ -277,6 +279,8 @@ class CopysetSink:
         self._path.mkdir(parents=True)
         self._small_files = {checkpoint.FILE: bytearray(), raft_snapshot_delta.FILE: bytearray()}
         self._handles: dict[str, FileHandle] = {}
+        self._closed_layers: set[str] = set()
+        """The names of the received layer files that have been synced and closed."""
         self._head = bytearray(DATA_START)
         """The header page and the checksum table of the chunk that is being received."""
         self._merger: ChunkMerger | None = None
@@ -328,11 +332,12 @@ class CopysetSink:
         if handle is None:
             self._check_format(piece)
             await self._finish_chunk()
-            if _parse_chunk_id(piece.name) in self._replaced_early:
+            if _parse_chunk_id(piece.name) in self._replaced_early or piece.name in self._closed_layers:
                 raise self._unexpected_piece_error(piece)
             if _parse_chunk_id(piece.name) in self._skipped:
                 return
             try:
+                await self._close_layers()
                 if not await self._take_file(path):
                     return
                 handle = self._handles[piece.name] = FileHandle(path)
@@ -358,6 +363,19 @@ class CopysetSink:
             await loop.run_in_executor(self._copyset.context.io, write_all, handle, data, piece.offset)
         except OSError as error:
             raise disk_failed(error, path) from error
+
+    async def _close_layers(self) -> None:
+        """Sync and close the received layer files if many are open. Raises OSError.
+
+        Every chunk can have a layer for each snapshot, so a copyset may have more of them than a process can open.
+        """
+        layers = {name: handle for name, handle in self._handles.items() if not name.startswith(PREFIX)}
+        if len(layers) >= MAX_OPEN_LAYERS:
+            for name, handle in layers.items():
+                await asyncio.get_running_loop().run_in_executor(self._copyset.context.io, os.fsync, handle.fd)
+                self._check_not_aborted()
+                del self._handles[name]
+                self._closed_layers.add(name)
 
     def _load_partial_chunks(self) -> frozenset[int]:
         """Return the chunks of which an incremental snapshot sends only the changed blocks.
