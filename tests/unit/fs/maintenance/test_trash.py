@@ -100,6 +100,12 @@ async def test_nearly_full_store_purges_only_what_it_needs_and_files_first(worke
     assert await maintain(worker) == []
 
 
+async def test_large_store_with_a_small_share_of_free_space_keeps_its_trash(worker: Any, claim: int) -> None:
+    await create(worker, claim, "a", remove=True)
+    await worker.do(r.ReportStore(1000 << 30, 10 << 30, 1000 << 30))
+    assert await maintain(worker) == ["/claim/a"]
+
+
 async def test_quota_directory_is_restored_with_its_quota_and_ignores_a_delayed_deletion(
     worker: Any, claim: int
 ) -> None:

@@ -33,6 +33,8 @@ _FULL_MS: Final = 10_000
 """The time for which the store counts as nearly full after it has refused an object."""
 _FULL_SHORTFALL: Final = 32 * MiB
 """The bytes that must be freed after the store has refused an object."""
+_MAX_RESERVE: Final = 4 * GiB
+"""The trash is not purged early while this many bytes are free, however large the store is."""
 _MAX_HOLDS: Final = 64
 
 
@@ -128,7 +130,8 @@ def shortfall(partition: Partition) -> int:
     if partition.scan_prefix(keys.DELETED_DIR, 1):
         return 0
     store, free = _load(partition), free_bytes(partition)
-    needed = 0 if free is None else store.capacity - free - store.limit * NEARLY_FULL_PERCENT // 100
+    reserve = min(_MAX_RESERVE, store.limit * (100 - NEARLY_FULL_PERCENT) // 100)
+    needed = 0 if free is None else reserve - (free + store.limit - store.capacity)
     usage = partition.space()
     if partition.state.clock < store.full_until and store.limit == store.capacity:
         freed = max(0, store.usage_when_full - usage.total)
