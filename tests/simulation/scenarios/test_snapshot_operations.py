@@ -403,6 +403,9 @@ def test_operation_survives_a_crash_at_every_step(name: str, victim: str, monkey
             admin.world.scheduler.later(0.05 if victim == "mds" else 0.001, lambda: admin.crash(process))
             await asyncio.sleep(0.1 if victim == "mds" else 0)
 
+        # An attempt can finish while the chunkserver that the previous one has crashed is still down.
+        while not all(each.alive for each in admin.world.daemons()):
+            await asyncio.sleep(0.5)
         steps.action = crash
         await operation(admin)
         await admin.settle()
