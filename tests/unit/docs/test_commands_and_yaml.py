@@ -288,7 +288,8 @@ def check_kubectl(words: tuple[str, ...]) -> None:
         if slash and kind in objects:
             assert name in objects[kind], f"no {kind} {name} in the charts"
     if options.container:
-        charts = "".join(path.read_text() for path in ROOT.glob("charts/curve-csi/templates/*"))
+        manifests = [*ROOT.glob("charts/curve-csi/templates/*"), *ROOT.glob("examples/*.yaml")]
+        charts = "".join(path.read_text() for path in manifests)
         assert f"name: {options.container}" in charts or f'"{options.container}"' in charts
     annotations = [word for word in options.rest if "operator.curve.io/" in word]
     names = (ROOT / "operator" / "curve_operator" / "names.py").read_text()
