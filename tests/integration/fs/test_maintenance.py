@@ -107,6 +107,8 @@ def test_guide_restores_a_deleted_claim_and_a_removed_tree_exactly(
     assert describe(restored) == before
 
     shutil.rmtree(restored)
+    assert "path is empty" in files.curve("fs", "trash", "purge", name, "", "--yes", status=2).stderr
+    assert "no entry 999" in files.curve("fs", "trash", "restore", name, "/", "--id", 999, status=3).stderr
     assert "purged 25 entries" in follow(files, name, guide, "Empty the trash")
     files.curve("fs", "fsck", name)
 

@@ -15,7 +15,7 @@ from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Column, Format, format_timestamp, printable, show_rows, size
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound
+from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.maintenance import trash
 from curve_storage.fs.maintenance.session import open_session
@@ -39,6 +39,8 @@ _COLUMNS = (
 
 
 def _absolute(path: str) -> PurePosixPath:
+    if not path:
+        raise InvalidArgument("the path is empty", todo="Name a file or directory, or / for the whole file system")
     return PurePosixPath("/", path.lstrip("/"))
 
 
@@ -128,31 +130,31 @@ def purge(name: NameArgument, path: PathArgument = "/", yes: YesOption = False, 
 @app.command()
 def enable(
     name: NameArgument,
-    days: Annotated[float, typer.Option(min=0.0001, max=3650, help="Days for which deleted files are kept.")] = 7,
+    days: Annotated[int, typer.Option(min=1, max=3650, help="Days for which deleted files are kept.")] = 7,
+    yes: YesOption = False,
     config: ConfigOption = None,
 ) -> None:
     """Keep deleted files in the trash, or change for how long. The time also applies to those already there."""
-
-    async def work(cluster: Cluster) -> None:
-        async with admin_access(cluster, name) as (_, metadata):
-            await metadata.execute(ROOT_INO, SetTrashRetention(round(days * _SECONDS_PER_DAY)))
-
-    run_on_cluster(config, work)
-    print(f"{name} keeps deleted files for {days:g} days")
+    run_on_cluster(config, lambda cluster: _set_retention(cluster, name, days * _SECONDS_PER_DAY, yes))
+    print(f"{name} keeps deleted files for {days} days")
 
 
 @app.command()
 def disable(name: NameArgument, yes: YesOption = False, config: ConfigOption = None) -> None:
     """Stop keeping deleted files, and purge those in the trash. Deleted quota directories are still kept for a day."""
-
-    async def work(cluster: Cluster) -> None:
-        async with admin_access(cluster, name) as (_, metadata):
-            files = [each for each in await trash.list_items(metadata) if not each.entry.is_quota_dir]
-            _require_confirmation(files, name, yes)
-            await metadata.execute(ROOT_INO, SetTrashRetention(0))
-
-    run_on_cluster(config, work)
+    run_on_cluster(config, lambda cluster: _set_retention(cluster, name, 0, yes))
     print(f"{name} does not keep deleted files")
+
+
+async def _set_retention(cluster: Cluster, name: str, seconds: int, confirmed: bool) -> None:
+    async with admin_access(cluster, name) as (_, metadata):
+        if seconds < (await metadata.query(ROOT_INO, ListTrash())).retention_seconds:
+            files = [each for each in await trash.list_items(metadata) if not each.entry.is_quota_dir]
+            oldest_kept = (cluster.clock.wall() - seconds) * 1e9
+            _require_confirmation(
+                [each for each in files if not seconds or each.entry.time < oldest_kept], name, confirmed
+            )
+        await metadata.execute(ROOT_INO, SetTrashRetention(seconds))
 
 
 def _require_confirmation(items: list[trash.TrashItem], name: str, confirmed: bool) -> None:

@@ -94,8 +94,16 @@ class _DirectoryPaths:
 
 
 def select(items: list[TrashItem], path: PurePosixPath, last_id: int | None = None) -> list[TrashItem]:
-    """Return the items at or below a path, leaving out those that are newer than the entry `last_id`."""
-    return [each for each in items if each.path.is_relative_to(path) and (last_id is None or each.entry.id <= last_id)]
+    """Return the items at or below a path, leaving out those that are newer than the entry `last_id`.
+
+    Raises NotFound if `last_id` is not one of the items there.
+    """
+    found = [each for each in items if each.path.is_relative_to(path)]
+    if last_id is not None and all(each.entry.id != last_id for each in found):
+        raise NotFound(
+            f"the trash has no entry {last_id} at this path", where=str(path), todo="Use an ID from its list"
+        )
+    return [each for each in found if last_id is None or each.entry.id <= last_id]
 
 
 def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
@@ -132,7 +140,7 @@ async def restore(
     """Restore the result of `last_deletion`, moving what was at `source` to `target`. Nothing is overwritten.
 
     `metadata` must belong to a maintenance session. Raises FailedPrecondition if an item cannot be restored. The items
-    before it then stay restored, and repeating the operation continues with the rest.
+    before it then stay restored, and the others stay in the trash.
     """
     report, now = RestoreReport(), int(metadata.clock.wall() * 1e9)
     newest_first = sorted((each.entry for each in items), key=lambda entry: -entry.id)
