@@ -103,7 +103,7 @@ snapshots:
     replicas: 1
     image: {registry: registry.k8s.io, repository: sig-storage/snapshot-controller, tag: v8.6.0}
     extraArgs: []
-    resources: {requests: {cpu: 5m, memory: 24Mi}}
+    resources: {requests: {cpu: 5m, memory: 56Mi}}
 
 node:
   httpPort: 9808

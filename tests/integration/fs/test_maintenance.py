@@ -6,6 +6,8 @@ import os
 import re
 import shlex
 import shutil
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -92,6 +94,8 @@ def test_guide_restores_a_deleted_claim_and_a_removed_tree_exactly(
     (reports / "soft").symlink_to("hard")
     os.chown(reports / "hard", 1000, 1000)
     os.setxattr(reports / "hard", "user.note", b"x")
+    for path in reports.rglob("*"):
+        os.utime(path, (1, 1), follow_symlinks=False)
     before = describe(mounted.other / "pvc-0a1b2c" / "reports")
 
     files.on_cluster(lambda cluster: quotas.delete(cluster, name, "pvc-0a1b2c"))
@@ -111,6 +115,20 @@ def test_guide_restores_a_deleted_claim_and_a_removed_tree_exactly(
     assert "no entry 999" in files.curve("fs", "trash", "restore", name, "/", "--id", 999, status=3).stderr
     assert "purged 25 entries" in follow(files, name, guide, "Empty the trash")
     files.curve("fs", "fsck", name)
+
+
+def test_restore_does_not_revive_the_journal_of_a_database(files: FsPlayground, mounted: MountedFilesystem) -> None:
+    files.curve("fs", "trash", "enable", mounted.name)
+    (mounted.one / "db").mkdir()
+    with closing(sqlite3.connect(mounted.one / "db" / "a.db")) as database:
+        database.executescript("create table t (x); insert into t values (1); insert into t values (2);")
+    shutil.rmtree(mounted.one / "db")
+    assert os.listdir(mounted.other) == []
+    assert "--first-id" in files.curve("fs", "trash", "restore", mounted.name, "/db", status=5).stderr
+    (first,) = files.data("fs", "trash", "list", mounted.name, "/db/a.db")
+    files.curve("fs", "trash", "restore", mounted.name, "/db", "--first-id", first["id"])
+    with closing(sqlite3.connect(mounted.other / "db" / "a.db")) as database:
+        assert database.execute("select x from t").fetchall() == [(1,), (2,)]
 
 
 def test_full_store_purges_the_trash_before_a_write_fails(files: FsPlayground) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import PurePosixPath
 from typing import Annotated, Any
 
@@ -76,6 +77,9 @@ def restore(
     name: NameArgument,
     path: PathArgument,
     to: Annotated[str, typer.Option(metavar="PATH", help="Restore it under this path instead.")] = "",
+    first_id: Annotated[
+        int | None, typer.Option(help="The entry with which the deletion began. Required if the files were in use.")
+    ] = None,
     last_id: Annotated[
         int | None, typer.Option("--id", help="Undo the deletion that ended with this entry instead of the last one.")
     ] = None,
@@ -89,9 +93,13 @@ def restore(
 
     async def work(cluster: Cluster) -> trash.RestoreReport:
         async with open_session(cluster, name) as session:
-            items = trash.last_deletion(
-                trash.select(await trash.list_items(session.metadata), source, last_id), max_gap
-            )
+            items = trash.select(await trash.list_items(session.metadata), source, last_id)
+            if first_id is None:
+                items = trash.last_deletion(items, max_gap)
+                trash.check_unambiguous(items, source)
+            else:
+                first = len(trash.select(items, source, first_id)) - 1
+                items = trash.last_deletion(items[first:], math.inf)
             if not items:
                 raise NotFound(
                     "the trash has nothing at this path", where=path, todo=f"See `curve fs trash list {name}`"

@@ -24,6 +24,8 @@ from curve_storage.fs.protocol.model import ROOT_INO, TrashEntry
 
 DEFAULT_MAX_GAP: Final = 60.0
 """Removals that follow each other within this many seconds count as one deletion, such as one `rm -r`."""
+_IN_USE_NS: Final = 60 * 10**9
+"""Files count as being in use for this long after they were last written."""
 _ROOT: Final = PurePosixPath("/")
 _REFUSALS: Final = {
     errno.ENOSPC: ("it does not fit into the quota", "Raise the quota or delete files, then repeat the command"),
@@ -128,6 +130,21 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
         if item.entry.is_quota_dir:
             whole_quota_dirs.add(item.entry.ino)
     return [chosen[path] for path in sorted(chosen)]
+
+
+def check_unambiguous(items: list[TrashItem], path: PurePosixPath) -> None:
+    """Raise FailedPrecondition if the result of `last_deletion` may include files that an application has removed.
+
+    Restoring those is harmful. For example, SQLite rolls back a committed transaction if its journal reappears.
+    """
+    files = [each.entry for each in items if not each.entry.is_directory and each.path != path]
+    if files and min(each.time for each in files) < max(each.mtime for each in files) + _IN_USE_NS:
+        raise FailedPrecondition(
+            "cannot tell where the deletion began: the files were in use, so some of them may be journals or lock "
+            "files that an application has removed, and restoring those can undo its last changes",
+            where=str(path),
+            todo="List the trash, find the first entry of the unwanted deletion, and pass its ID with --first-id",
+        )
 
 
 async def restore(

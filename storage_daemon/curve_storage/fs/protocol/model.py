@@ -329,6 +329,7 @@ class TrashEntry(msgspec.Struct, array_like=True, frozen=True):
         time: The wall-clock time of the removal.
         clock: The same on the partition's clock, in milliseconds.
         parent_mtime: The modification time that the parent directory had before the removal.
+        mtime: The inode's own modification time.
     """
 
     id: int
@@ -341,6 +342,7 @@ class TrashEntry(msgspec.Struct, array_like=True, frozen=True):
     time: int
     clock: int
     parent_mtime: int
+    mtime: int
 
     @property
     def is_quota_dir(self) -> bool:

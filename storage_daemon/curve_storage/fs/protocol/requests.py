@@ -342,7 +342,7 @@ class SpaceReply(Reply):
     Attributes:
         capacity, limit: The store's size and the size to which it can grow, in bytes. Both are 0 if they are unknown.
         free: The store's free bytes, or None if they are unknown.
-        nearly_full: Whether the store is so full that everything reclaimable is freed early.
+        nearly_full: Whether the store has just refused an object, or is nearly full even if it grows to its limit.
         reported_wall: The leader's wall-clock time at a worker's last `ReportStore`, in milliseconds.
         orphan_scan_age_ms: The time since orphaned objects were last collected.
         trash_due: Whether an `ExpireTrash` command would find entries to purge.

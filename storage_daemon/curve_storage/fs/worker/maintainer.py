@@ -14,6 +14,7 @@ from curve_storage.fs.admin.space import read_partition
 from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.session import RENEW_INTERVAL, MaintenanceSession
+from curve_storage.fs.metadata.ops.space import AMPLE_FREE_BYTES
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests import SESSION_TTL, ExpireTrash, SpaceReply
 from curve_storage.fs.worker import metrics
@@ -95,7 +96,8 @@ class Maintainer:
 
     async def _collect_garbage(self) -> None:
         while True:
-            early = self._space.nearly_full or bool(self._scanner.urgent)
+            is_short = self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
+            early = is_short or bool(self._scanner.urgent)
             if (deleted := await garbage.collect_batch(self._session, ROOT_INO, early=early)) is not None:
                 metrics.DELETED.labels(self._name, "garbage").inc(deleted)
             elif self._scanner.urgent:

@@ -100,6 +100,17 @@ async def test_nearly_full_store_purges_only_what_it_needs_and_files_first(worke
     assert await maintain(worker) == []
 
 
+async def test_retried_uploads_do_not_purge_more_trash_than_the_first_refusal(
+    worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rules.space, "_FULL_SHORTFALL", 400)
+    for name in "ab":
+        await create(worker, claim, name, remove=True)
+    for _ in range(2):
+        await worker.do(r.RequestSpace())
+        assert await maintain(worker) == ["/claim/b"]
+
+
 async def test_large_store_with_a_small_share_of_free_space_keeps_its_trash(worker: Any, claim: int) -> None:
     await create(worker, claim, "a", remove=True)
     await worker.do(r.ReportStore(1000 << 30, 10 << 30, 1000 << 30))

@@ -59,7 +59,8 @@ def write(partition: Partition, request: Write) -> InodeReply:
     before = _new_version(partition, inode)
     size = inode.size
     _add_slices(partition, inode, request.slices)
-    if inode.layout and inode.links and (partition.reserving_session or partition.is_late_write):
+    is_charged = inode.links > 0 or inode.open_unlinked
+    if inode.layout and is_charged and (partition.reserving_session or partition.is_late_write):
         # Compacting a sparse file lowers its usage. A mount that had not seen that yet has acknowledged writes within
         # the file's size without reserving quota, so they must not be refused.
         within_size = min(inode.stored_bytes, size) + inode.xattr_bytes - before

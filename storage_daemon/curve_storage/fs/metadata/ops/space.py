@@ -33,8 +33,8 @@ _FULL_MS: Final = 10_000
 """The time for which the store counts as nearly full after it has refused an object."""
 _FULL_SHORTFALL: Final = 32 * MiB
 """The bytes that must be freed after the store has refused an object."""
-_MAX_RESERVE: Final = 4 * GiB
-"""The trash is not purged early while this many bytes are free, however large the store is."""
+AMPLE_FREE_BYTES: Final = 4 * GiB
+"""While this many bytes are free, a nearly full store keeps its trash and its retention period."""
 _MAX_HOLDS: Final = 64
 
 
@@ -47,7 +47,7 @@ class StoreState(msgspec.Struct, array_like=True):
         reported_at: The time of that report, or None if there has been none.
         reported_wall: The leader's wall-clock time at that report.
         full_until: The time until which the store counts as nearly full because it has refused an object.
-        usage_when_full: The partition's `SpaceUsage.total` at that refusal.
+        usage_when_full: The partition's `SpaceUsage.total` at the first of those refusals.
         holds: The start and end times of `HoldGarbage` commands.
     """
 
@@ -130,7 +130,7 @@ def shortfall(partition: Partition) -> int:
     if partition.scan_prefix(keys.DELETED_DIR, 1):
         return 0
     store, free = _load(partition), free_bytes(partition)
-    reserve = min(_MAX_RESERVE, store.limit * (100 - NEARLY_FULL_PERCENT) // 100)
+    reserve = min(AMPLE_FREE_BYTES, store.limit * (100 - NEARLY_FULL_PERCENT) // 100)
     needed = 0 if free is None else reserve - (free + store.limit - store.capacity)
     usage = partition.space()
     if partition.state.clock < store.full_until and store.limit == store.capacity:
@@ -185,7 +185,9 @@ def write_budget(partition: Partition, quota_dir: int) -> r.WriteBudgetReply:
 def request_space(partition: Partition) -> r.RequestSpaceReply:
     """Record that the store has refused an object, and reply whether waiting for free space is worthwhile."""
     store, usage, now = _load(partition), _total_usage(partition), partition.state.clock
-    _update(partition, full_until=now + _FULL_MS, usage_when_full=usage.total)
+    # Retries must not purge more and more trash in a store where deleting frees nothing, such as a versioned bucket.
+    usage_when_full = store.usage_when_full if now < store.full_until else usage.total
+    _update(partition, full_until=now + _FULL_MS, usage_when_full=usage_when_full)
     has_worker = store.reported_at is not None and now - store.reported_at <= r.SESSION_TTL * 1000
     freeable = _worth_waiting_for(usage, free_bytes(partition)) + usage.trash
     can_free = bool(freeable or partition.scan_prefix(keys.DELETED_DIR, 1))

@@ -29,6 +29,7 @@ def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: in
         time=time,
         clock=state.clock,
         parent_mtime=parent.mtime,
+        mtime=inode.mtime,
     )
     if entry.is_quota_dir:
         partition.put(keys.key(keys.TRASHED_QUOTA_DIR, entry.id), encode(entry))
