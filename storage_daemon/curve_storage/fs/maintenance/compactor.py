@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NoSpace, NotFound, Unavailable
@@ -98,6 +98,7 @@ class Compactor:
         self._bandwidth = bandwidth
         self._numbers = itertools.count(1)
         self._blocks = asyncio.Semaphore(_MAX_CONCURRENT_BLOCKS)
+        self._uploads = TaskSet(ignore_exception)
         self._reads = asyncio.Semaphore(_MAX_CONCURRENT_READS)
 
     async def compact_tree(
@@ -171,6 +172,8 @@ class Compactor:
             return may_be_committed
         finally:
             if not may_be_committed:
+                if self._uploads:
+                    await asyncio.wait(list(self._uploads), timeout=_CLEANUP_TIMEOUT)
                 with suppress(CurveError, TimeoutError):
                     async with asyncio.timeout(_CLEANUP_TIMEOUT):
                         await self._objects.delete((ino, each) for each in targets)
@@ -216,7 +219,8 @@ class Compactor:
         async with self._blocks:
             await asyncio.sleep(self._bandwidth.take(end - start, self._metadata.clock.monotonic()))
             data = await self._read(ino, plan, start, end)
-            await self._session.store.put(name, data)
+            # A cancelled upload could still create its object, after the cleanup has tried to delete it.
+            await asyncio.shield(self._uploads.spawn(self._session.store.put(name, data)))
             return checksums_of(data)
 
     async def _read(self, ino: int, plan: Plan, start: int, end: int) -> bytes:
