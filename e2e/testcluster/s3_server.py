@@ -9,7 +9,7 @@ from e2e.testcluster.progress import Progress
 
 S3_PORT = 7070
 S3_ENDPOINT = f"http://{network.CONTROL_PLANE}:{S3_PORT}"
-S3_KEYS = {"AWS_ACCESS_KEY_ID": "year", "AWS_SECRET_ACCESS_KEY": "of the box alone"}
+S3_KEYS = {"AWS_ACCESS_KEY_ID": "test-user", "AWS_SECRET_ACCESS_KEY": "test-cluster-only"}
 
 
 def ensure_bucket(box: KubeCluster, progress: Progress, bucket: str) -> None:

@@ -120,7 +120,7 @@ def metaserver_name(cluster: str, node: str, path: str) -> str:
 
 
 def worker_name(cluster: str) -> str:
-    """Return the name of the file system worker's Deployment and ConfigMap."""
+    """Return the name of the maintenance worker's Deployment and ConfigMap."""
     return f"{cluster}-{FS_WORKER}"
 
 

@@ -37,7 +37,7 @@ def resolve_service(host, *more, **named):
 socket.getaddrinfo, uvloop.run = resolve_service, asyncio.run  # uvloop would bypass the substitute.
 main()
 """
-"""A script that runs the file system worker, and resolves the name of a Service by reading the file of that name."""
+"""A script that runs the maintenance worker, and resolves the name of a Service by reading the file of that name."""
 
 
 class FakeKubelet:

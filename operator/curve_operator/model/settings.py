@@ -118,7 +118,7 @@ class MetaserverSettings:
     Attributes:
         nodes: Their nodes. If empty, they run on the storage nodes, or anywhere if they have `claim_sets`.
         copysets: The total number of copysets, or 0 to let the MDS choose.
-        worker: The options of the file system worker.
+        worker: The options of the maintenance worker.
         worker_account: The worker's ServiceAccount.
     """
 

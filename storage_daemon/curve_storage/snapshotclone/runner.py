@@ -1,4 +1,4 @@
-"""Take tasks through their steps, recording each finished step in etcd so that a successor can continue.
+"""Run backup, restore and copy tasks, and record each finished step in etcd so that a new leader can resume them.
 
 A step that fails for a temporary reason, such as an unreachable or full store, is retried without limit. Any other
 error fails the task. In both cases the task ends with a step that removes what it no longer needs.

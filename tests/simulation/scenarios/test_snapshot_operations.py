@@ -348,7 +348,7 @@ class Steps:
             await self.action()
 
     def disarm(self) -> bool:
-        """Return whether the action has been called."""
+        """Cancel the scheduled fault, and return whether it had already been injected."""
         was_called, self.left = self.left < 0, -1
         return was_called
 

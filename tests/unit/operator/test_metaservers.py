@@ -303,4 +303,4 @@ class TestWorker:
 
     def test_unready_worker_is_reported(self, files: Any) -> None:
         files.objects[WORKER]["status"]["readyReplicas"] = 0
-        assert files.step().waiting == ["the file system worker to be ready"]
+        assert files.step().waiting == ["the maintenance worker to be ready"]

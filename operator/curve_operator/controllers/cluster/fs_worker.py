@@ -36,17 +36,17 @@ def plan_worker(settings: ClusterSettings, observed: ObservedCluster, plan: Plan
     plan_objects(plan, [manifests.config_map(settings, name, names.FS_WORKER, {FILE: config})], observed.get)
     live = observed.get("Deployment", name)
     gate = "the other daemons must be updated first" if plan.updating else ""
-    plan_rollout(plan, "file system worker", [_workload(settings, desired, config)], lambda _: live, gate=gate)
+    plan_rollout(plan, "maintenance worker", [_workload(settings, desired, config)], lambda _: live, gate=gate)
     failures = (
         f" ({pod['metadata']['name']}: {text})"
         for pod in observed.pods
         if component_of(pod) == names.FS_WORKER and _is_current(pod) and (text := pod_failure(pod))
     )
     if (why := next(failures, "")) or (live is not None and not ready_replicas(live)):
-        plan.wait_for(f"the file system worker to be ready{why}")
+        plan.wait_for(f"the maintenance worker to be ready{why}")
     elif live is not None and (not is_rolled_out(live) or live["status"].get("replicas", 1) > 1):
         plan.updating = True
-        plan.wait_for("the previous file system worker to be replaced")
+        plan.wait_for("the previous maintenance worker to be replaced")
 
 
 def _is_current(pod: Mapping[str, Any]) -> bool:

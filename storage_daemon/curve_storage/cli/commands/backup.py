@@ -220,7 +220,7 @@ def delete(
 
 @app.command()
 def tasks(config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
-    """List running and recent backups, restores and copies, and why any of them waits or has failed."""
+    """List running and recent backups, restores and copies, with the reason for any delay or failure."""
 
     async def work() -> None:
         async with _connect(config) as client:

@@ -7,14 +7,13 @@ from pathlib import PurePosixPath
 from typing import Annotated, Any
 
 import typer
-from rich.console import Console
-from rich.progress import Progress
 from rich.text import Text
 
 from curve_storage.cli.commands.filesystem import NameArgument, run_on_cluster
 from curve_storage.cli.commands.volume import short_time
 from curve_storage.cli.connect import ConfigOption, OutputOption
 from curve_storage.cli.output import Column, Format, format_timestamp, printable, show_rows, size
+from curve_storage.cli.progress import progress_bar
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from curve_storage.fs.admin.lifecycle import admin_access
@@ -104,10 +103,8 @@ def restore(
                 raise NotFound(
                     "the trash has nothing at this path", where=path, todo=f"See `curve fs trash list {name}`"
                 )
-            with Progress(console=Console(stderr=True), transient=True) as progress:
-                bar = progress.add_task("restoring", total=len(items))
-                target = _absolute(to or path)
-                return await trash.restore(session.metadata, items, source, target, lambda: progress.advance(bar))
+            with progress_bar("restoring") as update:
+                return await trash.restore(session.metadata, items, source, _absolute(to or path), update)
 
     report = run_on_cluster(config, work)
     print(f"restored {report.restored} entries")

@@ -152,7 +152,7 @@ async def restore(
     items: list[TrashItem],
     source: PurePosixPath,
     target: PurePosixPath,
-    on_progress: Callable[[], None] = lambda: None,
+    on_progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> RestoreReport:
     """Restore the result of `last_deletion`, moving what was at `source` to `target`. Nothing is overwritten.
 
@@ -164,7 +164,7 @@ async def restore(
     original_mtimes = {entry.parent: entry.parent_mtime for entry in newest_first}
     directories: dict[PurePosixPath, int] = {}
     restored_directories: set[int] = set()
-    for item in items:
+    for done, item in enumerate(items, 1):
         entry, path = item.entry, target / item.path.relative_to(source)
         if path.parent not in directories:
             directories[path.parent] = await _resolve_parent(metadata, path)
@@ -190,7 +190,7 @@ async def restore(
             if entry.is_directory:
                 directories[path] = entry.ino
                 restored_directories.add(entry.ino)
-        on_progress()
+        on_progress(done, len(items))
     return report
 
 

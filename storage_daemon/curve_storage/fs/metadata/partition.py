@@ -339,7 +339,7 @@ class Partition:
         return self._space_changes.setdefault(quota_dir, SpaceUsage())
 
     def _count_space(self, inode: Inode, space: SpaceUsage) -> None:
-        """Count `space` for an inode in place of what its stored copy contributes."""
+        """Update the space counters by the difference between an inode's new usage, `space`, and its stored usage."""
         if inode.last_slice_seq:
             change = self.space_change(inode.quota_dir)
             change.add(space)

@@ -56,7 +56,7 @@ class EtcdRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """What a volume was cloned from. `sn` is 0 if that was another volume's present contents."""
+    """The source of a clone: a volume ID and a snapshot number, which is 0 if the volume itself was cloned."""
 
     volume: int
     sn: int

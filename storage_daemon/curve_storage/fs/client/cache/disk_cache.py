@@ -283,7 +283,7 @@ class DiskCache:
         return file
 
     def _put(self, ino: int, stamp: ContentStamp, offset: int, data: bytes | bytearray) -> bool:
-        """Cache data of one version of a file, unless a newer one is cached. Return False if there is no space."""
+        """Write file data to the cache, unless it has a newer version of the file. Return False if it is full."""
         file = self._find_or_adopt(ino, stamp)
         if file is not None and file.stamp.version > stamp.version:
             return True
