@@ -231,12 +231,19 @@ class KubeCluster:
                             end = time.monotonic() + timeout
                 if time.monotonic() > end:
                     last = f"; last seen: {reason}" if reason else ""
+                    with suppress(CommandFailed):
+                        last += "".join(f"\n  {warning}" for warning in self._recent_warnings())
                     raise DeadlineExceeded(
                         f"{'no progress for' if extend else 'not within'} {timeout:.0f} s{last}",
                         where=what,
                         todo="Check `.venv/bin/python -m e2e.testcluster logs`.",
                     )
                 time.sleep(every)
+
+    def _recent_warnings(self) -> list[str]:
+        """Return the latest warning events, which usually say why a pod does not start."""
+        events = self.kubectl("events", "--all-namespaces", "--types=Warning", "--no-headers", timeout=20)
+        return [" ".join(line.split())[:400] for line in events.splitlines()[-6:]]
 
     # Startup steps
 

@@ -158,6 +158,8 @@ class Outcome:
     """The number of tests that passed only on retry."""
     left: int = 0
     """The number of tests and new seeds that sharding left out."""
+    failures: tuple[retry.Failure, ...] = ()
+    """The tests that failed at their first attempt."""
 
 
 def start(command: list[str], environment: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
@@ -249,6 +251,7 @@ def run_shard(stage: Stage, shard: Shard | None) -> Outcome:
     if saved and sharding.deselected_file(saved).exists():
         outcome.left = len(sharding.deselected_file(saved).read_text().splitlines())
     if report.exists():
+        outcome.failures = tuple(retry.read_report(report, ROOT)[0])
         for suite in ET.parse(report).getroot().iter("testsuite"):
             failed = int(suite.get("failures", 0)) + int(suite.get("errors", 0))
             skipped = int(suite.get("skipped", 0))
@@ -386,6 +389,8 @@ def main() -> None:
         print(
             f"{outcome.stage.name:11} {verdict:6} {outcome.seconds:6.0f} s  {format_counts([outcome])}{left(outcome)}"
         )
+    for failure in (each for outcome in outcomes if outcome.code for each in outcome.failures):
+        print(f"FAILED {failure.test} - {failure.line}")
     print(f"{format_counts(outcomes)} in {time.monotonic() - began:.0f} s")
     raise SystemExit(0 if all(outcome.code == 0 for outcome in outcomes) else 1)
 

@@ -30,8 +30,7 @@ def written(chart: str) -> list[Any]:
 
 def edited() -> list[Any]:
     """Return curve-cluster values for each entry of `cluster_edits.EDITS` that yields a valid spec."""
-    # Only the CRD rejects reserved keys in the worker's configuration, so `parse_cluster` does not filter them out.
-    specs = [edit.applied() for edit in EDITS if not (edit.refused and edit.field == "metaserver.worker.config")]
+    specs = [edit.applied() for edit in EDITS]
     specs = [{**spec, "storage": {"useAllNodes": False, **spec["storage"]}} for spec in specs]
     metadata = {"name": "curve", "namespace": NAMESPACE, "uid": "u"}
     sound = [

@@ -130,7 +130,6 @@ EDITS = (
            metaserver__count=5, metaserver__nodes=["n0"], metaserver__directory="/srv/meta"),
     *_safe(UNUSED, metaserver__externalPort=1, metaserver__copySets=9, metaserver__instances=2),
     *(Edit(f"metaserver.pool.{key}", 2, "metaserver.pool cannot change") for key in ("replicas", "zones", "copysets")),
-    Edit("metaserver.worker.config", {"http": "0.0.0.0:1"}, "must not set http or mds"),
     Edit("metaserver.config", {"data": "/data/other"}, "metaserver.config: a metaserver's name"),
     *_safe("the first MDS stays, and names the leader to those who know fewer or more", mds__count=1, mds__instances=1),
     *_safe("members of etcd move one by one; chunkservers as with storage.nodes", nodes=["n0"]),

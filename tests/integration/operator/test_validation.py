@@ -37,6 +37,7 @@ def test_an_upstream_sample_applies_unchanged(kubernetes: ControlPlane) -> None:
         ),
         ("bad", {"storage": {"directories": [{"path": "/d", "size": "1Gi", "percentage": 5}]}}, "not both"),
         ("bad", {"etcd": {"endpoints": ["a:1"], "volumeClaim": {}}}, "remove etcd.volumeClaim"),
+        ("bad", {"metaserver": {"worker": {"config": {"http": "0.0.0.0:1"}}}}, "must not set http or mds"),
         ("a" * 31, {}, "at most 30 characters"),
     ],
 )
