@@ -99,8 +99,7 @@ class Driver:
             registration = Registration(directory, options.driver, seen)
             self._registrations.append(registration)
             await registration.open()
-            if self._services.topology:
-                self._background_tasks.append(asyncio.create_task(registration.follow_topology(self._segments)))
+            self._background_tasks.append(asyncio.create_task(registration.keep_registered(self._segments)))
         if self._registrations:
             self._background_tasks.append(asyncio.create_task(log_until_registered(self._registrations)))
         if options.http:
@@ -119,6 +118,8 @@ class Driver:
         return self._certificate.problem if self._certificate is not None else None
 
     async def _segments(self) -> dict[str, str]:
+        if not self._services.topology:
+            return {}
         return topology.segments(await self._nodes.labels(self._options.node), self._options.driver)
 
     async def _ready(self) -> bool:

@@ -36,7 +36,7 @@ class RegistrationService(pluginregistration_pb2_grpc.RegistrationServicer):
         self._driver = driver
         self._endpoint = endpoint
         self.registered = False
-        self.error = ""
+        self.has_responded = False
 
     async def GetInfo(self, request: registration.InfoRequest, context: Any) -> registration.PluginInfo:
         return registration.PluginInfo(
@@ -47,7 +47,7 @@ class RegistrationService(pluginregistration_pb2_grpc.RegistrationServicer):
         self, request: registration.RegistrationStatus, context: Any
     ) -> registration.RegistrationStatusResponse:
         self.registered = request.plugin_registered
-        self.error = request.error
+        self.has_responded = True
         if request.plugin_registered:
             log.info("the kubelet registered the CSI driver", driver=self._driver)
         else:
@@ -70,9 +70,10 @@ class Registration:
     @property
     def has_kubelet_responded(self) -> bool:
         """Whether a kubelet has accepted or refused the registration."""
-        return self._service.registered or bool(self._service.error)
+        return self._service.has_responded
 
     async def open(self) -> None:
+        self._service.registered = False
         server = create_server()
         pluginregistration_pb2_grpc.add_RegistrationServicer_to_server(self._service, server)
         listen(server, f"unix:{self._path}")
@@ -85,18 +86,22 @@ class Registration:
             await server.stop(grace=5)
         self._path.unlink(missing_ok=True)
 
-    async def follow_topology(
+    async def keep_registered(
         self, get_topology: Callable[[], Awaitable[Mapping[str, str]]], period: float = TOPOLOGY_CHECK_INTERVAL
     ) -> None:
-        """Register again whenever the topology that `get_topology` returns changes, until the task is cancelled.
+        """Register again when the last attempt has failed or the topology changes, until the task is cancelled.
 
-        The kubelet never repeats NodeGetInfo by itself, so a node that is labeled later would never get its zone.
-        Errors are logged and retried.
+        The kubelet never repeats NodeGetInfo by itself, so a node that is labeled later would never get its zone. It
+        also does not retry a failed registration (kubernetes/kubernetes#118317). Errors are logged and retried.
         """
         registered: Mapping[str, str] | None = None
         while True:
             try:
                 if self._server is None:
+                    await self.open()
+                elif self.has_kubelet_responded and not self._service.registered:
+                    log.warning("the kubelet has not accepted the driver; registering it again")
+                    await self.close()
                     await self.open()
                 before, registered = registered, await get_topology()
                 if before is not None and registered != before:

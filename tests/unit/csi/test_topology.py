@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 
 import pytest
@@ -96,7 +97,7 @@ async def test_driver_reregisters_when_node_gets_a_zone(tmp_path: Path) -> None:
     await made.open()
     socket = tmp_path / f"{DRIVER}-reg.sock"
     first = socket.stat().st_ctime_ns
-    following = asyncio.create_task(made.follow_topology(facts, period=0.001))
+    following = asyncio.create_task(made.keep_registered(facts, period=0.001))
     try:
         async with asyncio.timeout(10):
             while reads < 5:
@@ -127,7 +128,7 @@ async def test_driver_reregisters_after_failed_first_node_lookup(tmp_path: Path)
     await made.open()
     socket = tmp_path / f"{DRIVER}-reg.sock"
     first = socket.stat().st_ctime_ns
-    following = asyncio.create_task(made.follow_topology(facts, period=0.001))
+    following = asyncio.create_task(made.keep_registered(facts, period=0.001))
     try:
         async with asyncio.timeout(10):
             while not socket.exists() or socket.stat().st_ctime_ns == first:
@@ -160,7 +161,7 @@ async def test_failed_kubelet_registration_is_retried(tmp_path: Path) -> None:
             await asyncio.sleep(0.001)
 
     await made.open()
-    following = asyncio.create_task(made.follow_topology(facts, period=0.001))
+    following = asyncio.create_task(made.keep_registered(facts, period=0.001))
     try:
         async with asyncio.timeout(10):
             await looks(2)
@@ -184,6 +185,39 @@ async def test_failed_kubelet_registration_is_retried(tmp_path: Path) -> None:
             assert await registered(directory / f"{DRIVER}-reg.sock") == DRIVER
     finally:
         following.cancel()
+        await made.close()
+
+
+async def test_driver_registers_again_until_the_kubelet_accepts_it(tmp_path: Path) -> None:
+    made, socket = Registration(tmp_path, DRIVER, "/csi/csi.sock"), tmp_path / f"{DRIVER}-reg.sock"
+
+    async def is_reopened_by_next_check() -> bool:
+        checked = asyncio.Event()
+
+        async def get_topology() -> dict[str, str]:
+            checked.set()
+            return {}
+
+        os.utime(socket, (0, 0))
+        checking = asyncio.create_task(made.keep_registered(get_topology))
+        await asyncio.wait_for(checked.wait(), 30)
+        checking.cancel()
+        return socket.stat().st_mtime > 0
+
+    async def notify(*, accepted: bool) -> None:
+        async with unix_channel(socket) as channel:
+            status = registration.RegistrationStatus(plugin_registered=accepted)
+            await pluginregistration_pb2_grpc.RegistrationStub(channel).NotifyRegistrationStatus(status)
+
+    await made.open()
+    try:
+        assert not await is_reopened_by_next_check(), "no kubelet watches this directory"
+        await notify(accepted=False)
+        assert await is_reopened_by_next_check()
+        assert await is_reopened_by_next_check(), "the kubelet has missed the new socket"
+        await notify(accepted=True)
+        assert not await is_reopened_by_next_check()
+    finally:
         await made.close()
 
 
