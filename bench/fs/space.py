@@ -45,7 +45,7 @@ from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.policy import DEFAULT_THRESHOLD
 from curve_storage.fs.maintenance.session import MaintenanceSession, open_session
-from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, ROOT_INO
+from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, OBJECT_SIZE, ROOT_INO
 from curve_storage.fs.protocol.requests import ListChangedChunks
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.objectstore.api import MARKER_NAME
@@ -160,11 +160,13 @@ class Job:
         """Time synced writes while another file is compacted or collected.
 
         The worker's code runs in this process, so that the measured periods contain no time in which it is idle.
+        Plain uploads at the worker's bandwidth show the least that any compaction would cost on this machine.
         """
         phases: dict[str, Callable[[MaintenanceSession], Awaitable[None]]] = {
             "idle": lambda _: asyncio.sleep(2),
             "compaction": lambda session: _compact(session, "fragmented"),
-            "collection": _collect,
+            "collection": _collect_paced,
+            "plain uploads": _upload,
         }
         latencies: dict[str, list[float]] = {name: [] for name in phases}
 
@@ -190,8 +192,9 @@ class Job:
                 for name, first, last in periods:
                     latencies[name] += [end - start for start, end in writes.result() if start < last and end > first]
                 os.truncate(path, 0)
+                self._maintain(_collect)
         p99 = {name: 1e3 * sorted(each)[len(each) * 99 // 100] for name, each in latencies.items()}
-        for name in ("compaction", "collection"):
+        for name in ("compaction", "plain uploads", "collection"):
             unit = f"ms, of {len(latencies[name])} and {len(latencies['idle'])} writes"
             yield Row.ratio(f"p99 of writes during {name} / without", p99[name], p99["idle"], unit, 1.5)
 
@@ -279,9 +282,28 @@ class Job:
             return self._metric("fs-worker", "curve_fs_rewritten_bytes_total")
 
 
+def _default_bandwidth(session: MaintenanceSession) -> TokenBucket:
+    return TokenBucket(WorkerConfig.model_fields["bandwidth"].default, session.metadata.clock.monotonic(), OBJECT_SIZE)
+
+
+async def _upload(session: MaintenanceSession) -> None:
+    """Upload as many objects as the compaction of one chunk does, one at a time."""
+    bandwidth, data = _default_bandwidth(session), os.urandom(OBJECT_SIZE)
+    for number in range(CHUNK_SIZE // OBJECT_SIZE):
+        await asyncio.sleep(bandwidth.take(OBJECT_SIZE, session.metadata.clock.monotonic()))
+        await session.store.put(f"{session.metadata.session:016x}/{ROOT_INO}_{number}_0_0", data)
+
+
+async def _collect_paced(session: MaintenanceSession) -> None:
+    """Collect the garbage as the worker does while space is not short, but without the retention period."""
+    while await garbage.collect_batch(session, ROOT_INO, early=True, is_paced=lambda: True) is not None:
+        pass
+    await orphans.collect(session)
+
+
 async def _compact(session: MaintenanceSession, path: str) -> None:
     """Compact a file with the worker's default bandwidth."""
-    bandwidth = TokenBucket(WorkerConfig.model_fields["bandwidth"].default, session.metadata.clock.monotonic())
+    bandwidth = _default_bandwidth(session)
     inode = await paths.resolve(session.metadata, path)
     if not (await Compactor(session, bandwidth).compact_tree(inode, DEFAULT_THRESHOLD)).rewritten_bytes:
         raise RuntimeError(f"the file {path} was not compacted")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from curve_storage.aio.tasks import gather_or_cancel
@@ -9,9 +11,14 @@ from curve_storage.errors import CurveError, Unavailable
 from curve_storage.fs.client.data.object_io import object_names
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol.requests import CollectGarbage, GarbageSlice, GetGcWork, GetSpace
-from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
+from curve_storage.objectstore.api import MARKER_NAME
 
 MAX_CONCURRENT_DELETIONS: Final = 8
+PACED_DELETION_SIZE: Final = 2
+"""The objects in one paced request. An object server needs as much I/O to delete an object as to store a small one."""
+_PAUSE_PER_DELETION: Final = 2
+"""After a paced request, deletion pauses for this many times as long as the request took."""
+_MAX_PAUSE_SECONDS: Final = 0.2
 
 
 async def collect(session: MaintenanceSession, *, early: bool = False) -> int:
@@ -25,18 +32,23 @@ async def collect(session: MaintenanceSession, *, early: bool = False) -> int:
     return total
 
 
-async def collect_batch(session: MaintenanceSession, partition_ino: int, *, early: bool) -> int | None:
+async def collect_batch(
+    session: MaintenanceSession, partition_ino: int, *, early: bool, is_paced: Callable[[], bool] = lambda: False
+) -> int | None:
     """Collect one batch of a partition's garbage, and return the bytes deleted, or None if nothing was due.
 
-    With `early`, the retention period is not awaited. Raises CurveError if the store or the metaservers are
-    unavailable, or if the store refuses to delete some objects. Those are postponed, so they do not block the others.
+    With `early`, the retention period is not awaited. While `is_paced` returns True, objects are deleted a few at a
+    time, so that the requests of applications do not queue behind them.
+
+    Raises CurveError if the store or the metaservers are unavailable, or if the store refuses to delete some objects.
+    Those are postponed, so they do not block the others.
     """
     due = await session.metadata.query(partition_ino, GetGcWork(early))
     if not (due.garbage or due.inodes_due):
         return None
     if due.garbage:
         await session.check_store()
-    failures = await _delete_objects(session.store, due.garbage)
+    failures = await _delete_objects(session, due.garbage, is_paced)
     deleted = [entry.key for entry in due.garbage if entry.key not in failures]
     await session.metadata.execute(partition_ino, CollectGarbage(deleted, list(failures), early))
     if (failure := next(iter(failures.values()), None)) is not None:
@@ -48,10 +60,12 @@ async def collect_batch(session: MaintenanceSession, partition_ino: int, *, earl
     return sum(entry.file_slice.length for entry in due.garbage)
 
 
-async def _delete_objects(store: ObjectStore, batch: list[GarbageSlice]) -> dict[bytes, CurveError]:
+async def _delete_objects(
+    session: MaintenanceSession, batch: list[GarbageSlice], is_paced: Callable[[], bool]
+) -> dict[bytes, CurveError]:
     """Delete the objects of removed slices, and return the error for each key whose deletion the store has refused."""
     failures: dict[bytes, CurveError] = {}
-    remaining = iter(batch)
+    store, now, remaining = session.store, session.metadata.clock.monotonic, iter(batch)
 
     async def delete_separately() -> None:
         for entry in remaining:
@@ -62,6 +76,11 @@ async def _delete_objects(store: ObjectStore, batch: list[GarbageSlice]) -> dict
 
     if names := object_names((entry.ino, entry.file_slice) for entry in batch):
         try:
+            while len(names) > PACED_DELETION_SIZE and is_paced():
+                started = now()
+                await store.delete(names[:PACED_DELETION_SIZE])
+                del names[:PACED_DELETION_SIZE]
+                await asyncio.sleep(min(_MAX_PAUSE_SECONDS, _PAUSE_PER_DELETION * (now() - started)))
             await store.delete(names)
         except CurveError:
             await store.get(MARKER_NAME, 0, 1)  # During an outage this raises, and nothing is postponed.

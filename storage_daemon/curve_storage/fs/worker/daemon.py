@@ -10,6 +10,7 @@ from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import CurveError
 from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.protocol.model import OBJECT_SIZE
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.fs.worker.maintainer import Maintainer
@@ -28,7 +29,7 @@ class Worker:
     def __init__(self, cluster: Cluster, config: WorkerConfig) -> None:
         self._cluster = cluster
         self._config = config
-        self._bandwidth = TokenBucket(config.bandwidth, cluster.clock.monotonic())
+        self._bandwidth = TokenBucket(config.bandwidth, cluster.clock.monotonic(), burst=OBJECT_SIZE)
         self._tasks = TaskSet()
         self._maintainers: dict[int, asyncio.Task[None]] = {}
         self._problem: str | None = "the worker has not reached the MDS yet"

@@ -98,12 +98,19 @@ class Maintainer:
         while True:
             is_short = self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
             early = is_short or bool(self._scanner.urgent)
-            if (deleted := await garbage.collect_batch(self._session, ROOT_INO, early=early)) is not None:
+            deleted = await garbage.collect_batch(
+                self._session, ROOT_INO, early=early, is_paced=self._is_deletion_paced
+            )
+            if deleted is not None:
                 metrics.DELETED.labels(self._name, "garbage").inc(deleted)
             elif self._scanner.urgent:
                 await asyncio.sleep(_URGENT_INTERVAL)
             else:
                 return
+
+    def _is_deletion_paced(self) -> bool:
+        """Return whether deletion can take its time. S3, which reports no free space, prefers few large requests."""
+        return self._space.free is not None and not (self._space.nearly_full or self._scanner.urgent)
 
     async def _expire_trash(self) -> None:
         metadata = self._session.metadata
