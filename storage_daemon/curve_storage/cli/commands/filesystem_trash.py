@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from pathlib import PurePosixPath
 from typing import Annotated, Any
 
@@ -85,6 +84,9 @@ def restore(
     max_gap: Annotated[
         float, typer.Option(min=0, help="Removals at most this many seconds apart count as one deletion.")
     ] = trash.DEFAULT_MAX_GAP,
+    skip_existing: Annotated[
+        bool, typer.Option("--skip-existing", help="If some paths exist again, restore the other files next to them.")
+    ] = False,
     config: ConfigOption = None,
 ) -> None:
     """Undo the last deletion at or below a path, such as one `rm -r`. Existing files are never overwritten."""
@@ -92,19 +94,15 @@ def restore(
 
     async def work(cluster: Cluster) -> trash.RestoreReport:
         async with open_session(cluster, name) as session:
-            items = trash.select(await trash.list_items(session.metadata), source, last_id)
-            if first_id is None:
-                items = trash.last_deletion(items, max_gap)
-                trash.check_unambiguous(items, source)
-            else:
-                first = len(trash.select(items, source, first_id)) - 1
-                items = trash.last_deletion(items[first:], math.inf)
+            items = trash.find_deletion(await trash.list_items(session.metadata), source, first_id, last_id, max_gap)
             if not items:
                 raise NotFound(
                     "the trash has nothing at this path", where=path, todo=f"See `curve fs trash list {name}`"
                 )
             with progress_bar("restoring") as update:
-                return await trash.restore(session.metadata, items, source, _absolute(to or path), update)
+                return await trash.restore(
+                    session.metadata, items, source, _absolute(to or path), update, skip_existing=skip_existing
+                )
 
     report = run_on_cluster(config, work)
     print(f"restored {report.restored} entries")

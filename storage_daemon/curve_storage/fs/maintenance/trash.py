@@ -7,14 +7,16 @@ raise CurveError if the cluster is unavailable.
 from __future__ import annotations
 
 import errno
+import math
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import FailedPrecondition, NotFound
+from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound
 from curve_storage.fs.admin import paths
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
@@ -108,6 +110,28 @@ def select(items: list[TrashItem], path: PurePosixPath, last_id: int | None = No
     return [each for each in found if last_id is None or each.entry.id <= last_id]
 
 
+def find_deletion(
+    items: list[TrashItem],
+    path: PurePosixPath,
+    first_id: int | None = None,
+    last_id: int | None = None,
+    max_gap: float = DEFAULT_MAX_GAP,
+) -> list[TrashItem]:
+    """Return the items that undo one deletion at or below a path, in the order of `last_deletion`.
+
+    Raises NotFound for an unknown ID, and FailedPrecondition if the deletion cannot be identified without a missing ID.
+    """
+    items = select(items, path, last_id)
+    if first_id is None:
+        items = last_deletion(items, max_gap)
+        _check_start_is_known(items, path)
+        return items
+    items = items[len(select(items, path, first_id)) - 1 :]
+    if last_id is None:
+        _check_end_is_known(items, path)
+    return last_deletion(items, math.inf)
+
+
 def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
     """Return the newest items, back to the first pause of more than `max_gap` seconds between two removals.
 
@@ -132,7 +156,7 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
     return [chosen[path] for path in sorted(chosen)]
 
 
-def check_unambiguous(items: list[TrashItem], path: PurePosixPath) -> None:
+def _check_start_is_known(items: list[TrashItem], path: PurePosixPath) -> None:
     """Raise FailedPrecondition if the result of `last_deletion` may include files that an application has removed.
 
     Restoring those is harmful. For example, SQLite rolls back a committed transaction if its journal reappears.
@@ -147,18 +171,59 @@ def check_unambiguous(items: list[TrashItem], path: PurePosixPath) -> None:
         )
 
 
+def _check_end_is_known(items: list[TrashItem], path: PurePosixPath) -> None:
+    """Raise FailedPrecondition if one of the files was written after the first item had been removed."""
+    if any(each.entry.mtime > items[0].entry.time for each in items if not each.entry.is_directory):
+        raise FailedPrecondition(
+            "cannot tell where the deletion ended: an application has written and removed files since it began, and "
+            "restoring those can undo its last changes",
+            where=str(path),
+            todo="List the trash, find the last entry of the unwanted deletion, and also pass its ID with --id",
+        )
+
+
+async def _check_paths_are_free(
+    metadata: MetadataClient, items: list[TrashItem], source: PurePosixPath, target: PurePosixPath
+) -> None:
+    """Raise AlreadyExists if restoring the items would mix them with files that have replaced some of them.
+
+    For example, a restarted application may have created a new database, which would consume the log of the old one.
+    """
+    missing: set[PurePosixPath] = set()
+    for item in items:
+        path = target / item.path.relative_to(source)
+        existing = None
+        if path.parent not in missing:
+            with suppress(NotFound):
+                existing = await paths.resolve(metadata, str(path))
+        if existing is None:
+            missing.add(path)
+        elif item.entry.is_quota_dir or not (item.entry.is_directory and existing.is_directory):
+            raise AlreadyExists(
+                f"nothing was restored, because {str(path)!r} exists again",
+                todo="Restore to another path with --to. If old and new files may be mixed, pass --skip-existing",
+            )
+
+
 async def restore(
     metadata: MetadataClient,
     items: list[TrashItem],
     source: PurePosixPath,
     target: PurePosixPath,
     on_progress: Callable[[int, int], None] = lambda _done, _total: None,
+    *,
+    skip_existing: bool = False,
 ) -> RestoreReport:
     """Restore the result of `last_deletion`, moving what was at `source` to `target`. Nothing is overwritten.
 
-    `metadata` must belong to a maintenance session. Raises FailedPrecondition if an item cannot be restored. The items
-    before it then stay restored, and the others stay in the trash.
+    `metadata` must belong to a maintenance session.
+
+    Raises:
+        AlreadyExists: The path of an item is taken, and `skip_existing` is not set. Nothing has been restored.
+        FailedPrecondition: An item cannot be restored. Those before it stay restored, and the others stay in the trash.
     """
+    if not skip_existing:
+        await _check_paths_are_free(metadata, items, source, target)
     report, now = RestoreReport(), int(metadata.clock.wall() * 1e9)
     newest_first = sorted((each.entry for each in items), key=lambda entry: -entry.id)
     original_mtimes = {entry.parent: entry.parent_mtime for entry in newest_first}

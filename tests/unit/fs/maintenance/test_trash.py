@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from curve_storage.errors import FailedPrecondition
+from curve_storage.errors import AlreadyExists, FailedPrecondition
 from curve_storage.fs.admin import paths
 from curve_storage.fs.maintenance import trash
 from curve_storage.fs.metadata.ops import trash as rules
@@ -46,10 +46,10 @@ async def maintain(worker: Any, seconds: int = 0) -> list[str]:
     return [str(each.path) for each in await trash.list_items(worker.metadata)]
 
 
-async def restore(worker: Any, path: str, to: str = "") -> trash.RestoreReport:
+async def restore(worker: Any, path: str, to: str = "", **options: Any) -> trash.RestoreReport:
     source = PurePosixPath(path)
     items = trash.last_deletion(trash.select(await trash.list_items(worker.metadata), source), trash.DEFAULT_MAX_GAP)
-    return await trash.restore(worker.metadata, items, source, PurePosixPath(to or path))
+    return await trash.restore(worker.metadata, items, source, PurePosixPath(to or path), **options)
 
 
 async def test_file_is_kept_outside_the_quota_until_it_expires(worker: Any, claim: int) -> None:
@@ -75,7 +75,7 @@ async def test_restore_undoes_only_the_last_deletion_and_must_fit_into_the_quota
 async def test_file_replaced_by_a_rename_is_restored_without_overwriting(worker: Any, claim: int) -> None:
     old, _ = await create(worker, claim, "a"), await create(worker, claim, "a.new")
     await worker.do(r.Rename(claim, b"a.new", claim, b"a", 1))
-    assert len((await restore(worker, "/claim/a")).skipped) == 1
+    assert len((await restore(worker, "/claim/a", skip_existing=True)).skipped) == 1
     await restore(worker, "/claim/a", "/claim/a.old")
     assert (await paths.resolve(worker.metadata, "/claim/a.old")).ino == old
 
@@ -184,3 +184,23 @@ async def test_garbage_that_is_collected_while_the_store_is_measured_purges_noth
     monkeypatch.setattr(worker.session.store, "space", measure_then_collect)
     await worker.session.report_store()
     assert await maintain(worker) == ["/claim/kept"]
+
+
+async def test_restore_does_not_put_an_old_log_next_to_a_new_database(worker: Any, claim: int) -> None:
+    for name in ("a.db", "a.db-wal"):
+        await create(worker, claim, name, 100, remove=True)
+    await create(worker, claim, "a.db")
+    with pytest.raises(AlreadyExists, match="nothing was restored"):
+        await restore(worker, "/claim")
+    await worker.do(r.CreateInode(claim, b"old", stat.S_IFDIR, 0, 0, 0, 1))
+    assert (await restore(worker, "/claim", "/claim/old")).restored == 2
+
+
+async def test_restore_does_not_revive_a_journal_that_was_written_after_the_deletion(worker: Any, claim: int) -> None:
+    await create(worker, claim, "report", remove=True)
+    await worker.do(r.CreateInode(claim, b"a.db-journal", stat.S_IFREG, 0, 0, 0, 2))
+    await worker.do(r.Remove(claim, b"a.db-journal", False, 3))
+    items, path = await trash.list_items(worker.metadata), PurePosixPath("/claim")
+    with pytest.raises(FailedPrecondition, match="where the deletion ended"):
+        trash.find_deletion(items, path, first_id=1)
+    assert trash.find_deletion(items, path, first_id=1, last_id=1) == items[:1]
