@@ -110,6 +110,18 @@ def test_volume_grows_online_up_to_its_limit_while_the_pool_has_space() -> None:
     run(grows_while_the_pool_has_space, disk_size=3 * GiB)
 
 
+async def limit_after_takeover(scenario: Scenario) -> None:
+    world, active = scenario.world, scenario.pair.machines[scenario.attachment()[0]]
+    world.scheduler.later(0, lambda: world.kill(active, power=True, silent=60))
+    await asyncio.sleep(0.1)
+    space = await retry(scenario.store.space)
+    assert space.limit > space.total
+
+
+def test_store_reports_that_it_can_grow_immediately_after_a_takeover() -> None:
+    run(limit_after_takeover, disk_size=3 * GiB)
+
+
 async def mds_outage(scenario: Scenario) -> None:
     """Cut the servers off from the MDS, and advance their clocks past the token's expiry, as in a long outage."""
     scenario.cut(SERVERS, MDS_MEMBERS)

@@ -436,6 +436,7 @@ class FailoverBackend:
             volume = await BlockVolume.open(self._cluster, volume_id=given.volume.id, epoch=given.epoch)
             watched = WatchedVolume(volume, self._clock)
             objects = await self._open(watched, volume.volume_id, given.epoch)
+            self._growth.on_opened(objects)
             self._term = term = _ActiveTerm(volume, objects, watched)
             self._damage = None
         except BaseException as error:

@@ -50,6 +50,10 @@ class VolumeGrowth:
             "curve_objectserver_extensions_total", "Times this server extended the volume"
         )
 
+    def on_opened(self, objects: VolumeObjectStore) -> None:
+        """Assume that a store can grow until `check` finds out, so that no trash is purged in the meantime."""
+        objects.growth_limit, self._refresh_at = self._max_size, 0.0
+
     async def check(self, volume: BlockVolume, poolset: str, objects: VolumeObjectStore) -> None:
         """Extend the volume if it is short of space, and update the store's `growth_limit`. Failures are logged."""
         if volume.size >= self._max_size:
