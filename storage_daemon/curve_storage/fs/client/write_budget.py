@@ -13,7 +13,7 @@ from collections import defaultdict
 from typing import Final
 
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.model import INLINE_LIMIT, Inode
+from curve_storage.fs.protocol.model import INLINE_LIMIT, MAX_INT64, Inode
 from curve_storage.fs.protocol.requests import GetWriteBudget
 from curve_storage.telemetry import logs
 from curve_storage.units import KiB, MiB
@@ -56,15 +56,16 @@ class WriteBudgets:
         After MAX_WAIT_SECONDS without progress, this raises ENOSPC if `may_refuse` is set, and otherwise returns.
         """
         budget, now = self._budgets[inode.quota_dir], self._metadata.clock.monotonic
-        reclaimable, deadline = -1, 0.0
+        reclaimable, deadline = MAX_INT64, 0.0
         while budget.bytes <= 0:
             reply = await self._metadata.query(inode.ino, GetWriteBudget(inode.quota_dir))
             budget.granted, budget.inline_bytes = reply.bytes, reply.inline_bytes
             budget.bytes = min(reply.bytes, _MAX_BYTES_PER_QUERY)
             if reply.bytes:
                 break
-            if reply.reclaimable != reclaimable:
-                reclaimable, deadline = reply.reclaimable, now() + MAX_WAIT_SECONDS
+            if reply.reclaimable < reclaimable:
+                deadline = now() + MAX_WAIT_SECONDS
+            reclaimable = reply.reclaimable
             if now() >= deadline:
                 _log.error(
                     "a write timed out waiting for overwritten and deleted data to be freed; see `curve fs usage`",

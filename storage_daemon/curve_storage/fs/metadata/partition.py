@@ -253,7 +253,7 @@ class Partition:
         Returns MAX_INT64 if no byte quota applies.
         """
         free, quota_dir = MAX_INT64, self.get_quota_dir(ino)
-        if ino and (quota_dir is None or quota_dir.in_trash or quota_dir.has_too_much_deleted):
+        if ino and (quota_dir is None or quota_dir.in_trash or self.has_too_much_deleted(quota_dir)):
             return 0
         for usage, within in [(self.state.usage, 0), *([(quota_dir.usage, ino)] if quota_dir else [])]:
             if usage.max_bytes:
@@ -287,7 +287,7 @@ class Partition:
             # Acknowledged writes must not fail here. Those without a reservation are late writes, and writes to a
             # directory without a byte limit.
             limited = files > 0 or (size > 0 and quota_dir.usage.max_bytes > 0 and not self.is_late_write)
-            if checked and limited and quota_dir.has_too_much_deleted:
+            if checked and limited and self.has_too_much_deleted(quota_dir):
                 fail(errno.ENOSPC)
             self._charge(quota_dir.usage, quota_dir.ino, size, files, checked)
             self.store_quota_dir(quota_dir)
@@ -322,10 +322,12 @@ class Partition:
             quota_dir.deleted.files += (size is not None) - (before is not None)
             self.store_quota_dir(quota_dir)
 
-    def has_too_much_deleted(self, ino: int) -> bool:
+    def has_too_much_deleted(self, quota_dir: QuotaDirectory | None) -> bool:
         """Return whether so many deleted files await garbage collection in a quota directory that it may not grow."""
-        quota_dir = self.get_quota_dir(ino)
-        return quota_dir is not None and quota_dir.has_too_much_deleted
+        if quota_dir is None or not quota_dir.has_too_much_deleted():
+            return False
+        # The trash may be as large as the quota for days, which must not use up the limit.
+        return quota_dir.has_too_much_deleted(min(self.space(quota_dir.ino).trash, quota_dir.usage.max_bytes))
 
     # ---- Space usage
 

@@ -308,14 +308,13 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     restores: int = 0
     """How often it has been restored from the trash."""
 
-    @property
-    def has_too_much_deleted(self) -> bool:
-        """Whether the deleted inodes that await garbage collection exceed the quota by more than a fixed allowance.
+    def has_too_much_deleted(self, exempt_bytes: int = 0) -> bool:
+        """Return whether the deleted inodes, less `exempt_bytes`, exceed the quota by more than a fixed allowance.
 
         The directory then cannot grow until they have been collected.
         """
         quota, deleted = self.usage, self.deleted
-        if quota.max_bytes and deleted.bytes > quota.max_bytes + DELETED_BYTES_ALLOWANCE:
+        if quota.max_bytes and deleted.bytes - exempt_bytes > quota.max_bytes + DELETED_BYTES_ALLOWANCE:
             return True
         return bool(quota.max_files) and deleted.files > quota.max_files + DELETED_FILES_ALLOWANCE
 

@@ -10,7 +10,7 @@ import asyncio
 import errno
 from typing import Final, NamedTuple
 
-from curve_storage.errors import Corruption
+from curve_storage.errors import Corruption, CurveError
 from curve_storage.fs.maintenance import policy
 from curve_storage.fs.maintenance.compactor import Compactor, load_chunk
 from curve_storage.fs.maintenance.policy import Conditions
@@ -63,6 +63,8 @@ class ChunkScanner:
         self._compactor = compactor
         self._config = config
         self._examined: dict[tuple[int, int], _Examination] = {}
+        self._failed: dict[int | None, set[tuple[int, int]]] = {}
+        """For each value of `urgent_dir`, the chunks at which its scan has failed since it last reached the end."""
 
     def update_space(self, space: r.SpaceReply) -> None:
         """Use this space usage for the following decisions."""
@@ -75,7 +77,7 @@ class ChunkScanner:
         """Visit each changed chunk once. Raises CurveError.
 
         A routine scan skips the urgent quota directories. With `urgent_dir`, only that one is scanned, and only for as
-        long as it is urgent.
+        long as it is urgent. After an error, the chunk is skipped until the following ones have had their turn.
         """
         is_routine, after, now = urgent_dir is None, b"", self._now()
         self._examined = {
@@ -83,15 +85,23 @@ class ChunkScanner:
             for key, each in self._examined.items()
             if each.valid_until > now and each.awaited_space > self._free
         }
+        failed = self._failed.setdefault(urgent_dir, set())
         while True:
             page = await self._metadata.query(ROOT_INO, r.ListChangedChunks(urgent_dir, after))
             finished = []
             for changed in page.chunks:
-                if (changed.quota_dir not in self.urgent) == is_routine and await self._visit(changed):
-                    finished.append(changed)
+                if (changed.quota_dir in self.urgent) == is_routine or (changed.ino, changed.chunk) in failed:
+                    continue
+                try:
+                    if await self._visit(changed):
+                        finished.append(changed)
+                except (CurveError, OSError):
+                    failed.add((changed.ino, changed.chunk))
+                    raise
             if finished:
                 await self._metadata.execute(ROOT_INO, r.ForgetChangedChunks(finished))
             if not (after := page.next_after):
+                self._failed.pop(urgent_dir, None)
                 return
             if is_routine:
                 await asyncio.sleep(_PAGE_PAUSE)

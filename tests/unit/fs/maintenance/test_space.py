@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
+from contextlib import suppress
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from curve_storage.errors import PermissionDenied
 from curve_storage.fs.client import write_budget
 from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.mount import replies
+from curve_storage.fs.protocol import model
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import INLINE_LIMIT, ROOT_INO, QuotaUsage
+from curve_storage.fs.protocol.model import CHUNK_SIZE, INLINE_LIMIT, ROOT_INO, QuotaUsage, Slice
 from curve_storage.fuse import abi
 from curve_storage.units import KiB, MiB
 
@@ -146,3 +149,81 @@ async def test_chunk_is_not_loaded_again_until_the_store_has_room_to_compact_it(
         await scanner.scan(0)
     assert sum(isinstance(call.args[1], r.GetSlices) for call in queries.call_args_list) == 2
     assert (await worker.ask(r.GetSpace())).usage.hidden == 0
+
+
+async def test_full_trash_does_not_block_the_replacement_of_a_large_file(
+    worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(model, "DELETED_BYTES_ALLOWANCE", 100)
+    await worker.do(r.SetTrashRetention(100))
+    await worker.do(r.CreateQuotaDirectory(b"claim", 0o777, 1, 1000, 0))
+    claim = (await worker.ask(r.GetQuotaDirectory(b"claim"))).quota_dir.ino
+
+    async def rotate_backup() -> None:
+        ino = (await worker.do(r.CreateInode(claim, b"backup", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
+        await worker.do(r.Write(ino, [Slice(0, 500, data=bytes(500))], 1))
+        await worker.do(r.Remove(claim, b"backup", False, 1))
+        await worker.do(r.ExpireTrash())
+
+    for _ in range(5):
+        await rotate_backup()
+    # The three purged files alone now exceed the limit.
+    with pytest.raises(OSError, match="No space"):
+        await rotate_backup()
+
+
+async def test_objects_of_a_purged_quota_directory_are_held_for_a_dump(world: Any, worker: Any) -> None:
+    await worker.do(r.CreateQuotaDirectory(b"claim", 0o777, 1, 0, 0))
+    claim = (await worker.ask(r.GetQuotaDirectory(b"claim"))).quota_dir.ino
+    world.node = (await worker.do(r.CreateInode(claim, b"file", stat.S_IFREG, 0, 0, 0, 1))).inode.ino
+    await world.mount(1).write(bytes(MiB), flags=os.O_DSYNC)
+    await worker.do(r.HoldGarbage(700))
+    await worker.do(r.DeleteQuotaDirectory(claim, 1, to_trash=False))
+    assert await worker.collect(early=False) == 0
+    assert await worker.collect() == MiB
+
+
+async def test_unreadable_chunks_do_not_keep_later_ones_from_being_compacted(
+    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, scanner, get = world.mount(1), worker.scanner(), worker.session.store.get
+    for chunk in range(3):
+        denied = set(worker.objects())
+        for offset in range(2):
+            await writer.write(bytes(20 * KiB), chunk * CHUNK_SIZE + offset, os.O_DSYNC)
+
+    async def get_unless_denied(name: str, offset: int, length: int) -> bytes:
+        if name in denied:
+            raise PermissionDenied("the object is archived")
+        return await get(name, offset, length)
+
+    monkeypatch.setattr(worker.session.store, "get", get_unless_denied)
+    for _ in range(3):
+        with suppress(PermissionDenied):
+            await scanner.scan()
+    assert (await worker.chunk()).inode.layout == 1
+    denied.clear()
+    await scanner.scan()
+    assert (await worker.chunk()).inode.layout == 3
+
+
+async def test_waiting_write_times_out_although_the_garbage_keeps_growing(
+    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, waiting = world.mount(1), world.mount(2).files.metadata
+    for _ in range(3):
+        await writer.write(bytes(MiB), flags=os.O_DSYNC)
+    await worker.do(r.ReportStore(4 * MiB, MiB, 4 * MiB))
+    query, polls = waiting.query, 0
+
+    async def query_after_more_garbage(ino: int, request: r.Query) -> Any:
+        nonlocal polls
+        polls += 1
+        assert polls <= 2
+        await writer.write(bytes(MiB), flags=os.O_DSYNC)
+        return await query(ino, request)
+
+    monkeypatch.setattr(waiting, "query", query_after_more_garbage)
+    monkeypatch.setattr(waiting, "clock", Mock(monotonic=lambda: polls * write_budget.MAX_WAIT_SECONDS))
+    with pytest.raises(OSError, match="No space"):
+        await write_budget.WriteBudgets(waiting).take((await worker.chunk()).inode, 1, may_refuse=True)

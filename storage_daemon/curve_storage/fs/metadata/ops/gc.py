@@ -9,7 +9,7 @@ When space is short, the worker collects early. All garbage is then due, because
 the slices. An unlinked inode is due as soon as every mount has reported its open files without it.
 
 A deleted quota directory has no retention period. It is removed directory by directory, and its garbage is due
-immediately.
+immediately unless it is held for a dump.
 """
 
 from __future__ import annotations

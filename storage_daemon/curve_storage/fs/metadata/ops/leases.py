@@ -76,7 +76,7 @@ def acquire_lease(
     ):
         return r.AcquireReply()
     quota_dir = partition.get_quota_dir(inode.quota_dir)
-    if quota_dir is not None and (quota_dir.in_trash or quota_dir.has_too_much_deleted):
+    if quota_dir is not None and (quota_dir.in_trash or partition.has_too_much_deleted(quota_dir)):
         return r.AcquireReply()
     state = partition.state
     inode.lease = next(
@@ -155,7 +155,8 @@ def replay_journal(
         return r.ReplayReply(applied=applied, journal_open=not request.last)
     lease.used_bytes += size
     lease.used_files += files
-    if partition.has_too_much_deleted(lease.quota_dir):  # Without a grant, the mount ends the lease.
+    if partition.has_too_much_deleted(partition.get_quota_dir(lease.quota_dir)):
+        # Without a grant, the mount ends the lease.
         return r.ReplayReply(applied=applied, journal_open=True)
     return r.ReplayReply(applied=applied, journal_open=True, grant=_renew(partition, request.lease, request.need_inos))
 

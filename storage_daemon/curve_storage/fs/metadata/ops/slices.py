@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import (
     CHUNK_SIZE,
@@ -238,7 +239,7 @@ def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Sli
         seq = keys.unpack(key, 3)[2]
         time = (
             DUE_IMMEDIATELY
-            if partition.is_in_deleted_quota_dir(inode)
+            if partition.is_in_deleted_quota_dir(inode) and space.held_since(partition) == MAX_INT64
             else max(partition.state.clock, DUE_IMMEDIATELY + 1)
         )
         # Compaction reuses sequence numbers, so the key is unique only together with the layout.

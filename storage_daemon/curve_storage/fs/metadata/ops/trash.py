@@ -98,10 +98,9 @@ def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
         if excess_bytes > 0 or excess_entries > 0:
             candidates = trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP)
             return _take(candidates, excess_bytes, excess_entries), True
-        # Purged files count as deleted until they are collected, which must not cause more purging. This is a copy.
-        quota_dir.deleted.bytes -= usage.unlinked
+        # Purged files count as deleted until they are collected, which must not cause more purging.
         # Extended attributes count only here, and could otherwise keep the directory from growing until they expire.
-        if quota_dir.has_too_much_deleted:
+        if quota_dir.has_too_much_deleted(usage.unlinked):
             return trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), True
     # Files go first, so that a tenant who deletes many of them does not push another's whole PVC out of the trash.
     return _take(files if partition.space().trash else quota_dirs, space.shortfall(partition), 0), True
