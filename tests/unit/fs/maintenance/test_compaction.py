@@ -253,3 +253,12 @@ async def test_partly_compacted_range_stays_below_its_newer_slices_despite_anoth
     before = await world.mount(1).read()
     await worker.compact(1)
     assert await world.mount(2).read() == before and len((await worker.chunk()).slices) == 2
+
+
+async def test_cold_read_needs_one_request_after_compaction(world: Any, worker: Any) -> None:
+    content = await write_parts(world.mount(1), 30)
+    before, after = world.mount(2), world.mount(3)
+    assert await before.read() == content
+    await worker.compact()
+    assert await after.read() == content
+    assert (before.files.objects.reads, after.files.objects.reads) == (30, 1)

@@ -13,6 +13,7 @@ import pytest
 
 from curve_storage.errors import PermissionDenied
 from curve_storage.fs.client import write_budget
+from curve_storage.fs.maintenance import garbage
 from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.mount import replies
 from curve_storage.fs.protocol import model
@@ -227,3 +228,24 @@ async def test_waiting_write_times_out_although_the_garbage_keeps_growing(
     monkeypatch.setattr(waiting, "clock", Mock(monotonic=lambda: polls * write_budget.MAX_WAIT_SECONDS))
     with pytest.raises(OSError, match="No space"):
         await write_budget.WriteBudgets(waiting).take((await worker.chunk()).inode, 1, may_refuse=True)
+
+
+async def test_paced_deletion_takes_small_steps_until_space_is_needed(world: Any, worker: Any) -> None:
+    writer, step = world.mount(1), garbage.PACED_DELETION_SIZE
+    for _ in range(20):
+        await writer.write(bytes(2 * INLINE_LIMIT), 0, os.O_DSYNC)
+    object_counts = []
+
+    def is_paced() -> bool:
+        object_counts.append(len(worker.objects()))
+        return len(object_counts) < 3
+
+    await garbage.collect_batch(worker.session, ROOT_INO, early=True, is_paced=is_paced)
+    assert object_counts == [20, 20 - step, 20 - 2 * step] and len(worker.objects()) == 1
+
+
+async def test_inline_write_replaces_the_previous_write_of_its_range(world: Any, worker: Any) -> None:
+    writer = world.mount(1)
+    for number in range(20):
+        await writer.write(bytes([number]) * 512, MiB, os.O_DSYNC)
+    assert [each.data for _, each in (await worker.chunk()).slices] == [bytes([19]) * 512]

@@ -46,6 +46,8 @@ _OVERWRITE_SCAN_LIMIT: Final = 32
 
 Older slices are left for compaction.
 """
+_INLINE_OVERWRITE_SCAN_LIMIT: Final = 8
+"""How many of a file's newest sequence numbers an inline write examines instead."""
 
 decode_slice: Final = msgspec.msgpack.Decoder(Slice).decode
 decode_chunk_change: Final = msgspec.msgpack.Decoder(tuple[int, int]).decode
@@ -195,9 +197,15 @@ def is_valid_slice(file_slice: Slice) -> bool:
 def _add_slices(partition: Partition, inode: Inode, slices: list[Slice]) -> None:
     """Append slices, and remove recent slices that they overwrite completely."""
     for chunk in sorted({file_slice.offset // CHUNK_SIZE for file_slice in slices if file_slice.offset < inode.size}):
-        for key, value in partition.scan_prefix(
-            keys.key(keys.SLICE, inode.ino, chunk), _OVERWRITE_SCAN_LIMIT, backwards=True
-        ):
+        prefix = keys.key(keys.SLICE, inode.ino, chunk)
+        if all(new.is_temporarily_inline for new in slices):
+            # A database commit waits for this scan. Over the whole chunk, it would have to skip the tombstones of all
+            # the log records that compaction has removed.
+            first_seq = max(0, inode.last_slice_seq + 1 - _INLINE_OVERWRITE_SCAN_LIMIT)
+            recent = partition.scan(keys.key(keys.SLICE, inode.ino, chunk, first_seq), keys.prefix_end(prefix))
+        else:
+            recent = partition.scan_prefix(prefix, _OVERWRITE_SCAN_LIMIT, backwards=True)
+        for key, value in recent:
             old = decode_slice(value)
             if any(new.offset <= old.offset and old.end <= new.end for new in slices):
                 remove_slice(partition, inode, key, old)
