@@ -136,7 +136,8 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
     """Return the newest items, back to the first pause of more than `max_gap` seconds between two removals.
 
     Only the newest item of each path is included, and the contents of an older directory are left out with it. The
-    result is sorted so that directories precede their contents.
+    result has quota directories first and then the newest items first. Directories therefore precede their contents,
+    and an interrupted restore leaves no pause that would split the rest of the deletion.
     """
     chosen: dict[PurePosixPath, TrashItem] = {}
     whole_quota_dirs: set[int] = set()
@@ -153,7 +154,7 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
             chosen[item.path] = item
         if item.entry.is_quota_dir:
             whole_quota_dirs.add(item.entry.ino)
-    return [chosen[path] for path in sorted(chosen)]
+    return sorted(chosen.values(), key=lambda each: not each.entry.is_quota_dir)
 
 
 def _check_start_is_known(items: list[TrashItem], path: PurePosixPath) -> None:

@@ -204,3 +204,16 @@ async def test_restore_does_not_revive_a_journal_that_was_written_after_the_dele
     with pytest.raises(FailedPrecondition, match="where the deletion ended"):
         trash.find_deletion(items, path, first_id=1)
     assert trash.find_deletion(items, path, first_id=1, last_id=1) == items[:1]
+
+
+async def test_repeating_an_interrupted_restore_brings_back_the_whole_deletion(worker: Any, claim: int) -> None:
+    await worker.do(r.SetTrashRetention(1000))
+    for name in "bac":
+        await create(worker, claim, name, 300, remove=True)
+        worker.world.wait(40)
+    await create(worker, claim, "filler", 600)
+    with pytest.raises(FailedPrecondition, match="repeat the command"):
+        await restore(worker, "/claim")
+    await worker.do(r.SetQuota(quota_dir=b"claim", max_bytes=2000, max_files=None))
+    await restore(worker, "/claim")
+    assert await maintain(worker) == []
