@@ -16,6 +16,7 @@ from curve_storage.objectstore.api import MARKER_NAME
 MAX_CONCURRENT_DELETIONS: Final = 8
 PACED_DELETION_SIZE: Final = 2
 """The objects in one paced request. An object server needs as much I/O to delete an object as to store a small one."""
+_PACED_BATCH_SLICES: Final = 64
 _PAUSE_PER_DELETION: Final = 2
 """After a paced request, deletion pauses for this many times as long as the request took."""
 _MAX_PAUSE_SECONDS: Final = 0.2
@@ -46,6 +47,9 @@ async def collect_batch(
     due = await session.metadata.query(partition_ino, GetGcWork(early))
     if not (due.garbage or due.inodes_due):
         return None
+    if is_paced():
+        # Inodes are removed only between batches, and a quota directory gets ENOSPC if too many of them are waiting.
+        del due.garbage[1 if due.inodes_due else _PACED_BATCH_SLICES :]
     if due.garbage:
         await session.check_store()
     failures = await _delete_objects(session, due.garbage, is_paced)

@@ -234,14 +234,14 @@ async def test_paced_deletion_takes_small_steps_until_space_is_needed(world: Any
     writer, step = world.mount(1), garbage.PACED_DELETION_SIZE
     for _ in range(20):
         await writer.write(bytes(2 * INLINE_LIMIT), 0, os.O_DSYNC)
-    object_counts = []
+    object_counts = set()
 
     def is_paced() -> bool:
-        object_counts.append(len(worker.objects()))
+        object_counts.add(len(worker.objects()))
         return len(object_counts) < 3
 
     await garbage.collect_batch(worker.session, ROOT_INO, early=True, is_paced=is_paced)
-    assert object_counts == [20, 20 - step, 20 - 2 * step] and len(worker.objects()) == 1
+    assert object_counts == {20, 20 - step, 20 - 2 * step} and len(worker.objects()) == 1
 
 
 async def test_inline_write_replaces_the_previous_write_of_its_range(world: Any, worker: Any) -> None:
@@ -249,3 +249,24 @@ async def test_inline_write_replaces_the_previous_write_of_its_range(world: Any,
     for number in range(20):
         await writer.write(bytes([number]) * 512, MiB, os.O_DSYNC)
     assert [each.data for _, each in (await worker.chunk()).slices] == [bytes([19]) * 512]
+
+
+async def test_claim_does_not_wait_for_the_paced_deletion_of_other_objects(
+    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(model, "DELETED_BYTES_ALLOWANCE", 0)
+    neighbour = world.mount(1)
+    for _ in range(10):
+        await neighbour.write(bytes(2 * INLINE_LIMIT), 0, os.O_DSYNC)
+    await worker.do(r.CreateQuotaDirectory(b"claim", 0o777, 1, 1000, 0))
+    claim = (await worker.ask(r.GetQuotaDirectory(b"claim"))).quota_dir.ino
+    create = r.CreateInode(claim, b"file", stat.S_IFREG, 0, 0, 0, 1)
+    for _ in range(2):
+        await worker.do(r.Write((await worker.do(create)).inode.ino, [Slice(0, 600, data=bytes(600))], 1))
+        await worker.do(r.Remove(claim, b"file", False, 1))
+    world.wait(601)
+    with pytest.raises(OSError, match="No space"):
+        await worker.do(create)
+    await garbage.collect_batch(worker.session, ROOT_INO, early=False, is_paced=lambda: True)
+    await worker.do(create)
+    assert len(worker.objects()) == 9
