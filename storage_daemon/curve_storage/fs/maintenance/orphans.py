@@ -2,7 +2,7 @@
 
 The age of an object proves nothing, because a node that was away may still commit its journal. An object is deleted
 only if one point-in-time view of the metadata shows that no slice refers to it, and that its session can no longer
-commit it.
+commit it. The objects of a session whose journal was rejected stay for as long as a node keeps that journal by default.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class OrphanReport:
     Attributes:
         names: The first MAX_LISTED_NAMES orphaned objects.
         objects, bytes: The number and size of all orphaned objects.
-        kept_objects, kept_bytes: The same for objects that may still be committed, or that Curve did not write.
+        kept_objects, kept_bytes: The same for objects that may still be needed, or that Curve did not write.
     """
 
     names: list[str]
@@ -94,8 +94,9 @@ async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> Orph
 
 
 def _is_orphaned(partitions: dict[int, Partition], name: str) -> bool:
-    """Return whether an unreferenced object can never be committed. An unknown session may have just started."""
+    """Return whether an unreferenced object is of no further use. An unknown session may have just started."""
     parts = _OBJECT_NAME.fullmatch(name)
     if parts is None or (partition := partitions.get(int(parts["ino"]) >> INO_BITS)) is None:
         return False
-    return not sessions.load(partition, int(parts["session"], 16)).may_commit(int(parts["number"]))
+    session = sessions.load(partition, int(parts["session"], 16))
+    return not session.may_commit(int(parts["number"])) and partition.state.clock >= session.keep_objects_until

@@ -131,6 +131,8 @@ def _execute_admin_command(partition: Partition, command: r.Command) -> Reply:
 
 def _end_session(partition: Partition, session: sessions.MountSession, session_id: int) -> Reply:
     session.ended, session.replies = True, {}
+    if session.journals:
+        session.on_journal_rejected(partition.state.clock)
     partition.delete(keys.key(keys.OPEN_SESSION, session_id))
     reservations.release_all(partition, session_id)
     return leases.release_leases(partition, session)

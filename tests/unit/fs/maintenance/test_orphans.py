@@ -10,6 +10,7 @@ import pytest
 
 from curve_storage.errors import Corruption, CurveError, Fenced, Unavailable
 from curve_storage.fs.maintenance import orphans
+from curve_storage.fs.metadata import sessions
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
 from curve_storage.objectstore.api import MARKER_NAME
@@ -113,3 +114,25 @@ async def test_nothing_is_deleted_after_a_read_error_or_a_finding(world: Any, wo
     with pytest.raises(CurveError):
         await orphans.collect(worker.session)
     assert orphan in worker.objects()
+
+
+@pytest.mark.parametrize("cause", ["conflict", "release"])
+async def test_objects_of_a_rejected_journal_are_kept_for_export(
+    world: Any, worker: Any, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    monkeypatch.setattr(sessions, "REJECTED_JOURNAL_RETENTION_MS", 10_000)
+    lost = world.mount(1)
+    execute = lost.files.metadata.execute
+    lease = (await execute(ROOT_INO, r.AcquireLease(world.node))).grant.lease
+    write = r.Write(world.node, [await upload(world, lost)], 1)
+    world.wait(60)
+    if cause == "conflict":
+        await world.mount(2).write(b"x", flags=os.O_DSYNC)
+        with pytest.raises(OSError, match="Stale"):
+            await execute(ROOT_INO, r.ReplayJournal(lease, 0, [write], True))
+        await execute(ROOT_INO, r.ReplayJournal(lease, 0, [], True))
+    await worker.do(r.EvictSession(1))
+    for remaining in (1, 0):
+        world.wait(6)
+        await orphans.collect(worker.session)
+        assert len(worker.objects()) == remaining
