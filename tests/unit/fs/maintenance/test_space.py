@@ -270,3 +270,10 @@ async def test_claim_does_not_wait_for_the_paced_deletion_of_other_objects(
     await garbage.collect_batch(worker.session, ROOT_INO, early=False, is_paced=lambda: True)
     await worker.do(create)
     assert len(worker.objects()) == 9
+
+
+async def test_journaled_data_replaces_the_same_slices_as_its_uploaded_form(world: Any, worker: Any) -> None:
+    size = 2 * INLINE_LIMIT
+    for number in (*range(10), 0):
+        await worker.do(r.Write(world.node, [Slice(number * size, size, data=bytes(size))], 1))
+    assert len((await worker.chunk()).slices) == 10

@@ -19,6 +19,7 @@ from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import (
     CHUNK_SIZE,
+    INLINE_LIMIT,
     MAX_INT64,
     MAX_JOURNALED_DATA,
     PIECE_SIZE,
@@ -198,7 +199,8 @@ def _add_slices(partition: Partition, inode: Inode, slices: list[Slice]) -> None
     """Append slices, and remove recent slices that they overwrite completely."""
     for chunk in sorted({file_slice.offset // CHUNK_SIZE for file_slice in slices if file_slice.offset < inode.size}):
         prefix = keys.key(keys.SLICE, inode.ino, chunk)
-        if all(new.is_temporarily_inline for new in slices):
+        # Larger data is inline only in a mount's journal. The mount must remove the same slices as the metaserver.
+        if all(new.is_temporarily_inline and new.length <= INLINE_LIMIT for new in slices):
             # A database commit waits for this scan. Over the whole chunk, it would have to skip the tombstones of all
             # the log records that compaction has removed.
             first_seq = max(0, inode.last_slice_seq + 1 - _INLINE_OVERWRITE_SCAN_LIMIT)
