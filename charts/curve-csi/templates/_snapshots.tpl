@@ -19,7 +19,7 @@ snapshots:
     install: auto
     replicas: 1
     image: {registry: registry.k8s.io, repository: sig-storage/snapshot-controller, tag: v8.6.0}
-    resources: {requests: {cpu: 5m, memory: 24Mi}}
+    resources: {requests: {cpu: 5m, memory: 56Mi}}
 {{- end }}
 
 {{- /* The parts of snapshot support that this release has, as a YAML map. It is empty if snapshots are disabled. Include
