@@ -12,14 +12,11 @@ from pathlib import Path
 
 import uvloop
 
-from curve_storage.config import ModelT, load
 from curve_storage.errors import ConfigError, CurveError
 
 
-def run_daemon(
-    program: str, description: str, model: type[ModelT], serve: Callable[[ModelT, asyncio.Event], Awaitable[None]]
-) -> None:
-    """Load the configuration, and run `serve` with it and with an event that is set when the daemon should stop.
+def run_daemon(program: str, description: str, serve: Callable[[Path, asyncio.Event], Awaitable[None]]) -> None:
+    """Run `serve` with the path of the configuration file and an event that is set when the daemon should stop.
 
     The exit status is 78 for an invalid configuration, and 1 if `serve` raises another CurveError.
     """
@@ -31,7 +28,7 @@ def run_daemon(
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
-        await serve(load(model, path), stop)
+        await serve(path, stop)
 
     try:
         uvloop.run(run())

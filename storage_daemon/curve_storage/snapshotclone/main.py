@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import signal
-import sys
 from pathlib import Path
-
-import uvloop
 
 from curve_storage.clock import SystemClock
 from curve_storage.config import load
-from curve_storage.errors import CurveError, InvalidArgument
+from curve_storage.entrypoint import run_daemon
+from curve_storage.errors import CurveError
 from curve_storage.snapshotclone.config import SnapshotCloneConfig
 from curve_storage.snapshotclone.daemon import SnapshotCloneDaemon
 from curve_storage.telemetry import logs
@@ -20,27 +16,17 @@ from curve_storage.telemetry import logs
 _RELOAD_SECONDS = 5.0
 
 
-def main(argv: list[str] | None = None) -> int:
-    """Run the service until SIGTERM or SIGINT. Return 2 for an invalid configuration and 1 for other failures."""
-    parser = argparse.ArgumentParser(prog="curve-snapshotclone", description="Back up, restore and copy Curve volumes.")
-    parser.add_argument(
-        "--config", type=Path, required=True, metavar="FILE", help="path of the YAML configuration file"
-    )
-    try:
-        uvloop.run(_serve(parser.parse_args(argv).config))
-    except CurveError as error:
-        print(f"curve-snapshotclone: {error}", file=sys.stderr)
-        return 2 if isinstance(error, InvalidArgument) else 1
-    return 0
+def main() -> None:
+    run_daemon("curve-snapshotclone", "Back up, restore and copy Curve volumes.", _serve)
 
 
-async def _serve(path: Path) -> None:
+async def _serve(path: Path, stop: asyncio.Event) -> None:
     config = load(SnapshotCloneConfig, path)
     logs.configure(config.log_level, component="snapshotclone", node=config.name)
     daemon = SnapshotCloneDaemon(config, SystemClock())
     running = asyncio.create_task(daemon.run())
-    for signum in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(signum, running.cancel)
+    stopping = asyncio.create_task(stop.wait())
+    stopping.add_done_callback(lambda _: running.cancel())
     while not running.done():
         try:
             daemon.reload(load(SnapshotCloneConfig, path))
@@ -52,4 +38,4 @@ async def _serve(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

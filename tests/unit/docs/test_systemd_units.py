@@ -130,8 +130,8 @@ def test_units_restart_except_after_a_configuration_error(path: Path) -> None:
         "curve-mds.service": str(mds),
         "curve-chunkserver@.service": str(chunkserver),
         "curve-fs-worker.service": str(os.EX_CONFIG),
+        "curve-snapshotclone.service": str(os.EX_CONFIG),
     }
-    expected["curve-snapshotclone.service"] = "2"
     assert service.get("RestartPreventExitStatus") == expected.get(path.name)
 
 

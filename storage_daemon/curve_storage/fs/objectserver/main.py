@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+from curve_storage.config import load
 from curve_storage.entrypoint import run_daemon
 from curve_storage.fs.objectserver.config import ObjectServerConfig
 from curve_storage.fs.objectserver.daemon import ObjectServer
@@ -18,10 +20,11 @@ _IO_THREADS = 32
 
 
 def main() -> None:
-    run_daemon("curve-objectserver", "Store the data of Curve file systems.", ObjectServerConfig, _serve)
+    run_daemon("curve-objectserver", "Store the data of Curve file systems.", _serve)
 
 
-async def _serve(config: ObjectServerConfig, stop: asyncio.Event) -> None:
+async def _serve(path: Path, stop: asyncio.Event) -> None:
+    config = load(ObjectServerConfig, path)
     logs.configure(config.log_level, "objectserver", config.name)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_IO_THREADS, thread_name_prefix="io"))
     server = ObjectServer(config)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from pathlib import Path
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import ClientConfig
+from curve_storage.config import load
 from curve_storage.entrypoint import run_daemon
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.fs.worker.daemon import Worker
@@ -16,10 +18,11 @@ from curve_storage.wire.channel import split_address
 
 
 def main() -> None:
-    run_daemon("curve-fs-worker", "Compact Curve file systems and collect their garbage.", WorkerConfig, _serve)
+    run_daemon("curve-fs-worker", "Compact Curve file systems and collect their garbage.", _serve)
 
 
-async def _serve(config: WorkerConfig, stop: asyncio.Event) -> None:
+async def _serve(path: Path, stop: asyncio.Event) -> None:
+    config = load(WorkerConfig, path)
     logs.configure(config.log_level, "fs-worker", config.name)
     async with AsyncExitStack() as closing:
         cluster = Cluster(ClientConfig(mds=config.mds, tls=config.tls))
