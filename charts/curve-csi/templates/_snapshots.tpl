@@ -56,26 +56,6 @@ snapshots:
 {{- end }}
 {{- end }}
 
-{{- /* The names of the snapshot CRDs in this revision, separated by spaces. Applying the Kubernetes project's definition
-       over one of them leaves Helm's annotations in place, so it is recognized by that of its generator. */ -}}
-{{- define "curve-csi.snapshotCrds" -}}
-{{- $snapshots := include "curve-csi.snapshots" . | fromYaml }}
-{{- $names := list }}
-{{- range $part, $api := omit (.Files.Get "files/snapshot-api.yaml" | fromYaml) "shared" }}
-{{- if and $snapshots.controller (get $snapshots $part) }}
-{{- range $api.kinds }}
-{{- $name := printf "%s.%s" .names.plural $api.group }}
-{{- $found := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" $name | default dict }}
-{{- $replaced := dig "metadata" "annotations" "controller-gen.kubebuilder.io/version" "" $found }}
-{{- if not (or $replaced (include "curve-csi.isForeign" (dict "root" $ "found" $found))) }}
-{{- $names = append $names $name }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- join " " $names }}
-{{- end }}
-
 {{- /* A class of snapshots, unless its name is taken. Takes a dict with root, group (the API group), kind, suffix, type
        and default (the annotation that makes it the driver's default class, if it should be). */ -}}
 {{- define "curve-csi.snapshotClass" -}}

@@ -9,8 +9,6 @@ metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace }}
   labels: {{- include "curve-csi.labels" . | nindent 4 }}
-  annotations:
-    csi.curve.io/installed-crds: {{ include "curve-csi.snapshotCrds" . | quote }}
 spec:
   replicas: {{ $controller.replicas }}
   selector:

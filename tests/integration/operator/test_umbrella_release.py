@@ -267,14 +267,17 @@ def test_snapshot_controller_is_installed_once_and_leaves_foreign_crds_alone(
     assert not runs_controller(first, "never") and not first.kubectl("get", "crd", own)
     assert runs_controller(first) and not runs_controller(second)
     assert {"one.example-group", "two.example-group"} <= first.names(SNAPSHOT_CLASSES)
+    first.kubectl("annotate", "crd", own, "helm.sh/resource-policy-")
+    installed = first.names("crds")
+    assert first.helm("rollback", "csi", "1") == ""
     assert first.helm("uninstall", "csi") == ""
+    assert first.names("crds") == installed
     assert runs_controller(second), "the CRDs that the first release left have no controller"
     assert second.helm("uninstall", "csi") == ""
 
     # A platform provides the CRDs, but not those for groups.
     definitions = [f"crd/volumesnapshot{each}.snapshot.storage.k8s.io" for each in ("s", "classes", "contents")]
     first.kubectl("label", *definitions, "app.kubernetes.io/name-", "app.kubernetes.io/managed-by-")
-    first.kubectl("annotate", *definitions, "meta.helm.sh/release-name-", "meta.helm.sh/release-namespace-")
     first.kubectl("delete", "crd", own)
     before = first.kubectl("get", *definitions, "--output=json")
     controller = ("get", "deployment/curve-csi-controller", "--output=json")
