@@ -25,7 +25,7 @@ watchNamespaces: []
 logLevel: info
 
 # Carry out the CurveSnapshotSchedules of all namespaces, regardless of watchNamespaces. For this, the operator may list
-# PVCs, and create and delete VolumeSnapshots, in every namespace.
+# PVCs, and create and delete VolumeSnapshots, in every namespace. It may also patch VolumeSnapshotContents.
 snapshotSchedules:
   enabled: true
 

@@ -134,8 +134,6 @@ def destroy(box: KubeCluster, installation: Installation, workload: Workload) ->
     """Remove Curve, its disks and every Kubernetes object that refers to a PVC or a backup, but not the bucket."""
     workload.delete("curvesnapshotschedules", "--all")
     box.kubectl("wait", "volumesnapshots", "--all", *READY)
-    for content in box.kubectl("get", "volumesnapshotcontents", "--output=name").split():
-        box.kubectl("patch", content, "--type=merge", "--patch", json.dumps({"spec": {"deletionPolicy": "Retain"}}))
     delete_snapshots(workload)
     box.kubectl("delete", "volumesnapshotcontents", "--all")
     workload.remove_all()

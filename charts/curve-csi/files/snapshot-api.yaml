@@ -28,10 +28,8 @@ shared:
   columns:
   - {name: Driver, type: string, jsonPath: .driver}
   - {name: DeletionPolicy, type: string, jsonPath: .deletionPolicy}
-- &contentColumns
-  - *ready
-  - {name: Driver, type: string, jsonPath: .spec.driver}
-  - {name: DeletionPolicy, type: string, jsonPath: .spec.deletionPolicy}
+- &driverColumn {name: Driver, type: string, jsonPath: .spec.driver}
+- &policyColumn {name: DeletionPolicy, type: string, jsonPath: .spec.deletionPolicy}
 
 # Kubernetes requires a link to the review of every API in k8s.io. The first version is the stored one.
 single:
@@ -74,7 +72,12 @@ single:
     scope: Cluster
     description: The link between a VolumeSnapshot and a snapshot in a storage system
     required: [spec]
-    columns: *contentColumns
+    columns:
+    - *ready
+    - *driverColumn
+    - *policyColumn
+    - {name: VolumeSnapshot, type: string, jsonPath: .spec.volumeSnapshotRef.name}
+    - {name: VolumeSnapshotNamespace, type: string, jsonPath: .spec.volumeSnapshotRef.namespace}
     properties:
       spec:
         type: object
@@ -141,7 +144,7 @@ groups:
     scope: Cluster
     description: The link between a VolumeGroupSnapshot and a group of snapshots in a storage system
     required: [spec]
-    columns: *contentColumns
+    columns: [*ready, *driverColumn, *policyColumn]
     properties:
       spec:
         type: object

@@ -57,7 +57,7 @@ snapshots:
 {{- end }}
 
 {{- /* A class of snapshots, unless its name is taken. Takes a dict with root, group (the API group), kind, suffix, type
-       and default (the annotation that makes it the driver's default class, if it should be). */ -}}
+       and annotation (a key to set to "true"). Backups are retained, so that they outlive their namespace. */ -}}
 {{- define "curve-csi.snapshotClass" -}}
 {{- $values := .root.Values }}
 {{- $prefix := $values.snapshots.classes.prefix | default (ternary "curve" $values.driverName (eq $values.driverName "block.csi.curve.io")) }}
@@ -73,9 +73,7 @@ metadata:
   labels: {{- include "curve-csi.labels" .root | nindent 4 }}
   annotations:
     argocd.argoproj.io/sync-options: SkipDryRunOnMissingResource=true
-    {{- with .default }}
-    {{ . }}: "true"
-    {{- end }}
+    {{ .annotation }}: "true"
     {{- if and (not $served) (lookup "v1" "Namespace" "" "kube-system") }}
     # Helm refuses an ordinary object whose CRD is in the same revision. The next upgrade adopts this one.
     helm.sh/hook: post-install,post-upgrade
@@ -83,7 +81,7 @@ metadata:
     meta.helm.sh/release-namespace: {{ .root.Release.Namespace | quote }}
     {{- end }}
 driver: {{ $values.driverName }}
-deletionPolicy: Delete
+deletionPolicy: {{ eq .type "backup" | ternary "Retain" "Delete" }}
 parameters: {type: {{ .type }}}
 {{- end }}
 {{- end }}

@@ -52,7 +52,7 @@ spec:
     message: the block driver has a VolumeSnapshotContent
     messageExpression: >-
       'cannot uninstall {{ $.Release.Name }}: VolumeSnapshotContent ' + params.metadata.name + ' uses the driver '
-      + params.spec.driver + '. Delete its VolumeSnapshot first, which also deletes a backup from its bucket,'
+      + params.spec.driver + '. Delete its VolumeSnapshot first, and then the content if it is retained,'
       + ' or leave all snapshots without a driver: kubectl label configmap -n {{ $.Release.Namespace }}'
   {{- else }}
   paramKind: {apiVersion: v1, kind: PersistentVolume}

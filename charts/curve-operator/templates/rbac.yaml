@@ -85,6 +85,10 @@ rules:
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
   verbs: [list, create, delete]
+# The deletion policy of an expired backup changes from Retain to Delete.
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshotcontents]
+  verbs: [get, patch]
 {{- end }}
 {{- if $served }}
 # All namespaces share the nodes' disks, so the operator must see which disks other clusters use.

@@ -62,6 +62,7 @@ RESOURCES: dict[tuple[str, str], str] = {
     ("storage.k8s.io/v1", "CSIDriver"): "csidrivers",
     (names.SNAPSHOT_API, "VolumeSnapshot"): "volumesnapshots",
     (names.SNAPSHOT_API, "VolumeSnapshotClass"): "volumesnapshotclasses",
+    (names.SNAPSHOT_API, "VolumeSnapshotContent"): "volumesnapshotcontents",
     **{(names.API, each.kind): each.plural for each in kinds.ALL},
 }
 CLUSTER_SCOPED = {"certificatesigningrequests", "csidrivers", "customresourcedefinitions", "nodes", "persistentvolumes"}

@@ -53,6 +53,9 @@ def site(installation: LocalInstallation, channel: grpc.Channel) -> Iterator[Loc
     yield installation
     for kinds in ("curvesnapshotschedules,pvc,volumegroupsnapshots", "volumesnapshots"):
         installation.kubectl("delete", kinds, "--all")
+    for content in installation.get("volumesnapshotcontents")["items"]:
+        if content["spec"].get("volumeSnapshotClassName") == "curve-backup":
+            installation.guides.follow("nightly-backups", "Delete a backup", {"CONTENT": content["metadata"]["name"]})
     installation.until("everything is deleted", lambda: not installation.get("pv,volumesnapshotcontents")["items"])
     assert not listed(channel)
 
@@ -223,7 +226,9 @@ def test_scheduled_backups_expire_and_restore_their_claim_on_another_cluster(
         site.write("data", f"night {night}")
         now = datetime.now(UTC) + timedelta(days=2 * night)
         site.until("the run has succeeded", lambda now=now: asyncio.run(has_succeeded(now)))
-    site.until("the oldest backup is deleted", lambda: len(listed(channel)) == 2)
+    site.until("the oldest backup is deleted", lambda: asyncio.run(has_succeeded(now)) and len(listed(channel)) == 2)
+    # Deleting the namespace would do the same.
+    site.kubectl("delete", "curvesnapshotschedules,volumesnapshots", "--all")
 
     # The provisioner prefers this variable to its --kubeconfig option.
     monkeypatch.delenv("KUBECONFIG")

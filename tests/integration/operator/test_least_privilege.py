@@ -108,6 +108,7 @@ def test_operator_has_minimal_permissions_outside_its_namespace_by_default(kuber
         *(("list", each) for each in ("curvesnapshotschedules", "persistentvolumeclaims")),
         ("patch", "curvesnapshotschedules/status"),
         ("get", "volumesnapshotclasses"),
+        *((verb, "volumesnapshotcontents") for verb in ("get", "patch")),
         *((verb, "volumesnapshots") for verb in ("list", "create", "delete")),
         *(("list", each) for each in ("curveclusters", "curvefs")),
         *((verb, "certificatesigningrequests") for verb in ("get", "watch")),

@@ -260,7 +260,9 @@ def kubectl_arguments(words: tuple[str, ...]) -> argparse.Namespace:
         "--group",
         "--from-file",
         "--from-literal",
+        "--patch",
         "--patch-file",
+        "--type",
     ):
         parser.add_argument(option)
     parser.add_argument("verb", choices=sorted(VERBS))

@@ -23,6 +23,8 @@ from curve_storage.telemetry import logs
 log = logs.get("curve_operator.snapshot_schedule")
 
 POLL_SECONDS = 20.0
+ANNOTATION_DELETE_EXPIRED = f"{names.GROUP}/delete-expired"
+"""On a VolumeSnapshotClass, "true" lets schedules delete the data of expired snapshots despite the policy Retain."""
 _MAX_MESSAGE_LENGTH = 2000
 
 
@@ -66,10 +68,19 @@ async def _drivers_of_volumes(kube: KubeClient) -> dict[str, str]:
 async def _reconcile(kube: KubeClient, resource: Manifest, drivers: dict[str, str], now: datetime) -> ScheduleStatus:
     namespace, name = resource["metadata"]["namespace"], resource["metadata"]["name"]
     try:
-        claims = await _selected_claims(kube, namespace, ScheduleSpec.model_validate(resource["spec"]), drivers)
+        spec = ScheduleSpec.model_validate(resource["spec"])
+        snapshot_class = await _get_class(kube, spec.volume_snapshot_class_name)
+        claims = [
+            claim["metadata"]["name"]
+            for claim in await kube.list("v1", "PersistentVolumeClaim", namespace, plan.selector_query(spec.selector))
+            if claim["status"].get("phase") == "Bound"
+            and not claim["metadata"].get("deletionTimestamp")
+            and drivers.get(claim["spec"].get("volumeName")) == snapshot_class["driver"]
+        ]
         items = await kube.list(names.SNAPSHOT_API, "VolumeSnapshot", namespace, f"{plan.LABEL_SCHEDULE}={name}")
         planned = plan.plan_schedule(resource, claims, list(filter(None, map(plan.parse_snapshot, items))), now)
-        await _apply(kube, namespace, planned)
+        expired = [item["metadata"] for item in items if item["metadata"]["name"] in planned.delete]
+        await _apply(kube, snapshot_class, expired, planned.create)
     except CurveError as error:
         # The time of the last run does not advance, so the next round tries again.
         before = ScheduleStatus.model_validate(resource.get("status") or {})
@@ -77,33 +88,26 @@ async def _reconcile(kube: KubeClient, resource: Manifest, drivers: dict[str, st
     return planned.status
 
 
-async def _selected_claims(kube: KubeClient, namespace: str, spec: ScheduleSpec, drivers: dict[str, str]) -> list[str]:
-    snapshot_class = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotClass", spec.volume_snapshot_class_name)
+async def _get_class(kube: KubeClient, name: str) -> Manifest:
+    snapshot_class = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotClass", name)
     if snapshot_class is None:
         raise NotFound(
-            f"the VolumeSnapshotClass {spec.volume_snapshot_class_name} does not exist",
+            f"the VolumeSnapshotClass {name} does not exist",
             where="spec.volumeSnapshotClassName",
             todo="Choose one from `kubectl get volumesnapshotclasses`",
         )
-    return [
-        claim["metadata"]["name"]
-        for claim in await kube.list("v1", "PersistentVolumeClaim", namespace, plan.selector_query(spec.selector))
-        if claim["status"].get("phase") == "Bound"
-        and not claim["metadata"].get("deletionTimestamp")
-        and drivers.get(claim["spec"].get("volumeName")) == snapshot_class["driver"]
-    ]
+    return snapshot_class
 
 
-async def _apply(kube: KubeClient, namespace: str, planned: plan.SchedulePlan) -> None:
+async def _apply(kube: KubeClient, snapshot_class: Manifest, expired: list[Manifest], new: list[Manifest]) -> None:
     """Attempt every change, so that one refusal does not affect the other PVCs, and then raise the first error."""
     errors = []
-    for name in planned.delete:
+    for metadata in expired:
         try:
-            await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", name, namespace)
-            log.info("deleted an expired VolumeSnapshot", snapshot=f"{namespace}/{name}")
+            await _expire(kube, snapshot_class, metadata)
         except CurveError as error:
             errors.append(error)
-    for manifest in planned.create:
+    for manifest in new:
         try:
             with suppress(AlreadyExists):
                 await kube.create(manifest)
@@ -112,6 +116,21 @@ async def _apply(kube: KubeClient, namespace: str, planned: plan.SchedulePlan) -
             errors.append(error)
     if errors:
         raise errors[0]
+
+
+async def _expire(kube: KubeClient, snapshot_class: Manifest, metadata: Manifest) -> None:
+    """Delete the VolumeSnapshot with this metadata, and also its retained data if its class allows that."""
+    if (snapshot_class["metadata"].get("annotations") or {}).get(ANNOTATION_DELETE_EXPIRED) == "true":
+        # The snapshot controller uses this name. Unlike the one in the status, it cannot refer to another's content.
+        name = f"snapcontent-{metadata['uid']}"
+        content = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotContent", name)
+        if content is not None and content["spec"]["deletionPolicy"] == "Retain":
+            change = {"spec": {"deletionPolicy": "Delete"}}
+            await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", change)
+            # The snapshot controller reads the policy from its cache, so the deletion waits for the next round.
+            return
+    await kube.delete(names.SNAPSHOT_API, "VolumeSnapshot", metadata["name"], metadata["namespace"])
+    log.info("deleted an expired VolumeSnapshot", snapshot=f"{metadata['namespace']}/{metadata['name']}")
 
 
 async def _publish(kube: KubeClient, resource: Manifest, status: ScheduleStatus, now: datetime) -> None:
