@@ -101,8 +101,14 @@ def test_backups_of_several_clusters_are_not_mixed() -> None:
     assert "backup-id.a1" in restore_claims.render(backups, restore_claims.parse(["--cluster-id=production"]))
 
 
-async def test_lost_backup_is_not_repeated_with_later_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    snapshot = {"spec": {"source": {"persistentVolumeClaimName": "db"}}, "status": {"readyToUse": False}}
+async def test_backup_is_refused_if_its_volume_snapshot_was_replaced_or_already_had_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    snapshot = {
+        "metadata": {"uid": "new"},
+        "spec": {"source": {"persistentVolumeClaimName": "db"}},
+        "status": {"readyToUse": False},
+    }
 
     async def read(path: str) -> object:
         return snapshot if "/volumesnapshots/" in path else {"metadata": {"name": "db", "namespace": "a"}, "spec": {}}
@@ -110,6 +116,10 @@ async def test_lost_backup_is_not_repeated_with_later_data(monkeypatch: pytest.M
     monkeypatch.setattr(claims.credentials, "in_cluster_or_kubeconfig", lambda: None)
     monkeypatch.setattr(claims, "KubeApi", lambda *_, **__: SimpleNamespace(read=read))
     request = {f"csi.storage.k8s.io/volumesnapshot/{key}": "a" for key in ("namespace", "name")}
+    request["csi.storage.k8s.io/volumesnapshotcontent/name"] = "snapcontent-old"
+    with pytest.raises(FailedPrecondition, match="a/a was deleted"):
+        await claims.labels_for_backup(request)
+    request["csi.storage.k8s.io/volumesnapshotcontent/name"] = "snapcontent-new"
     assert (await claims.labels_for_backup(request))[claims.CLAIM_LABEL] == "a/db"
     snapshot["status"]["creationTime"] = "2027-01-01T00:00:00Z"
     with pytest.raises(FailedPrecondition, match="2027-01-01"):

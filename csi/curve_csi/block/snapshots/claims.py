@@ -26,13 +26,22 @@ async def labels_for_backup(parameters: Mapping[str, str]) -> dict[str, str]:
     """Return the labels for the PVC behind a CreateSnapshot request, or none if Kubernetes did not send it.
 
     Raises:
-        FailedPrecondition: The VolumeSnapshot already had a backup. A new one would hold later data than it states.
+        FailedPrecondition: The VolumeSnapshot was replaced or already had a backup, so a new backup would hold other
+            data than it states.
     """
     namespace, name = (parameters.get(f"{RESERVED_PREFIX}volumesnapshot/{key}") for key in ("namespace", "name"))
     if not name:
         return {}
     api = KubeApi(credentials.in_cluster_or_kubeconfig(), short_lived=True)
     snapshot = await api.read(f"/apis/{_SNAPSHOT_GROUP}/v1/namespaces/{namespace}/volumesnapshots/{name}")
+    # The sidecar keeps retrying for a retained content, even if a VolumeSnapshot of another PVC now has the name.
+    content = parameters.get(f"{RESERVED_PREFIX}volumesnapshotcontent/name", "")
+    if not content.endswith(snapshot["metadata"]["uid"]):
+        raise FailedPrecondition(
+            f"cannot start the backup: its VolumeSnapshot {namespace}/{name} was deleted",
+            where=content,
+            todo="Delete this VolumeSnapshotContent",
+        )
     if taken := (snapshot.get("status") or {}).get("creationTime"):
         raise FailedPrecondition(
             f"the backup that began at {taken} has failed or was deleted",
