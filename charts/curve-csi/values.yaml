@@ -61,8 +61,6 @@ controller:
   extraVolumes: []
   extraVolumeMounts: []
   serviceAccountAnnotations: {}
-  # Additional containers, such as the sidecar for changed-block tracking. The volume "socket" contains csi.sock.
-  extraContainers: []
 
 # extraArgs apply to the sidecars of both drivers, but only the first driver gets --http-endpoint or --metrics-address.
 sidecars:
@@ -104,6 +102,17 @@ snapshots:
     image: {registry: registry.k8s.io, repository: sig-storage/snapshot-controller, tag: v8.6.0}
     extraArgs: []
     resources: {requests: {cpu: 5m, memory: 56Mi}}
+  # Let backup programs ask which blocks of a snapshot have changed (see docs/how-to/changed-block-tracking.md). This
+  # needs the CRD of SnapshotMetadataService, which the chart does not install.
+  metadata:
+    enabled: false
+    tlsSecret: ""  # A Secret with tls.crt and tls.key for the name curve-snapshot-metadata.<namespace>.svc.
+    caCert: ""  # The certificate of its issuer, in PEM format.
+    # With networkPolicy.enabled, the peers that may connect, in the format of a NetworkPolicy's `from`.
+    clientsFrom: []
+    image: {registry: registry.k8s.io, repository: sig-storage/csi-snapshot-metadata, tag: v1.1.0}
+    extraArgs: []
+    resources: {requests: {cpu: 5m, memory: 32Mi}}
 
 node:
   httpPort: 9808

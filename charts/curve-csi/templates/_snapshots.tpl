@@ -20,11 +20,15 @@ snapshots:
     replicas: 1
     image: {registry: registry.k8s.io, repository: sig-storage/snapshot-controller, tag: v8.6.0}
     resources: {requests: {cpu: 5m, memory: 56Mi}}
+  metadata:
+    image: {registry: registry.k8s.io, repository: sig-storage/csi-snapshot-metadata, tag: v1.1.0}
+    resources: {requests: {cpu: 5m, memory: 32Mi}}
 {{- end }}
 
 {{- /* The parts of snapshot support that this release has, as a YAML map. It is empty if snapshots are disabled. Include
        this before reading the values of snapshots, because it also fills in the missing ones.
          controller: The release runs the snapshot controller, and installs the CRDs that are missing.
+         metadata: The release serves changed-block tracking.
          single, groups: The API of VolumeSnapshots or of VolumeGroupSnapshots exists after the installation. */ -}}
 {{- define "curve-csi.snapshots" -}}
 {{- $defaults := include "curve-csi.snapshotDefaults" . | fromYaml }}
@@ -52,7 +56,7 @@ snapshots:
 {{- /* The sidecar and the controller would not start with CRDs that serve only an older version. */}}
 {{- $groups = not (lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" "volumegroupsnapshots.groupsnapshot.storage.k8s.io") }}
 {{- end }}
-{{- toYaml (dict "controller" $controller "single" (or $single $controller) "groups" $groups) }}
+{{- toYaml (dict "controller" $controller "single" (or $single $controller) "groups" $groups "metadata" .Values.snapshots.metadata.enabled) }}
 {{- end }}
 {{- end }}
 

@@ -1,5 +1,6 @@
 # The CSI controllers, with one container and one set of sidecars for each driver.
 {{- $drivers := include "curve-csi.drivers" . | fromYaml }}
+{{- $snapshots := include "curve-csi.snapshots" . | fromYaml }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -104,7 +105,7 @@ spec:
       {{- /* Immediate topology is off. Otherwise the provisioner would take the topology of an arbitrary node,
              cache it for the PVC, and fail forever if that node loses its zone label. */}}
       {{- $provisioner := list "--extra-create-metadata" "--default-fstype=ext4" "--feature-gates=Topology=true" "--immediate-topology=false" }}
-      {{- if include "curve-csi.snapshots" $ }}
+      {{- if $snapshots }}
       {{- /* After a restore that was abandoned, the VolumeSnapshot cannot be deleted until the next sweep. */}}
       {{- $provisioner = append $provisioner "--snapshot-orphan-sweep-interval=15s" }}
       {{- end }}
@@ -113,15 +114,52 @@ spec:
       {{- end }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "provisioner" "args" $provisioner) | nindent 6 }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "attacher" "args" (list "--default-fstype=ext4")) | nindent 6 }}
-      {{- with include "curve-csi.snapshots" $ | fromYaml }}
+      {{- with $snapshots }}
       {{- $snapshotter := list "--extra-create-metadata" "--kube-api-qps=50" "--kube-api-burst=100" (printf "--feature-gates=CSIVolumeGroupSnapshot=%t" .groups) }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "snapshotter" "args" $snapshotter) | nindent 6 }}
       {{- end }}
       {{- end }}
       {{- include "curve-csi.sidecar" (dict "root" $ "prefix" $prefix "name" "resizer" "args" (list "--handle-volume-inuse-error=false")) | nindent 6 }}
       {{- end }}
-      {{- with $.Values.controller.extraContainers }}{{ toYaml . | nindent 6 }}{{ end }}
+      {{- if $snapshots.metadata }}
+      {{- $metadata := $.Values.snapshots.metadata }}
+      # This sidecar has no leader election, because every replica can answer.
+      - name: snapshot-metadata
+        image: {{ include "curve-csi.imageName" (dict "root" $ "image" $metadata.image) }}
+        imagePullPolicy: {{ $.Values.sidecars.pullPolicy }}
+        args:
+        - --csi-address=/csi/csi.sock
+        - --v={{ $.Values.sidecars.logLevel }}
+        - --timeout={{ $.Values.sidecars.timeout }}
+        - --port=9820
+        - --http-endpoint=:9821
+        - --tls-cert=/etc/tls/tls.crt
+        - --tls-key=/etc/tls/tls.key
+        {{- range $metadata.extraArgs }}
+        - {{ . | quote }}
+        {{- end }}
+        ports:
+        - {name: metadata, containerPort: 9820}
+        readinessProbe:
+          httpGet: {path: /health, port: 9821}
+          periodSeconds: 5
+          timeoutSeconds: 5
+        resources: {{- toYaml $metadata.resources | nindent 10 }}
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          capabilities: {drop: [ALL]}
+        volumeMounts:
+        - {name: socket, mountPath: /csi}
+        - {name: metadata-tls, mountPath: /etc/tls, readOnly: true}
+      {{- end }}
       volumes:
+      {{- if $snapshots.metadata }}
+      - name: metadata-tls
+        secret:
+          secretName: {{ required "set snapshots.metadata.tlsSecret to the Secret with the service's certificate" $.Values.snapshots.metadata.tlsSecret | quote }}
+          defaultMode: 0440
+      {{- end }}
       - {name: socket, emptyDir: {}}
       {{- if eq (len $drivers) 2 }}
       - {name: fs-socket, emptyDir: {}}

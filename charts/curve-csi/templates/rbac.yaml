@@ -73,6 +73,18 @@ rules:
   verbs: [patch, update]
 {{- end }}
 {{- end }}
+{{- if (include "curve-csi.snapshots" . | fromYaml).metadata }}
+# The sidecar for changed-block tracking reads its audience, and checks each caller's token and permissions.
+- apiGroups: [cbt.storage.k8s.io]
+  resources: [snapshotmetadataservices]
+  verbs: [get]
+- apiGroups: [authentication.k8s.io]
+  resources: [tokenreviews]
+  verbs: [create]
+- apiGroups: [authorization.k8s.io]
+  resources: [subjectaccessreviews]
+  verbs: [create]
+{{- end }}
 # Delete pods with a dead mount or on a lost node, and VolumeAttachments with an outdated epoch.
 - apiGroups: [""]
   resources: [pods]

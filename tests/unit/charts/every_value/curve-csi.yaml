@@ -129,8 +129,22 @@ snapshots:
     resources: {requests: {cpu: 15m, memory: 37Mi}}
 ---
 snapshots: {enabled: false}
-controller: {extraContainers: [{name: extra, image: extra.example.com/extra:1, command: [extra]}]}
 ---
 snapshots: {classes: {enabled: false}}
 ---
 snapshots: {controller: {install: never}}
+---
+networkPolicy: {enabled: true}
+snapshots:
+  metadata:
+    enabled: true
+    tlsSecret: own-tls
+    caCert: own certificate
+    clientsFrom: [{namespaceSelector: {matchLabels: {team: backup}}}]
+    image:
+      registry: six.example.com
+      repository: own/csi-snapshot-metadata
+      tag: v6.6.6
+      digest: sha256:6666666666666666666666666666666666666666666666666666666666666666
+    extraArgs: ["--max-streaming-duration-min=30"]
+    resources: {requests: {cpu: 16m, memory: 38Mi}}
