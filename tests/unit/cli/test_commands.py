@@ -12,7 +12,7 @@ from typing import Any
 import pytest_asyncio
 
 from curve_storage import errors
-from curve_storage.proto import mds_pb2, mds_pb2_grpc
+from curve_storage.proto import mds_pb2, mds_pb2_grpc, snapshots_pb2, snapshots_pb2_grpc
 from curve_storage.rpc.server import create_server, listen
 from curve_storage.units import GiB
 
@@ -59,12 +59,24 @@ class FakeMds(mds_pb2_grpc.NamespaceServicer, mds_pb2_grpc.AdminServicer, mds_pb
         return mds_pb2.FeatureLevel(level=2)
 
 
+class FakeSnapshots(snapshots_pb2_grpc.SnapshotsServicer):
+    """Has the snapshot /db@old. Like the MDS, it answers a repeated Create with success."""
+
+    async def Create(self, request: Any, context: Any) -> snapshots_pb2.SnapshotList:
+        return snapshots_pb2.SnapshotList(snapshots=[snapshots_pb2.Snapshot(volume_path="/db", name=request.name)])
+
+    async def List(self, request: Any, context: Any) -> snapshots_pb2.SnapshotList:
+        exists = (request.volume.path, request.name) == ("/db", "old")
+        return await self.Create(request, context) if exists else snapshots_pb2.SnapshotList()
+
+
 @pytest_asyncio.fixture
 async def mds(tmp_path: Path) -> AsyncIterator[tuple[FakeMds, Path]]:
     fake = FakeMds()
     server = create_server()
     mds_pb2_grpc.add_NamespaceServicer_to_server(fake, server)
     mds_pb2_grpc.add_AdminServicer_to_server(fake, server)
+    snapshots_pb2_grpc.add_SnapshotsServicer_to_server(FakeSnapshots(), server)
     port = listen(server, "127.0.0.1:0")
     await server.start()
     config = tmp_path / "client.yaml"
@@ -105,6 +117,16 @@ async def test_volume_create_sends_given_options(mds: tuple[FakeMds, Path]) -> N
     assert request.path == "/a" and request.size == 2 * GiB and request.create_parents
     assert request.throttle.iops == 100 and request.throttle.bytes_per_second == 2**20
     assert dict(request.labels) == {"a": "b"}
+
+
+async def test_snapshot_create_does_not_report_an_old_snapshot_as_new(mds: tuple[FakeMds, Path]) -> None:
+    code, out, err = await curve(mds[1], "snapshot", "create", "/db@old")
+    assert code and not out and "/db@old: a snapshot with this name exists" in err
+
+
+async def test_snapshot_name_is_not_interpreted_as_markup(mds: tuple[FakeMds, Path]) -> None:
+    code, out, _err = await curve(mds[1], "snapshot", "create", "/db@old[b]")
+    assert code == 0 and "/db@old[b]" in out
 
 
 async def test_mds_error_is_printed_with_remedy(mds: tuple[FakeMds, Path]) -> None:

@@ -6,6 +6,7 @@ from contextlib import aclosing
 from typing import Annotated, Any
 
 import typer
+from rich.text import Text
 
 from curve_storage.block.client.snapshot_reader import SnapshotReader
 from curve_storage.cli.commands.volume import parse_labels, short_time
@@ -14,16 +15,12 @@ from curve_storage.cli.output import Column, Format, message_to_dict, show_field
 from curve_storage.cli.progress import progress_bar
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.config import load_client_config
-from curve_storage.errors import InvalidArgument
+from curve_storage.errors import AlreadyExists, InvalidArgument
 from curve_storage.proto import snapshots_pb2 as pb
 
 app = typer.Typer(help="Create, list, compare and delete snapshots of block volumes.", no_args_is_help=True)
 
 SnapshotArgument = Annotated[str, typer.Argument(metavar="VOLUME@NAME", help="The snapshot, such as /db@monday.")]
-
-
-def _full_name(row: dict[str, Any]) -> str:
-    return f"{row['volume_path']}@{row['name']}"
 
 
 def _state(row: dict[str, Any]) -> str:
@@ -33,13 +30,13 @@ def _state(row: dict[str, Any]) -> str:
 
 
 _COLUMNS = (
-    Column("SNAPSHOT", _full_name),
+    Column("SNAPSHOT", lambda r: Text(f"{r['volume_path']}@{r['name']}")),
     Column("SIZE", lambda r: size(r["size"]), right=True),
     Column("CREATED", lambda r: short_time(r["created"])),
     Column("FLUSHED", lambda r: "yes" if r["flushed"] else "no"),
     Column("STATE", _state),
-    Column("GROUP", lambda r: r["group"]),
-    Column("USED BY", lambda r: ", ".join(r["dependants"])),
+    Column("GROUP", lambda r: Text(r["group"])),
+    Column("USED BY", lambda r: Text(", ".join(r["dependants"]))),
 )
 _EXTENT_COLUMNS = (
     Column("OFFSET", lambda r: str(r["offset"]), right=True),
@@ -76,6 +73,13 @@ def create(
 
     async def work() -> None:
         async with connect_mds(config, 30.0) as client:
+            # The MDS would take the request for a retry, and return the old snapshot.
+            if (await client.snapshots.List(pb.ListRequest(volume=refs[0].volume, name=request.name))).snapshots:
+                raise AlreadyExists(
+                    "a snapshot with this name exists, so no new one was taken",
+                    where=snapshots[0],
+                    todo="Choose another name, or delete that snapshot",
+                )
             _show_list(await client.snapshots.Create(request), output)
 
     run(work())
