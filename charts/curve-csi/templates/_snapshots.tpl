@@ -19,12 +19,16 @@ snapshots:
     install: auto
     replicas: 1
     image: {registry: registry.k8s.io, repository: sig-storage/snapshot-controller, tag: v8.6.0}
-    resources: {requests: {cpu: 5m, memory: 24Mi}}
+    resources: {requests: {cpu: 5m, memory: 56Mi}}
+  metadata:
+    image: {registry: registry.k8s.io, repository: sig-storage/csi-snapshot-metadata, tag: v1.1.0}
+    resources: {requests: {cpu: 5m, memory: 32Mi}}
 {{- end }}
 
 {{- /* The parts of snapshot support that this release has, as a YAML map. It is empty if snapshots are disabled. Include
        this before reading the values of snapshots, because it also fills in the missing ones.
          controller: The release runs the snapshot controller, and installs the CRDs that are missing.
+         metadata: The release serves changed-block tracking.
          single, groups: The API of VolumeSnapshots or of VolumeGroupSnapshots exists after the installation. */ -}}
 {{- define "curve-csi.snapshots" -}}
 {{- $defaults := include "curve-csi.snapshotDefaults" . | fromYaml }}
@@ -52,32 +56,12 @@ snapshots:
 {{- /* The sidecar and the controller would not start with CRDs that serve only an older version. */}}
 {{- $groups = not (lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" "volumegroupsnapshots.groupsnapshot.storage.k8s.io") }}
 {{- end }}
-{{- toYaml (dict "controller" $controller "single" (or $single $controller) "groups" $groups) }}
+{{- toYaml (dict "controller" $controller "single" (or $single $controller) "groups" $groups "metadata" .Values.snapshots.metadata.enabled) }}
 {{- end }}
-{{- end }}
-
-{{- /* The names of the snapshot CRDs in this revision, separated by spaces. Applying the Kubernetes project's definition
-       over one of them leaves Helm's annotations in place, so it is recognized by that of its generator. */ -}}
-{{- define "curve-csi.snapshotCrds" -}}
-{{- $snapshots := include "curve-csi.snapshots" . | fromYaml }}
-{{- $names := list }}
-{{- range $part, $api := omit (.Files.Get "files/snapshot-api.yaml" | fromYaml) "shared" }}
-{{- if and $snapshots.controller (get $snapshots $part) }}
-{{- range $api.kinds }}
-{{- $name := printf "%s.%s" .names.plural $api.group }}
-{{- $found := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" $name | default dict }}
-{{- $replaced := dig "metadata" "annotations" "controller-gen.kubebuilder.io/version" "" $found }}
-{{- if not (or $replaced (include "curve-csi.isForeign" (dict "root" $ "found" $found))) }}
-{{- $names = append $names $name }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- join " " $names }}
 {{- end }}
 
 {{- /* A class of snapshots, unless its name is taken. Takes a dict with root, group (the API group), kind, suffix, type
-       and default (the annotation that makes it the driver's default class, if it should be). */ -}}
+       and annotation (a key to set to "true"). Backups are retained, so that they outlive their namespace. */ -}}
 {{- define "curve-csi.snapshotClass" -}}
 {{- $values := .root.Values }}
 {{- $prefix := $values.snapshots.classes.prefix | default (ternary "curve" $values.driverName (eq $values.driverName "block.csi.curve.io")) }}
@@ -93,9 +77,7 @@ metadata:
   labels: {{- include "curve-csi.labels" .root | nindent 4 }}
   annotations:
     argocd.argoproj.io/sync-options: SkipDryRunOnMissingResource=true
-    {{- with .default }}
-    {{ . }}: "true"
-    {{- end }}
+    {{ .annotation }}: "true"
     {{- if and (not $served) (lookup "v1" "Namespace" "" "kube-system") }}
     # Helm refuses an ordinary object whose CRD is in the same revision. The next upgrade adopts this one.
     helm.sh/hook: post-install,post-upgrade
@@ -103,7 +85,7 @@ metadata:
     meta.helm.sh/release-namespace: {{ .root.Release.Namespace | quote }}
     {{- end }}
 driver: {{ $values.driverName }}
-deletionPolicy: Delete
+deletionPolicy: {{ eq .type "backup" | ternary "Retain" "Delete" }}
 parameters: {type: {{ .type }}}
 {{- end }}
 {{- end }}
