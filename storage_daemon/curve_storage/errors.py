@@ -231,5 +231,6 @@ def all_errors() -> dict[str, type[CurveError]]:
         cls = pending.pop()
         pending.extend(cls.__subclasses__())
         if cls is not CurveError:
-            classes[cls.code] = cls
+            # A subclass that only inherits its code has a local meaning, which a received error must not acquire.
+            classes.setdefault(cls.code, cls)
     return classes
