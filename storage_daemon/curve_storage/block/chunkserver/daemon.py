@@ -101,8 +101,9 @@ class ChunkServer:
             host.member_id, RemoteBlockFetcher(daemon.channels, daemon.address_book)
         )
         self.service = ChunkService(
-            host, self.copysets, self.pool, self.disk, self.repairer, self.statistics, daemon.level
-        )
+            host, self.copysets, self.pool, self.disk, self.repairer, self.statistics, daemon.level,
+            daemon.cluster_clock,
+        )  # fmt: skip
         self.service.register(daemon.server)
         SnapshotService(host, self.service).register(daemon.server)
         InventoryService(daemon, self.copysets.by_group, inventory.build_inventory).register()

@@ -50,6 +50,7 @@ from curve_storage.block.chunkserver.space.admission import ChunkAdmission
 from curve_storage.block.chunkserver.space.peer_chunks import PeerChunkCache
 from curve_storage.block.chunkserver.space.peer_space import OfflineMembers, SpaceNotices
 from curve_storage.block.chunkserver.statistics import IoStatistics
+from curve_storage.clock import Clock
 from curve_storage.consensus.api import Buffer, CompletionCallback, ConsensusHost
 from curve_storage.errors import (
     Aborted,
@@ -103,9 +104,11 @@ class ChunkService:
         repairer: Repairer,
         statistics: IoStatistics,
         level: FeatureLevel,
+        cluster_clock: Clock,
     ) -> None:
         self._host = host
         self._level = level
+        self._cluster_clock = cluster_clock
         self._copysets = copysets
         self._groups = copysets.by_group
         self._pool = pool
@@ -217,6 +220,8 @@ class ChunkService:
         if meta.sn > cuts.sn and not (
             self._level.allows(Feature.SNAPSHOTS)
             and len(cuts.live) - len(cuts.confirmed()) < _MAX_PROVISIONAL_SNAPSHOTS
+            # The next cut has at least this number. It would be refused if a writer could forge a higher one.
+            and meta.sn <= max(cuts.confirmed_sn, int(self._cluster_clock.wall())) + 1
         ):
             raise Aborted(
                 f"cannot write with the snapshot sequence number {meta.sn}: the MDS has not announced it yet",

@@ -47,8 +47,9 @@ class Node:
         self.statistics = IoStatistics()
         self.level = FeatureLevel()
         self.service = ChunkService(
-            self.host, self.copysets, self.disk.pool, self.disk.monitor, self.repairer, self.statistics, self.level
-        )
+            self.host, self.copysets, self.disk.pool, self.disk.monitor, self.repairer, self.statistics, self.level,
+            SystemClock(),
+        )  # fmt: skip
         self.service.loading = False
         self.server = Server(verifier=TokenVerifier(keyring, SystemClock()))
         self.service.register(self.server)
