@@ -191,6 +191,19 @@ class Administrator(ClientMachine):
         self.world.kill(process, power=True)
         self.world.scheduler.later(1.5, process.start)
 
+    async def crash_during_request(self, victim: str) -> None:
+        """Crash a chunkserver during the caller's next request, or the leading MDS ("mds") just before it."""
+        if victim == "mds":
+            term = self.world.term()
+            process = next(each.process for each in self.world.mds if each.daemon._term is term)
+            # The delay lets concurrent requests arrive first.
+            self.world.scheduler.later(0.05, lambda: self.crash(process))
+            await asyncio.sleep(0.1)
+        else:
+            process = next(each for each in self.world.daemons() if each.name == victim)
+            self.world.scheduler.later(0.001, lambda: self.crash(process))
+            await asyncio.sleep(0)
+
     def back_up_metadata(self) -> dict[str, bytes]:
         return records(self.world.etcd.backup())
 

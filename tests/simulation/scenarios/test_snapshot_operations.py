@@ -6,13 +6,13 @@ import asyncio
 import itertools
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
 
 import pytest
 
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.errors import Fenced, InUse, SnapshotGone
+from curve_storage.errors import DeadlineExceeded, Fenced, InUse, SnapshotGone
 from curve_storage.mds.api import snapshot_service
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.clones import Clones
@@ -23,7 +23,6 @@ from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from curve_storage.wire.messages import MessageType
 from tests.simulation.cluster.administrator import OFFSETS, Administrator, run_scenario
-from tests.simulation.runtime.loop import RUNNING
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -132,6 +131,19 @@ def test_changed_blocks_are_listed_between_snapshots_and_across_a_rollback(monke
             await admin.extents("/v@3", second.sn)
 
     run_scenario(scenario)
+
+
+@simulated
+async def test_writer_cannot_block_snapshots_with_a_forged_number(admin: Administrator) -> None:
+    await admin.create("/v", "aaaa")
+    writer = await BlockVolume.open(admin.connection, path="/v", timeout=1)
+    for lead in (1, 3600, 1 << 31):
+        writer._session.sn = int(admin.process.wall()) + lead
+        with suppress(DeadlineExceeded):
+            await writer.write(0, b"a" * BLOCK_SIZE)
+        await admin.snapshot(f"/v@{lead}")
+        await admin.expect({f"/v@{lead}": "aaaa"})
+    await writer.close()
 
 
 class CountingWriter:
@@ -318,6 +330,57 @@ async def test_restore_does_not_mistake_a_deallocation_for_a_rollback(admin: Adm
     await admin.expect({"/v": "aaab"})
 
 
+@pytest.mark.parametrize("rollback", [False, True])
+def test_restore_of_an_older_and_then_a_newer_backup_keeps_the_writes_in_between(rollback: bool) -> None:
+    """The first restore forgets an empty segment that the newer backup records."""
+
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "aaa.")
+        older = admin.back_up_metadata()
+        await admin.write("/v", "...x")
+        writer = await admin.open("/v")
+        await writer.discard(GiB, CHUNK_SIZE)
+        await writer.close()
+        await admin.snapshot("/v@s")
+        newer = admin.back_up_metadata()
+
+        await admin.restore_metadata(older)
+        if rollback:
+            await admin.rollback(*await admin.snapshots())
+        await admin.write("/v", contents := "bbb." if rollback else "bbbb")
+        between = f"/v@found-{(await admin.snapshot('/v@between')).sn}"
+        await admin.restore_metadata(newer)
+        await admin.snapshot("/v@last")
+        await admin.settle()
+        await admin.expect({"/v": contents, "/v@s": "aaa.", between: contents, "/v@last": contents})
+        await admin.check_nothing_leaks()
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("second", ["same", "newer"])
+def test_second_restore_finds_the_chunks_that_were_unwritten_at_the_first(second: str) -> None:
+    """At the first restore, each volume has data in only one of its segment's two copysets."""
+
+    async def scenario(admin: Administrator) -> None:
+        contents = {f"/v{number}": "a..." if number % 2 else "..a." for number in range(4)}
+        for path in contents:
+            await admin.create(path, "....")
+        backups = {"same": admin.back_up_metadata()}
+        for path, blocks in contents.items():
+            await admin.write(path, blocks)
+        backups["newer"] = admin.back_up_metadata()
+        await admin.restore_metadata(backups["same"])
+        for path in contents:
+            await admin.write(path, "bbb.")
+        taken = [f"{path}@found-{(await admin.snapshot(f'{path}@s')).sn}" for path in contents]
+        await admin.restore_metadata(backups[second])
+        for name in (*contents, *taken):
+            await admin.expect({name: "bbb."})
+
+    run_scenario(scenario)
+
+
 # ---- A fault at every step
 
 
@@ -331,18 +394,18 @@ class Steps:
 
         async def counted_commit(state: ClusterState, *puts: Any, **options: Any) -> None:
             if not all(isinstance(each, CounterRecord) for each in puts) or options:
-                await self._step()
+                await self.step()
             await commit(state, *puts, **options)
 
         async def counted_call(caller: CopysetCaller, key: Any, kind: int, *more: Any) -> bytes:
             if kind != MessageType.LAYER_STATUS:
-                await self._step()
+                await self.step()
             return await call(caller, key, kind, *more)
 
         patch.setattr(ClusterState, "commit", counted_commit)
         patch.setattr(CopysetCaller, "call", counted_call)
 
-    async def _step(self) -> None:
+    async def step(self) -> None:
         self.left -= 1
         if self.left == -1:
             await self.action()
@@ -397,16 +460,10 @@ def test_operation_survives_a_crash_at_every_step(name: str, victim: str, monkey
     operation, expected = OPERATIONS[name]
 
     async def attempt(admin: Administrator, steps: Steps) -> bool:
-        async def crash() -> None:
-            process = next((each for each in admin.world.daemons() if each.name == victim), RUNNING.process)
-            # The MDS dies after concurrent requests have arrived, and a chunkserver while this one is under way.
-            admin.world.scheduler.later(0.05 if victim == "mds" else 0.001, lambda: admin.crash(process))
-            await asyncio.sleep(0.1 if victim == "mds" else 0)
-
         # An attempt can finish while the chunkserver that the previous one has crashed is still down.
         while not all(each.alive for each in admin.world.daemons()):
             await asyncio.sleep(0.5)
-        steps.action = crash
+        steps.action = lambda: admin.crash_during_request(victim)
         await operation(admin)
         await admin.settle()
         has_crashed = steps.disarm()
@@ -464,6 +521,12 @@ def test_operation_interrupted_by_the_loss_of_etcd_is_done_or_gone(name: str, mo
         assert await admin.read("/v") in (BEFORE["/v"], expected["/v"])
         await admin.write("/v", "xxxx")
         assert [await admin.read(each) for each in await admin.snapshots()] in (["aaa."], ["aaa.", "baab"])
+
+        # What remains of the operation must not mislead a later restore either.
+        later = f"/v@found-{(await admin.snapshot('/v@later')).sn}"
+        await admin.rollback("/v@s")
+        await admin.restore_metadata(backup)
+        await admin.expect({"/v": "aaa.", later: "xxxx"})
         return True
 
     at_every_step(monkeypatch, attempt)

@@ -18,12 +18,15 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.feature_level import LEVEL
+from curve_storage.mds.restore.inventory import ClusterInventory
+from curve_storage.mds.restore.snapshots import abandoned_segments
 from curve_storage.mds.snapshots import flushes, registry
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import LevelRecord, SnapshotRecord
 from curve_storage.mds.volumes.attachment import OpenedVolume
 from curve_storage.objectstore.api import VOLUME_LABEL
-from curve_storage.units import GiB
+from curve_storage.units import CHUNKS_PER_SEGMENT, GiB
+from curve_storage.wire.inventory import VolumeCut
 from curve_storage.wire.messages import MessageType
 from tests.unit.mds.conftest import MiniCluster
 
@@ -189,3 +192,18 @@ async def test_only_the_attached_node_sees_and_confirms_a_flush(
     for number in requests:
         term.flushes.finish(number, node, flushed=True)
     assert (await taking).flushed == (node == "own")
+
+
+@pytest.mark.parametrize("reason_to_keep", ["", "has data", "is unreachable", "has the snapshot"])
+async def test_restore_frees_only_an_empty_segment_that_has_missed_a_snapshot(
+    pooled: MiniCluster, volume: int, reason_to_keep: str
+) -> None:
+    tables, inventory = pooled.term.context.tables, ClusterInventory()
+    segment, copysets = tables.segments[volume][0], tables.copysets_with_layers(volume)
+    informed = copysets if reason_to_keep == "has the snapshot" else [(segment.pool + 1, 1)]
+    inventory.volumes[volume].cuts = dict.fromkeys(informed, VolumeCut(volume, 1, 11, [10]))
+    if reason_to_keep == "has data":
+        inventory.occupied.add(segment.first_chunk // CHUNKS_PER_SEGMENT)
+    elif reason_to_keep == "is unreachable":
+        inventory.unreached[copysets[0]] = "no leader"
+    assert abandoned_segments(tables, tables.entries[volume], inventory) == ([] if reason_to_keep else [segment])

@@ -42,7 +42,7 @@ class VolumeTraces:
         cuts: The volume's latest cut in each copyset that has one.
         clones: Its chunks that depend on a snapshot.
         cloned_snapshots: The numbers of its snapshots on which chunks depend.
-        allocated: Like `chunks`, for all allocated chunks, whether written or not. Set only if the volume has cuts.
+        allocated: Like `chunks`, for all allocated chunks, whether written or not.
     """
 
     newest: Writer = (0, 0)
@@ -53,6 +53,15 @@ class VolumeTraces:
     clones: list[CloneRange] = field(default_factory=list)
     cloned_snapshots: set[int] = field(default_factory=set)
     allocated: dict[int, CopysetKey] = field(default_factory=dict)
+
+    def locate_segment(self, first_chunk: int) -> dict[int, CopysetKey]:
+        """Return the copysets that store or have allocated the chunks of a segment, by position in the segment."""
+        # An earlier restore may have allocated a chunk in a second copyset. The one that has its data counts.
+        return {
+            chunk - first_chunk: key
+            for chunk in range(first_chunk, first_chunk + CHUNKS_PER_SEGMENT)
+            if (key := self.chunks.get(chunk) or self.allocated.get(chunk))
+        }
 
 
 @dataclass(slots=True)
@@ -67,6 +76,7 @@ class ClusterInventory:
             restored metadata. The key is (copyset, chunk ID).
         complete: The copysets whose list of allocated chunks is known to be complete.
         unreached: The error for each copyset that did not respond.
+        occupied: The IDs of all written or cloned chunks, divided by the number of chunks in a segment.
     """
 
     volumes: defaultdict[int, VolumeTraces] = field(default_factory=lambda: defaultdict(VolumeTraces))
@@ -75,6 +85,14 @@ class ClusterInventory:
     allocated: dict[tuple[CopysetKey, int], int] = field(default_factory=dict)
     complete: set[CopysetKey] = field(default_factory=set)
     unreached: dict[CopysetKey, str] = field(default_factory=dict)
+    occupied: set[int] = field(default_factory=set)
+
+    def is_empty(self, segment: SegmentRecord) -> bool:
+        """Return whether a segment is known to have no data, either now or in a snapshot."""
+        return not any(
+            chunk // CHUNKS_PER_SEGMENT in self.occupied or (segment.pool, copyset) in self.unreached
+            for chunk, copyset in segment.chunks()
+        )
 
 
 def chunk_predicate(records: list[SegmentRecord | FreedSegmentRecord]) -> Callable[[int], bool]:
@@ -108,6 +126,7 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
             inventory.unreached[key] = error.what
             return
         inventory.unreached.pop(key, None)
+        inventory.occupied.update(chunk // CHUNKS_PER_SEGMENT for chunk in array("Q", held.chunks))
         inventory.level = max(inventory.level, held.level)
         if (table := held.allocations) is not None:
             inventory.level = max(inventory.level, Feature.CHUNK_ALLOCATIONS.level)
@@ -134,7 +153,7 @@ async def collect(tables: Tables, caller: CopysetCaller, keys: list[CopysetKey],
     await asyncio.gather(*map(one, keys))
     _find_owners(inventory)
     for (key, chunk), volume in inventory.allocated.items():
-        if volume in inventory.volumes and inventory.volumes[volume].cuts:
+        if volume in inventory.volumes:
             inventory.volumes[volume].allocated[chunk] = key
 
 

@@ -2,7 +2,7 @@
 
 The copysets know each volume's latest cut, the chunks that still depend on a source, and all allocated chunks. A newer
 segment at the index of an older one can only stem from a rollback (see `Segments.deallocate`), and its chunk IDs reveal
-when that happened.
+when that happened. The exception is a segment that an earlier restore has dropped (see `abandoned_segments`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from curve_storage.mds.restore.inventory import VolumeTraces
+from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
 from curve_storage.mds.restore.volumes import SegmentLayout, rebuild_segment
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
@@ -61,6 +61,28 @@ def source_size(tables: Tables, traces: VolumeTraces) -> int:
     return max((source.size for source in sources if source is not None), default=0)
 
 
+def abandoned_segments(tables: Tables, entry: EntryRecord, inventory: ClusterInventory) -> list[SegmentRecord]:
+    """Return the empty segments in the backup that the volume may have stopped using.
+
+    A restore drops the empty segments that its backup lacks, but a newer backup can still record them. If that is
+    restored later, they would make rollbacks and snapshots look partial, and their successors look like a rollback.
+    """
+    traces, present = inventory.volumes.get(entry.id, VolumeTraces()), tables.segments.get(entry.id, {})
+    if not traces.cuts or is_still_pending(entry, traces):
+        return []
+    live = set(max(traces.cuts.values(), key=lambda cut: cut.version).live)
+    current = {key for key, cut in traces.cuts.items() if live.issubset(cut.live)}
+    last_successor = max((chunk for chunk in traces.allocated if chunk_ids.index_of(chunk) in present), default=0)
+    # An empty segment that has replaced another is the evidence of that rollback.
+    rolled_back = {each.index for each in tables.held_segments(entry.id)}
+    return [
+        each
+        for each in present.values()
+        if each.index not in rolled_back and inventory.is_empty(each)
+        if each.first_chunk < last_successor or any((each.pool, number) not in current for number in each.copyset_ids())
+    ]
+
+
 def with_rollbacks(
     tables: Tables, entry: EntryRecord, traces: VolumeTraces, layout: SegmentLayout, *, all_answered: bool
 ) -> SegmentLayout:
@@ -74,13 +96,16 @@ def with_rollbacks(
     present = tables.segments.get(entry.id, {})
     history, incomplete = _segment_history(tables, entry.id, traces, layout)
     held = []
-    latest = max((_serial(segments[-1]) for segments in history.values() if len(segments) > 1), default=0)
-    newest = [segments[-1] for segments in history.values()]
-    if all_answered and any(
-        _serial(each) < latest or (_serial(each) == latest and each.first_chunk in incomplete) for each in newest
-    ):
-        undone = [each for each in newest if _serial(each) == latest and each != present.get(each.index)]
-        held += [HeldSegmentRecord(segment=history[each.index].pop(), died=0) for each in undone]
+    rollbacks = {_serial(each) for segments in history.values() for each in segments[1:]}
+    # Not only the latest can be partial: the copysets keep the chunks of one that an earlier restore has undone.
+    for serial in sorted(rollbacks) if all_answered else ():
+        created = {each.index: each for segments in history.values() for each in segments if _serial(each) == serial}
+        older = {index for index, segments in history.items() if segments and _serial(segments[0]) < serial}
+        if older - created.keys() or any(each.first_chunk in incomplete for each in created.values()):
+            for index, segment in created.items():
+                if segment != present.get(index):
+                    history[index].remove(segment)
+                    held.append(HeldSegmentRecord(segment=segment, died=0))
     cloned = {chunk_ids.serial_of(each.first_chunk) for each in traces.clones}
     cloned |= {_serial(each) for segments in history.values() for each in segments[1:]}
     current = []
@@ -103,19 +128,15 @@ def _segment_history(
     recorded = {each.first_chunk: each for each in tables.segments.get(volume, {}).values()}
     found = {each.first_chunk: each for each in (*layout.replaced, *layout.segments)} | recorded
     oldest = {found[first].index: first for first in sorted(found, reverse=True)}
-    allocated: defaultdict[int, dict[int, CopysetKey]] = defaultdict(dict)
-    for chunk, key in traces.allocated.items():
-        if chunk_ids.index_of(chunk) is not None:
-            allocated[chunk - chunk % CHUNKS_PER_SEGMENT][chunk % CHUNKS_PER_SEGMENT] = key
+    allocated = {each - each % CHUNKS_PER_SEGMENT for each in traces.allocated if chunk_ids.index_of(each) is not None}
     incomplete = set()
-    for first in allocated.keys() - recorded.keys() - tables.held.get(volume, {}).keys():
-        # An earlier restore may have allocated a chunk in a second copyset. The one that has its data counts.
-        stored = {n: traces.chunks[first + n] for n in range(CHUNKS_PER_SEGMENT) if first + n in traces.chunks}
-        segment = rebuild_segment(volume, first, allocated[first] | stored)
+    for first in allocated - recorded.keys() - tables.held.get(volume, {}).keys():
+        copysets = traces.locate_segment(first)
+        segment = rebuild_segment(volume, first, copysets)
         # A segment without data matters only if it has replaced another. Otherwise its allocation may have failed.
         if first in found or first > oldest.get(segment.index, first):
             found[first] = layout.claimed.get(first, segment)
-            if len(allocated[first] | stored) < CHUNKS_PER_SEGMENT:
+            if len(copysets) < CHUNKS_PER_SEGMENT:
                 incomplete.add(first)
     history: defaultdict[int, list[SegmentRecord]] = defaultdict(list)
     for first in sorted(found):

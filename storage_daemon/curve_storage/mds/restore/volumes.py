@@ -1,8 +1,8 @@
 """Reconcile a volume's restored metadata with the chunks in the copysets and with what its writer reports.
 
 A chunk identifies its volume and its position in it. It does not reveal which copysets were assigned to the unwritten
-chunks of its segment, and a live writer still relies on that assignment. The writer must therefore either report it in
-a `WriterClaim` or be fenced before those copysets are chosen again.
+chunks of its segment, and the copysets record that only from feature level 2 on. A live writer still relies on the
+assignment, so it must either report it in a `WriterClaim` or be fenced before those copysets are chosen again.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def layout(
     present = tables.segments.get(volume, {})
     freed = [each for each in tables.freed.values() if each.volume == volume]
     known = chunk_predicate([*present.values(), *freed, *tables.held_segments(volume), *claimed_segments])
-    found: dict[int, dict[int, CopysetKey]] = {}
+    found: set[int] = set()
     unplaced = []
     for chunk, key in sorted(traces.chunks.items()):
         if known(chunk):
@@ -123,9 +123,10 @@ def layout(
                 FreedSegmentRecord(volume=volume, first_chunk=chunk, pool=key[0], copysets=pack_ids([key[1]]))
             )
         else:
-            found.setdefault(chunk - chunk % CHUNKS_PER_SEGMENT, {})[chunk % CHUNKS_PER_SEGMENT] = key
+            found.add(chunk - chunk % CHUNKS_PER_SEGMENT)
     latest, deallocated = dict(present), []
-    for segment in (*(rebuild_segment(volume, first, chunks) for first, chunks in found.items()), *claimed_segments):
+    rebuilt = [rebuild_segment(volume, first, traces.locate_segment(first)) for first in sorted(found)]
+    for segment in (*rebuilt, *claimed_segments):
         other = latest.setdefault(segment.index, segment)
         if other.first_chunk != segment.first_chunk:
             old, latest[segment.index] = sorted((other, segment), key=lambda each: each.first_chunk)
@@ -138,7 +139,7 @@ def layout(
 
 
 def rebuild_segment(volume: int, first: int, chunks: dict[int, CopysetKey]) -> SegmentRecord:
-    """Rebuild a segment from its written chunks, assigning the unwritten ones to the same copysets."""
+    """Rebuild a segment from the chunks whose copysets are known, assigning the others to the same copysets."""
     used = sorted(set(chunks.values()))
     places = [chunks.get(number, used[number % len(used)])[1] for number in range(CHUNKS_PER_SEGMENT)]
     index = chunk_ids.index_of(first)
