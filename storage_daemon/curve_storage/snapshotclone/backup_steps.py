@@ -94,7 +94,9 @@ def _find_uploaded(task: Task, wanted: Mapping[int, ChunkChange], objects: Mappi
             index, uploader, digest = parsed
             if uploader == own and index < task.cursor and index in wanted:
                 chunk = StoredChunk(index, _version_of(wanted[index]), data_bytes(wanted[index]), length, own, digest)
-                found.setdefault(index, []).append(chunk)
+                # The name includes the intended length, so it differs if the object is truncated.
+                if name == format.object_name(task.id, chunk):
+                    found.setdefault(index, []).append(chunk)
     # Another release may have compressed a chunk differently, and then one of its objects may be incomplete.
     return {index: chunks[0] for index, chunks in found.items() if len(chunks) == 1}
 

@@ -23,7 +23,7 @@ _MAGIC = b"CURVEBAK"
 _SECTION = struct.Struct("<8sII")
 _DIGEST_BYTES = 32
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_OBJECT = re.compile(r"data-[0-9a-f]{16}/([0-9a-f]{8})-([0-9a-f]{16})-([0-9a-f]{64})")
+_OBJECT = re.compile(r"data-[0-9a-f]{16}/([0-9a-f]{8})-([0-9a-f]{16})-([0-9a-f]{64})-[0-9a-f]+")
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,7 +93,7 @@ def data_prefix(backup_id: str) -> str:
 
 
 def object_name(backup_id: str, chunk: StoredChunk) -> str:
-    return f"{data_prefix(backup_id)}{chunk.index:08x}-{chunk.uploader.hex()}-{chunk.digest.hex()}"
+    return f"{data_prefix(backup_id)}{chunk.index:08x}-{chunk.uploader.hex()}-{chunk.digest.hex()}-{chunk.length:x}"
 
 
 def parse_object_name(name: str) -> tuple[int, bytes, bytes] | None:

@@ -21,6 +21,8 @@ from curve_storage.snapshotclone.tasks import TargetVolume, Task
 ROOT = "root"
 MAX_TASKS_PER_USER = 1024
 _MAX_PAGE = 500
+_RESERVED_DIRECTORIES = ("csi", "object-stores", "lost+found")
+"""The top-level directories that the CSI driver, file systems and a restore of the metadata create on first use."""
 Reply = dict[str, Any]
 
 
@@ -269,7 +271,11 @@ class _Request:
 
     async def _check_directory_owner(self, path: str) -> None:
         """Require that the user owns the directory of a new volume, unless that is the root directory."""
-        if self._user != ROOT and (parent := path.rstrip("/").rpartition("/")[0]):
+        if self._user == ROOT:
+            return
+        if (top := path.lstrip("/").partition("/")[0]) in _RESERVED_DIRECTORIES:
+            raise _Refusal(Code.INVALID_USER, f"/{top} is reserved for Curve's own use. Choose another Destination")
+        if parent := path.rstrip("/").rpartition("/")[0]:
             self._check_owner((await self._manager.context.get_volume(mds_pb2.VolumeRef(path=parent))).owner)
 
     def _check_task_limit(self) -> None:

@@ -13,7 +13,15 @@ from contextlib import suppress
 
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.errors import Aborted, FailedPrecondition, Fenced, NotFound, PoolsetFull, ResourceExhausted
+from curve_storage.errors import (
+    Aborted,
+    AlreadyExists,
+    FailedPrecondition,
+    Fenced,
+    NotFound,
+    PoolsetFull,
+    ResourceExhausted,
+)
 from curve_storage.proto import mds_pb2, metadata_pb2, snapshots_pb2
 from curve_storage.snapshotclone.backup_steps import download
 from curve_storage.snapshotclone.context import IO_TIMEOUT_SECONDS, TaskRun, TermContext, data_bytes, read_chunk
@@ -145,7 +153,10 @@ async def publish(run: TaskRun) -> None:
         if target.replaces:
             await run.context.table.confirm_leadership()
             with suppress(NotFound):
-                await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=mds_pb2.VolumeRef(id=target.replaces)))
+                replaced = mds_pb2.VolumeRef(id=target.replaces)
+                # Someone may have renamed the volume in order to keep it.
+                if (await run.context.get_volume(replaced)).path == target.path:
+                    await namespace.DeleteVolume(mds_pb2.DeleteVolumeRequest(volume=replaced))
         request = mds_pb2.RenameVolumeRequest(volume=staged, target_path=target.path)
         volume = (await namespace.RenameVolume(request)).volume
     # A deposed instance may have attached the volume just before it was renamed.
@@ -187,3 +198,9 @@ async def flatten(run: TaskRun) -> None:
         if (done := volume.size * volume.flatten_percent // 100) != run.task.done_bytes:
             await run.save(done_bytes=done, total_bytes=volume.size)
         await asyncio.sleep(_POLL_SECONDS)
+    if volume.path.startswith(f"{STAGING_DIRECTORY}/"):
+        raise AlreadyExists(
+            f"cannot move the finished clone to {run.task.target.path}: that path is no longer available",
+            where=volume.path,
+            todo="Rename the clone, or delete it",
+        )

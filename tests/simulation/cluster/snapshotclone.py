@@ -1,0 +1,63 @@
+"""Run the tasks of the snapshotclone service in the administrator's process, with a simulated object store."""
+
+from __future__ import annotations
+
+from curve_storage.config import EtcdConfig
+from curve_storage.coordination.election import SNAPSHOTCLONE_ELECTION, EtcdElection
+from curve_storage.coordination.etcd import EtcdClient
+from curve_storage.coordination.fenced_store import FencedStore
+from curve_storage.proto import backups_pb2, mds_pb2
+from curve_storage.snapshotclone import rest_actions
+from curve_storage.snapshotclone.config import SnapshotCloneConfig
+from curve_storage.snapshotclone.context import TermContext
+from curve_storage.snapshotclone.manager import Manager
+from curve_storage.snapshotclone.repository import Repository
+from curve_storage.snapshotclone.tasks import TargetVolume, Task, TaskTable
+from tests.simulation.cluster.administrator import Administrator
+from tests.simulation.cluster.world import MDS
+from tests.simulation.fs.store import Store
+from tests.simulation.runtime.etcd import ADDRESS as ETCD
+
+
+class BackupService:
+    """The active instance of the snapshotclone service. Create it with `start`."""
+
+    def __init__(self, admin: Administrator, manager: Manager, store: Store) -> None:
+        self._admin = admin
+        self.manager = manager
+        self.runner = manager.runner
+        self.store = store
+
+    @classmethod
+    async def start(cls, admin: Administrator) -> BackupService:
+        config = SnapshotCloneConfig(
+            name="one", advertise="one:5556", mds=list(MDS), etcd=EtcdConfig(endpoints=[ETCD]), parallel_chunks=1
+        )
+        etcd, store = EtcdClient(config.etcd), Store(admin.world)
+        election = EtcdElection(etcd, SNAPSHOTCLONE_ELECTION, config.name, config.advertise, 60, admin.process)
+        await election.campaign()
+        table = TaskTable(etcd, FencedStore(etcd, election))
+        context = TermContext(config, admin.connection, table, Repository(store, 60), election.term)
+        return cls(admin, Manager(context), store)
+
+    async def finish(self, task_id: str, *, check: bool = True) -> Task:
+        await self._admin.until("the task ends", lambda: self.runner.get(task_id).ended)
+        task = self.runner.get(task_id)
+        assert not (check and task.error), task.error
+        return task
+
+    async def start_backup(self, path: str) -> str:
+        request = backups_pb2.CreateBackupRequest(volume=mds_pb2.VolumeRef(path=path), name="backup")
+        return (await self.manager.create_backup(request)).id
+
+    async def back_up(self, path: str) -> str:
+        return (await self.finish(await self.start_backup(path))).id
+
+    async def restore(self, backup: str, path: str) -> None:
+        await self.finish((await self.manager.restore(backup, TargetVolume(path=path))).id)
+
+    async def delete(self, backup: str) -> None:
+        await self.finish((await self.manager.delete_backup(backup)).id)
+
+    async def rest(self, user: str, action: str, **parameters: str) -> rest_actions.Reply:
+        return await rest_actions.perform(self.manager, user, {"Action": action, "Version": "0.0.6"} | parameters)

@@ -1,0 +1,149 @@
+"""Test the tasks of the snapshotclone service with the real MDS, chunkservers and client."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+
+from curve_csi.block.volume_id import DIRECTORY as CSI_DIRECTORY
+from curve_operator.names import STORE_DIRECTORY
+from curve_storage.client.copyset_client import CopysetClient
+from curve_storage.mds.state.restore_findings import LOST_AND_FOUND
+from curve_storage.proto import mds_pb2
+from curve_storage.units import GiB
+from tests.simulation.cluster.administrator import Administrator, run_scenario
+from tests.simulation.cluster.snapshotclone import BackupService
+from tests.simulation.scenarios.test_snapshot_operations import Steps, simulated
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.mark.shard(4, "storage_daemon/curve_storage/snapshotclone")
+@pytest.mark.parametrize("victim", ["mds", "cs1", "cs2", "cs3"])
+def test_backup_and_restore_survive_a_crash_at_every_step(victim: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The service's own requests to chunkservers count as steps too."""
+    steps, call = Steps(monkeypatch), CopysetClient.call
+
+    async def counted_call(*arguments: Any, **options: Any) -> Any:
+        await steps.step()
+        return await call(*arguments, **options)
+
+    monkeypatch.setattr(CopysetClient, "call", counted_call)
+
+    async def scenario(admin: Administrator) -> None:
+        service = await BackupService.start(admin)
+        await admin.create("/v", "abc.")
+        steps.action = lambda: admin.crash_during_request(victim)
+        for step in itertools.count():
+            print(f"step {step}")
+            await admin.until("all daemons run", lambda: all(each.alive for each in admin.world.daemons()))
+            steps.left = step
+            await service.restore(backup := await service.back_up("/v"), "/restored")
+            has_crashed = steps.disarm()
+            await admin.expect({"/restored": "abc."})
+            assert (await admin.snapshots(), len(service.store.objects)) == ([], 3)
+            await service.delete(backup)
+            await admin.delete("/restored")
+            await admin.settle()
+            assert not service.store.objects
+            if not has_crashed:
+                break
+        assert step >= 20
+        await admin.check_nothing_leaks()
+
+    run_scenario(scenario)
+
+
+@simulated
+async def test_resumed_upload_does_not_adopt_a_truncated_object(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    store = service.store
+    await admin.create("/v", "abcd")
+    store.on_upload = lambda _: setattr(store, "full", len(store.objects) == 2)
+    backup = await service.start_backup("/v")
+    await admin.until("the upload waits", lambda: service.runner.get_error(service.runner.get(backup)))
+    name = min(store.objects)
+    store.objects[name] = store.objects[name][:9]
+    put = store.put
+
+    async def overwrite(name: str, data: bytes) -> None:
+        store.objects.pop(name, None)
+        await put(name, data)
+
+    store.put, store.on_upload, store.full = overwrite, lambda _: None, False
+    await service.finish(backup)
+    await service.restore(backup, "/restored")
+    await admin.expect({"/restored": "abcd"})
+
+
+@simulated
+async def test_expired_deletion_keeps_a_recovered_backup(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "abcd")
+    backup = await service.back_up("/v")
+    copy = dict(service.store.objects)
+    await service.delete(backup)
+    service.store.objects.update(copy)
+    await service.runner.expire(0)
+    assert not service.runner.list_tasks()
+    await service.restore(backup, "/restored")
+    await admin.expect({"/restored": "abcd"})
+
+
+@simulated
+async def test_failing_clean_up_does_not_block_the_expiry_of_later_tasks(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "a...")
+    await service.delete(deleted := await service.back_up("/v"))
+    await service.back_up("/v")
+    service.store.away = True
+    await service.runner.expire(0)
+    assert [task.id for task in service.runner.list_tasks()] == [deleted]
+
+
+@simulated
+async def test_rest_user_cannot_create_volumes_at_the_paths_of_other_components(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+
+    async def create(path: str) -> None:
+        request = mds_pb2.CreateVolumeRequest(path=path, size=GiB, owner="eve", create_parents=True)
+        await admin.call(admin.mds.namespace.CreateVolume, request)
+
+    async def clone_to(path: str) -> str:
+        return (await service.rest("eve", "Clone", Source="/v", Destination=path, Lazy="true"))["Code"]
+
+    await create("/v")
+    for directory in (CSI_DIRECTORY, STORE_DIRECTORY, LOST_AND_FOUND):
+        assert [await clone_to(path) for path in (directory, f"{directory}/", f"/{directory}")] == ["-7"] * 3
+        # A directory belongs to the owner of the first volume in it.
+        await create(f"{directory}/first")
+        assert await clone_to(f"{directory}/second") == "-7"
+    assert await clone_to(f"{CSI_DIRECTORY}2") == "0"
+
+
+@simulated
+async def test_recover_keeps_a_volume_that_was_renamed_in_the_meantime(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "aaaa")
+    backup = await service.back_up("/v")
+    await admin.write("/v", "bbbb")
+    reply = await service.rest("root", "Recover", Source=backup, Destination="/v", Lazy="false")
+    service.store.away = True
+    request = mds_pb2.RenameVolumeRequest(volume=mds_pb2.VolumeRef(path="/v"), target_path="/kept")
+    await admin.call(admin.mds.namespace.RenameVolume, request)
+    service.store.away = False
+    await service.finish(reply["UUID"])
+    await admin.expect({"/v": "aaaa", "/kept": "bbbb"})
+
+
+@simulated
+async def test_non_lazy_clone_whose_path_was_taken_is_not_reported_as_done(admin: Administrator) -> None:
+    service = await BackupService.start(admin)
+    await admin.create("/v", "aaaa")
+    reply = await service.rest("root", "Clone", Source="/v", Destination="/c", Lazy="false")
+    await admin.create("/c", "....")
+    task = await service.finish(reply["UUID"], check=False)
+    assert task.error is not None
+    await admin.expect({task.error.where: "aaaa"})
