@@ -222,8 +222,8 @@ class FakeCluster:
             "status": {"phase": "Running", "podIP": address, "conditions": ready},
         }
         await self.kube.patch("v1", "Pod", metadata["name"], self.namespace, body, subresource="status")
-        # The worker serves no I/O, so its restarts are not recorded.
-        if role != names.FS_WORKER:
+        # These daemons serve no I/O, so their restarts are not recorded.
+        if role not in (names.FS_WORKER, names.SNAPSHOTCLONE):
             self._ran[_identity(pod)] = _domain(pod)
 
     async def serve(self) -> None:
