@@ -206,7 +206,7 @@ def _command(path: tuple[str, ...], command: Any) -> str:
     for parameter in command.params:
         help_text = str(getattr(parameter, "help", "") or "")
         if parameter.param_type_name == "argument":
-            name = (parameter.metavar or parameter.name).upper() + ("..." if parameter.nargs == -1 else "")
+            name = (parameter.metavar or parameter.name).upper().rstrip(".") + ("..." if parameter.nargs == -1 else "")
             words.append(name if parameter.required else f"[{name}]")
             rows.append((f"`{name}`", help_text, _default(parameter)))
             continue

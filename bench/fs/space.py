@@ -165,8 +165,8 @@ class Job:
         phases: dict[str, Callable[[MaintenanceSession], Awaitable[None]]] = {
             "idle": lambda _: asyncio.sleep(2),
             "compaction": lambda session: _compact(session, "fragmented"),
-            "collection": _collect_paced,
             "plain uploads": _upload,
+            "collection": _collect_paced,
         }
         latencies: dict[str, list[float]] = {name: [] for name in phases}
 

@@ -20,6 +20,7 @@ from typing import Any
 import yaml
 
 from curve_operator import names
+from curve_operator.components import snapshotclone
 from curve_operator.kube.client import KubeClient
 from curve_operator.model.observed import component_of
 from curve_storage.config import TlsFiles
@@ -223,7 +224,7 @@ class FakeCluster:
         }
         await self.kube.patch("v1", "Pod", metadata["name"], self.namespace, body, subresource="status")
         # These daemons serve no I/O, so their restarts are not recorded.
-        if role not in (names.FS_WORKER, names.SNAPSHOTCLONE):
+        if role not in (names.FS_WORKER, snapshotclone.NAME):
             self._ran[_identity(pod)] = _domain(pod)
 
     async def serve(self) -> None:

@@ -220,7 +220,7 @@ class ChunkService:
         if meta.sn > cuts.sn and not (
             self._level.allows(Feature.SNAPSHOTS)
             and len(cuts.live) - len(cuts.confirmed()) < _MAX_PROVISIONAL_SNAPSHOTS
-            # The next cut has at least this number. It would be refused if a writer could forge a higher one.
+            # The MDS derives snapshot numbers from the time. A forged, higher number would block the next snapshot.
             and meta.sn <= max(cuts.confirmed_sn, int(self._cluster_clock.wall())) + 1
         ):
             raise Aborted(

@@ -49,7 +49,8 @@ async def collect_batch(
         return None
     if is_paced():
         # Inodes are removed only between batches, and a quota directory gets ENOSPC if too many of them are waiting.
-        del due.garbage[1 if due.inodes_due else _PACED_BATCH_SLICES :]
+        batch_size = 1 if due.inodes_due else _PACED_BATCH_SLICES
+        due.garbage = due.garbage[:batch_size]
     if due.garbage:
         await session.check_store()
     failures = await _delete_objects(session, due.garbage, is_paced)

@@ -96,6 +96,7 @@ class Maintainer:
 
     async def _collect_garbage(self) -> None:
         while True:
+            # Giving up the retention period affects readers and dumps, so it needs more reason than ending the pacing.
             is_short = self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
             early = is_short or bool(self._scanner.urgent)
             deleted = await garbage.collect_batch(
