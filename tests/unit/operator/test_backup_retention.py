@@ -27,11 +27,17 @@ def backup(night: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("annotated", "policy", "change"),
-    [(True, "Retain", RELEASE), (True, "Delete", DELETE), (True, None, DELETE), (False, "Retain", DELETE)],
+    ("annotated", "policy", "original_class", "change"),
+    [
+        (True, "Retain", "curve-backup", RELEASE),
+        (True, "Delete", "curve-backup", DELETE),
+        (True, None, "curve-backup", DELETE),
+        (False, "Retain", "curve-backup", DELETE),
+        (True, "Retain", "archive", DELETE),
+    ],
 )
 async def test_expiry_overrides_retain_only_if_the_class_allows_it(
-    annotated: bool, policy: str | None, change: tuple[str, str]
+    annotated: bool, policy: str | None, original_class: str, change: tuple[str, str]
 ) -> None:
     classes = rendered("curve-csi", "curve", None, "--show-only=templates/snapshot-classes.yaml")
     (retaining,) = [each for each in classes if each["deletionPolicy"] == "Retain"]
@@ -44,7 +50,7 @@ async def test_expiry_overrides_retain_only_if_the_class_allows_it(
         retaining["metadata"]["name"]: retaining if annotated else {**retaining, "metadata": {}},
         "curvesnapshotschedules": {"items": [schedule]},
         "volumesnapshots": {"items": [backup(1), backup(2)]},
-        "snapcontent-uid1": policy and {"spec": {"deletionPolicy": policy}},
+        "snapcontent-uid1": policy and {"spec": {"deletionPolicy": policy, "volumeSnapshotClassName": original_class}},
     }
     changes = {}
 

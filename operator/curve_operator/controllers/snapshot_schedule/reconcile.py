@@ -124,7 +124,10 @@ async def _expire(kube: KubeClient, snapshot_class: Manifest, metadata: Manifest
         # The snapshot controller uses this name. Unlike the one in the status, it cannot refer to another's content.
         name = f"snapcontent-{metadata['uid']}"
         content = await kube.get(names.SNAPSHOT_API, "VolumeSnapshotContent", name)
-        if content is not None and content["spec"]["deletionPolicy"] == "Retain":
+        spec = content["spec"] if content is not None else {}
+        # A tenant can change the class of a VolumeSnapshot, but not that of its content.
+        is_same_class = spec.get("volumeSnapshotClassName") == snapshot_class["metadata"]["name"]
+        if is_same_class and spec["deletionPolicy"] == "Retain":
             change = {"spec": {"deletionPolicy": "Delete"}}
             await kube.patch(names.SNAPSHOT_API, "VolumeSnapshotContent", name, "", change)
             # The snapshot controller reads the policy from its cache, so the deletion waits for the next round.
