@@ -136,8 +136,9 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
     """Return the newest items, back to the first pause of more than `max_gap` seconds between two removals.
 
     Only the newest item of each path is included, and the contents of an older directory are left out with it. The
-    result has quota directories first and then the newest items first. Directories therefore precede their contents,
-    and an interrupted restore leaves no pause that would split the rest of the deletion.
+    result has the newest items first, so that an interrupted restore leaves no pause that would split the rest of the
+    deletion. A directory always precedes the items below its path, which can be newer if it was created again.
+    Quota directories precede everything else.
     """
     chosen: dict[PurePosixPath, TrashItem] = {}
     whole_quota_dirs: set[int] = set()
@@ -154,7 +155,8 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
             chosen[item.path] = item
         if item.entry.is_quota_dir:
             whole_quota_dirs.add(item.entry.ino)
-    return sorted(chosen.values(), key=lambda each: not each.entry.is_quota_dir)
+    ordered = {each: chosen[each] for path in chosen for each in (*reversed(path.parents), path) if each in chosen}
+    return sorted(ordered.values(), key=lambda each: not each.entry.is_quota_dir)
 
 
 def _check_start_is_known(items: list[TrashItem], path: PurePosixPath) -> None:

@@ -170,6 +170,15 @@ async def test_restore_does_not_mix_two_directories_that_had_the_same_path(worke
     assert await maintain(worker) == ["/claim/build/old", "/claim/build"]
 
 
+async def test_directory_is_restored_before_a_file_that_was_removed_from_its_successor(worker: Any, claim: int) -> None:
+    for name in ("old", "new"):
+        directory = (await worker.do(r.CreateInode(claim, b"build", stat.S_IFDIR, 0, 0, 0, 1))).inode.ino
+        await create(worker, directory, name, remove=True)
+        if name == "old":
+            await worker.do(r.Remove(claim, b"build", True, 1))
+    assert (await restore(worker, "/claim/build", "/claim/rescued")).restored == 3
+
+
 async def test_garbage_that_is_collected_while_the_store_is_measured_purges_nothing(
     worker: Any, claim: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
