@@ -12,13 +12,16 @@ from typing import Any
 import pytest
 
 from curve_storage.block.client.volume import BlockVolume
-from curve_storage.errors import DeadlineExceeded, Fenced, InUse, SnapshotGone
+from curve_storage.errors import DeadlineExceeded, Fenced, InUse, SnapshotGone, Unavailable
 from curve_storage.mds.api import snapshot_service
 from curve_storage.mds.copyset_rpc import CopysetCaller
+from curve_storage.mds.restore.procedure import RestoreProcedure
+from curve_storage.mds.restore.volumes import WriterClaim
 from curve_storage.mds.snapshots.clones import Clones
 from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.state.tables import ClusterState
-from curve_storage.mds.volumes.cuts import Cuts
+from curve_storage.mds.volumes.chunk_allocations import ChunkAllocations
+from curve_storage.mds.volumes.cuts import Cut, Cuts
 from curve_storage.proto import mds_pb2
 from curve_storage.units import BLOCK_SIZE, CHUNK_SIZE, GiB
 from curve_storage.wire.messages import MessageType
@@ -330,6 +333,78 @@ async def test_restore_does_not_mistake_a_deallocation_for_a_rollback(admin: Adm
     await admin.expect({"/v": "aaab"})
 
 
+async def discard_second_segment(admin: Administrator) -> None:
+    writer = await admin.open("/v")
+    await writer.discard(GiB, CHUNK_SIZE)
+    await writer.close()
+
+
+def test_claim_of_a_superseded_writer_keeps_the_empty_segments_of_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "aaax")
+        await admin.until("claims can be verified", lambda: "allocations_complete_1" in admin.tables.counters)
+        await discard_second_segment(admin)
+        request = mds_pb2.AttachVolumeRequest(volume=mds_pb2.VolumeRef(path="/v"), node="node")
+        volume = (await admin.call(admin.mds.namespace.AttachVolume, request)).volume
+        old = await BlockVolume.open(admin.connection, path="/v", epoch=volume.epoch)
+        backup = admin.back_up_metadata()
+        new = await BlockVolume.open(admin.connection, path="/v", epoch=volume.epoch)
+        await new.read(GiB, BLOCK_SIZE)
+        # The metadata is lost when a snapshot has reached only one copyset.
+        sn, copysets = int(admin.process.wall()), admin.tables.copysets_with_layers(volume.id)
+        await admin.world.term().snapshots._cuts.send(Cut(volume.id, sn, sn + 1, [sn]), copysets[:1], 5)
+        claim, has_written = RestoreProcedure.claim, False
+
+        async def delay_new_writer(restore: RestoreProcedure, claimed: WriterClaim, timeout: float) -> None:
+            if claimed.session.id == new._session.id and not has_written:
+                raise Unavailable("the claim is delayed")
+            await claim(restore, claimed, timeout)
+
+        monkeypatch.setattr(RestoreProcedure, "claim", delay_new_writer)
+        restoring = asyncio.ensure_future(admin.restore_metadata(backup))
+        await admin.until("the old writer has claimed", lambda: admin.world.term().restore.serves(volume.id))
+        await new.write(GiB, b"b" * BLOCK_SIZE)
+        has_written = True
+        await restoring
+        await admin.expect({"/v": "aaab"})
+        await admin.snapshot("/v@s")
+        await admin.expect({"/v@s": "aaab"})
+        for writer in (old, new):
+            await writer.close()
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize(("restores", "backed_up"), [(1, "bbbb"), (2, "bbbb"), (2, "bbb.")])
+def test_empty_segment_does_not_make_an_interrupted_rollback_lose_writes(restores: int, backed_up: str) -> None:
+    """The rollback has cloned the first segment, but has not replaced the second, which the snapshot lacks."""
+
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "aaa.")
+        await admin.snapshot("/v@s")
+        await admin.write("/v", backed_up)
+        backup = admin.back_up_metadata()
+        await admin.write("/v", "bbbb")
+        if restores == 1:
+            await discard_second_segment(admin)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ChunkAllocations, "_send", lambda *_, **__: asyncio.sleep(10_000))
+            running = asyncio.ensure_future(admin.rollback("/v@s"))
+            await asyncio.wait([running], timeout=1)
+            assert running.cancel()
+        await admin.restore_metadata(backup)
+        await admin.settle()
+        assert await admin.read("/v") in (("aaa.", "bbb.") if restores == 1 else ("bbbb",))
+        await admin.write("/v", "cccc")
+        if restores == 2:
+            await discard_second_segment(admin)
+            await admin.restore_metadata(backup)
+            await admin.settle()
+        await admin.expect({"/v": "cccc" if restores == 1 else "ccc.", "/v@s": "aaa."})
+
+    run_scenario(scenario)
+
+
 @pytest.mark.parametrize("rollback", [False, True])
 def test_restore_of_an_older_and_then_a_newer_backup_keeps_the_writes_in_between(rollback: bool) -> None:
     """The first restore forgets an empty segment that the newer backup records."""
@@ -338,9 +413,7 @@ def test_restore_of_an_older_and_then_a_newer_backup_keeps_the_writes_in_between
         await admin.create("/v", "aaa.")
         older = admin.back_up_metadata()
         await admin.write("/v", "...x")
-        writer = await admin.open("/v")
-        await writer.discard(GiB, CHUNK_SIZE)
-        await writer.close()
+        await discard_second_segment(admin)
         await admin.snapshot("/v@s")
         newer = admin.back_up_metadata()
 

@@ -19,7 +19,7 @@ from curve_storage.errors import (
 )
 from curve_storage.feature_level import LEVEL
 from curve_storage.mds.restore.inventory import ClusterInventory
-from curve_storage.mds.restore.snapshots import abandoned_segments
+from curve_storage.mds.restore.snapshots import abandoned_segments, without_missed_snapshots
 from curve_storage.mds.snapshots import flushes, registry
 from curve_storage.mds.snapshots.clones import CloneTarget
 from curve_storage.mds.state.records import LevelRecord, SnapshotRecord
@@ -195,7 +195,7 @@ async def test_only_the_attached_node_sees_and_confirms_a_flush(
 
 
 @pytest.mark.parametrize("reason_to_keep", ["", "has data", "is unreachable", "has the snapshot"])
-async def test_restore_frees_only_an_empty_segment_that_has_missed_a_snapshot(
+async def test_restore_takes_only_an_empty_segment_out_of_a_snapshot_that_has_missed_it(
     pooled: MiniCluster, volume: int, reason_to_keep: str
 ) -> None:
     tables, inventory = pooled.term.context.tables, ClusterInventory()
@@ -206,4 +206,6 @@ async def test_restore_frees_only_an_empty_segment_that_has_missed_a_snapshot(
         inventory.occupied.add(segment.first_chunk // CHUNKS_PER_SEGMENT)
     elif reason_to_keep == "is unreachable":
         inventory.unreached[copysets[0]] = "no leader"
-    assert abandoned_segments(tables, tables.entries[volume], inventory) == ([] if reason_to_keep else [segment])
+    changed = without_missed_snapshots(tables, tables.entries[volume], inventory)
+    assert [each.born for each in changed] == ([] if reason_to_keep else [11])
+    assert not abandoned_segments(tables, tables.entries[volume], inventory, ())

@@ -333,7 +333,7 @@ class RestoreProcedure:
                 entry, _ = await self._assign_path(entry, claim.path)
             entry = volumes.apply_claim(entry, claim)
             await context.state.commit(entry, claim.session, *more)
-        await self._free_abandoned_segments(volume, claim.segments)
+        await self._reconcile_empty_segments(volume, claim.segments)
         await self._store_segments(entry, traces, claim.segments)
         self._completed.add(volume)
 
@@ -353,15 +353,17 @@ class RestoreProcedure:
             f"cannot restore volume {entry.id}: no path is free to place it at", where=restore_findings.LOST_AND_FOUND
         )
 
-    async def _free_abandoned_segments(self, volume: int, claimed_segments: Sequence[SegmentRecord] = ()) -> None:
-        """Free the volume's `abandoned_segments`. Its writer must be fenced, or know only the claimed segments."""
+    async def _reconcile_empty_segments(self, volume: int, claimed_segments: Sequence[SegmentRecord] = ()) -> None:
+        """Free the volume's `abandoned_segments`, and take other empty ones out of the snapshots that missed them."""
         # A volume that is being served may have been written since the inventory was taken.
         if volume in self._completed:
             return
         tables, claimed = self._context.tables, {each.first_chunk for each in claimed_segments}
-        for segment in snapshots.abandoned_segments(tables, tables.entries[volume], self._inventory):
-            if segment.first_chunk not in claimed:
-                await self._context.state.commit(segment.as_freed(), delete=[segment])
+        for segment in snapshots.abandoned_segments(tables, tables.entries[volume], self._inventory, claimed):
+            await self._context.state.commit(segment.as_freed(), delete=[segment])
+        await self._context.state.commit_in_batches(
+            snapshots.without_missed_snapshots(tables, tables.entries[volume], self._inventory)
+        )
 
     async def _store_segments(
         self, entry: EntryRecord, traces: VolumeTraces, claimed_segments: Sequence[SegmentRecord] = ()
@@ -417,7 +419,7 @@ class RestoreProcedure:
         self._inventory = await self._take_inventory()
         for entry in ended:
             async with context.locks.hold(entry.id):
-                await self._free_abandoned_segments(entry.id)
+                await self._reconcile_empty_segments(entry.id)
                 await self._store_segments(context.tables.entries[entry.id], self._inventory.volumes[entry.id])
                 await context.state.commit(replace(context.tables.entries[entry.id], fenced_epoch=entry.epoch))
                 self._completed.add(entry.id)

@@ -61,25 +61,70 @@ def source_size(tables: Tables, traces: VolumeTraces) -> int:
     return max((source.size for source in sources if source is not None), default=0)
 
 
-def abandoned_segments(tables: Tables, entry: EntryRecord, inventory: ClusterInventory) -> list[SegmentRecord]:
-    """Return the empty segments in the backup that the volume may have stopped using.
-
-    A restore drops the empty segments that its backup lacks, but a newer backup can still record them. If that is
-    restored later, they would make rollbacks and snapshots look partial, and their successors look like a rollback.
-    """
-    traces, present = inventory.volumes.get(entry.id, VolumeTraces()), tables.segments.get(entry.id, {})
+def _empty_segments(tables: Tables, entry: EntryRecord, inventory: ClusterInventory) -> list[SegmentRecord]:
+    """Return the segments in the backup that an earlier restore may have dropped because they have no data."""
+    traces = inventory.volumes.get(entry.id, VolumeTraces())
     if not traces.cuts or is_still_pending(entry, traces):
         return []
-    live = set(max(traces.cuts.values(), key=lambda cut: cut.version).live)
-    current = {key for key, cut in traces.cuts.items() if live.issubset(cut.live)}
-    last_successor = max((chunk for chunk in traces.allocated if chunk_ids.index_of(chunk) in present), default=0)
     # An empty segment that has replaced another is the evidence of that rollback.
     rolled_back = {each.index for each in tables.held_segments(entry.id)}
+    present = tables.segments.get(entry.id, {}).values()
+    return [each for each in present if each.index not in rolled_back and inventory.is_empty(each)]
+
+
+def _allocated_indices(traces: VolumeTraces) -> dict[int, set[int]]:
+    """Return the indices of the segments that the backup lacks, by serial number."""
+    indices: defaultdict[int, set[int]] = defaultdict(set)
+    for chunk in traces.allocated:
+        if (index := chunk_ids.index_of(chunk)) is not None:
+            indices[chunk_ids.serial_of(chunk)].add(index)
+    return indices
+
+
+def abandoned_segments(
+    tables: Tables, entry: EntryRecord, inventory: ClusterInventory, claimed: Collection[int]
+) -> list[SegmentRecord]:
+    """Return the empty segments in the backup that a later allocation has replaced, or a later rollback has skipped.
+
+    A restore drops the empty segments that its backup lacks, but a newer backup can still record them. If that is
+    restored later, they would make rollbacks look partial, and their successors look like a rollback. `claimed` has the
+    first chunks of the segments that the writer knows.
+    """
+    empty = {each.index: each for each in _empty_segments(tables, entry, inventory) if each.first_chunk not in claimed}
+    if not empty:
+        return []
+    traces, abandoned = inventory.volumes[entry.id], list[SegmentRecord]()
+    in_use = set(map(chunk_ids.serial_of, (*traces.chunks, *claimed)))
+    serials = {index: _serial(each) for index, each in tables.segments[entry.id].items()}
+    for serial, indices in sorted(_allocated_indices(traces).items()):
+        older, dropped = {index for index, other in serials.items() if other < serial}, set[int]()
+        if len(indices) == 1 and indices <= older & empty.keys():
+            dropped = indices
+        # A rollback without data may have been undone, and then the segments that it has skipped are the evidence.
+        elif serial in in_use and older & indices and older - indices <= empty.keys():
+            dropped = older - indices
+        for index in sorted(dropped):
+            abandoned.append(empty.pop(index))
+            del serials[index]
+        if serial in in_use:
+            serials = dict.fromkeys(indices, serial) | serials
+    return abandoned
+
+
+def without_missed_snapshots(tables: Tables, entry: EntryRecord, inventory: ClusterInventory) -> list[SegmentRecord]:
+    """Return new records for the empty segments whose copysets lack a snapshot, so that it does not look partial.
+
+    The segments then belong to no existing snapshot. They stay in the volume, because a writer may still know them.
+    """
+    if not (empty := _empty_segments(tables, entry, inventory)):
+        return []
+    cuts = inventory.volumes[entry.id].cuts
+    live = set(max(cuts.values(), key=lambda cut: cut.version).live)
+    current = {key for key, cut in cuts.items() if live.issubset(cut.live)}
     return [
-        each
-        for each in present.values()
-        if each.index not in rolled_back and inventory.is_empty(each)
-        if each.first_chunk < last_successor or any((each.pool, number) not in current for number in each.copyset_ids())
+        replace(each, born=max(each.born, max(live) + 1))
+        for each in empty
+        if live and any((each.pool, number) not in current for number in each.copyset_ids())
     ]
 
 
@@ -97,10 +142,16 @@ def with_rollbacks(
     history, incomplete = _segment_history(tables, entry.id, traces, layout)
     held = []
     rollbacks = {_serial(each) for segments in history.values() for each in segments[1:]}
+    in_use, allocated = set(map(chunk_ids.serial_of, (*traces.chunks, *layout.claimed))), _allocated_indices(traces)
+    in_use.update(map(_serial, present.values()))
     # Not only the latest can be partial: the copysets keep the chunks of one that an earlier restore has undone.
     for serial in sorted(rollbacks) if all_answered else ():
         created = {each.index: each for segments in history.values() for each in segments if _serial(each) == serial}
         older = {index for index, segments in history.items() if segments and _serial(segments[0]) < serial}
+        if serial not in in_use:
+            # An earlier restore may have undone it for skipping a segment whose data has since been discarded.
+            reached = allocated.get(serial, set())
+            older.update(*(indices - reached for other, indices in allocated.items() if other < serial))
         if older - created.keys() or any(each.first_chunk in incomplete for each in created.values()):
             for index, segment in created.items():
                 if segment != present.get(index):
@@ -111,7 +162,7 @@ def with_rollbacks(
     current = []
     for index, segments in sorted(history.items()):
         dated = [
-            replace(each, born=chunk_ids.birth_of(_serial(each))) if _serial(each) in cloned else each
+            replace(each, born=max(each.born, chunk_ids.birth_of(_serial(each)))) if _serial(each) in cloned else each
             for each in segments
         ]
         held += [HeldSegmentRecord(segment=old, died=new.born) for old, new in pairwise(dated)]
