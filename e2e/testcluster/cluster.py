@@ -231,7 +231,7 @@ class KubeCluster:
                             end = time.monotonic() + timeout
                 if time.monotonic() > end:
                     last = f"; last seen: {reason}" if reason else ""
-                    with suppress(CommandFailed):
+                    with suppress(CommandFailed, FailedPrecondition):
                         last += "".join(f"\n  {warning}" for warning in self._recent_warnings())
                     raise DeadlineExceeded(
                         f"{'no progress for' if extend else 'not within'} {timeout:.0f} s{last}",
