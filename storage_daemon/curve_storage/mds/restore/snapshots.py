@@ -17,6 +17,7 @@ from curve_storage.mds.restore.inventory import ClusterInventory, VolumeTraces
 from curve_storage.mds.restore.volumes import SegmentLayout, rebuild_segment
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import (
+    NEVER_LIVE,
     EntryRecord,
     EtcdRecord,
     HeldSegmentRecord,
@@ -33,6 +34,9 @@ _MAX_NUMBER_LEAD = 1 << 26
 
 A writer can raise the number in a copyset. A clone would carry a forged, huge number into the cluster's chunk IDs.
 """
+
+_History = dict[int, list[SegmentRecord]]
+"""The segments that a volume has had at each index, oldest first."""
 
 
 def _serial(segment: SegmentRecord) -> int:
@@ -81,6 +85,11 @@ def _allocated_indices(traces: VolumeTraces) -> dict[int, set[int]]:
     return indices
 
 
+def _serials_in_use(traces: VolumeTraces, first_chunks: Collection[int]) -> set[int]:
+    """Return the serial numbers of the given segments, and of those that have data but are not in the backup."""
+    return {chunk_ids.serial_of(chunk) for chunk in (*traces.chunks, *first_chunks)}
+
+
 def abandoned_segments(
     tables: Tables, entry: EntryRecord, inventory: ClusterInventory, claimed: Collection[int]
 ) -> list[SegmentRecord]:
@@ -93,22 +102,31 @@ def abandoned_segments(
     empty = {each.index: each for each in _empty_segments(tables, entry, inventory) if each.first_chunk not in claimed}
     if not empty:
         return []
-    traces, abandoned = inventory.volumes[entry.id], list[SegmentRecord]()
-    in_use = set(map(chunk_ids.serial_of, (*traces.chunks, *claimed)))
-    serials = {index: _serial(each) for index, each in tables.segments[entry.id].items()}
+    traces = inventory.volumes[entry.id]
+    in_use = _serials_in_use(traces, claimed)
+    serial_at = {index: _serial(each) for index, each in tables.segments[entry.id].items()}
+    abandoned = []
+    # Replay the allocations and rollbacks that the backup lacks, oldest first.
     for serial, indices in sorted(_allocated_indices(traces).items()):
-        older, dropped = {index for index, other in serials.items() if other < serial}, set[int]()
-        if len(indices) == 1 and indices <= older & empty.keys():
-            dropped = indices
-        # A rollback without data may have been undone, and then the segments that it has skipped are the evidence.
-        elif serial in in_use and older & indices and older - indices <= empty.keys():
-            dropped = older - indices
-        for index in sorted(dropped):
+        older = {index for index, other in serial_at.items() if other < serial}
+        for index in sorted(_abandoned_indices(indices, older, set(empty), is_in_use=serial in in_use)):
             abandoned.append(empty.pop(index))
-            del serials[index]
+            del serial_at[index]
         if serial in in_use:
-            serials = dict.fromkeys(indices, serial) | serials
+            for index in indices:
+                serial_at.setdefault(index, serial)
     return abandoned
+
+
+def _abandoned_indices(allocated: set[int], older: set[int], empty: set[int], *, is_in_use: bool) -> set[int]:
+    """Return the indices of the `older` segments that the volume no longer had when it got the `allocated` ones."""
+    replaced, skipped = older & allocated, older - allocated
+    if len(allocated) == 1 and replaced & empty:
+        return replaced
+    # A rollback without data may have been undone, and then the segments that it has skipped are the evidence.
+    if is_in_use and replaced and skipped <= empty:
+        return skipped
+    return set()
 
 
 def without_missed_snapshots(tables: Tables, entry: EntryRecord, inventory: ClusterInventory) -> list[SegmentRecord]:
@@ -140,41 +158,69 @@ def with_rollbacks(
         return SegmentLayout([], [], 0)
     present = tables.segments.get(entry.id, {})
     history, incomplete = _segment_history(tables, entry.id, traces, layout)
-    held = []
-    rollbacks = {_serial(each) for segments in history.values() for each in segments[1:]}
-    in_use, allocated = set(map(chunk_ids.serial_of, (*traces.chunks, *layout.claimed))), _allocated_indices(traces)
-    in_use.update(map(_serial, present.values()))
-    # Not only the latest can be partial: the copysets keep the chunks of one that an earlier restore has undone.
-    for serial in sorted(rollbacks) if all_answered else ():
-        created = {each.index: each for segments in history.values() for each in segments if _serial(each) == serial}
-        older = {index for index, segments in history.items() if segments and _serial(segments[0]) < serial}
-        if serial not in in_use:
+    undone = []
+    if all_answered:
+        in_use = _serials_in_use(traces, layout.claimed) | {_serial(each) for each in present.values()}
+        allocated = _allocated_indices(traces)
+        # Not only the latest can be partial: the copysets keep the chunks of one that an earlier restore has undone.
+        for serial in sorted(_rollback_serials(history)):
             # An earlier restore may have undone it for skipping a segment whose data has since been discarded.
-            reached = allocated.get(serial, set())
-            older.update(*(indices - reached for other, indices in allocated.items() if other < serial))
-        if older - created.keys() or any(each.first_chunk in incomplete for each in created.values()):
-            for index, segment in created.items():
-                if segment != present.get(index):
-                    history[index].remove(segment)
-                    held.append(HeldSegmentRecord(segment=segment, died=0))
-    cloned = {chunk_ids.serial_of(each.first_chunk) for each in traces.clones}
-    cloned |= {_serial(each) for segments in history.values() for each in segments[1:]}
+            skipped = set() if serial in in_use else _skipped_allocations(serial, allocated)
+            if _is_partial(serial, history, incomplete, skipped):
+                undone += _undo_rollback(serial, history, present)
+
+    held = [HeldSegmentRecord(segment=each, died=NEVER_LIVE) for each in undone]
+    cloned = _rollback_serials(history) | {chunk_ids.serial_of(each.first_chunk) for each in traces.clones}
     current = []
     for index, segments in sorted(history.items()):
-        dated = [
-            replace(each, born=max(each.born, chunk_ids.birth_of(_serial(each)))) if _serial(each) in cloned else each
-            for each in segments
-        ]
+        dated = [_with_birth(each) if _serial(each) in cloned else each for each in segments]
         held += [HeldSegmentRecord(segment=old, died=new.born) for old, new in pairwise(dated)]
-        current += [each for each in dated[-1:] if each != present.get(index)]
+        if dated and dated[-1] != present.get(index):
+            current.append(dated[-1])
     replaced = {each.first_chunk for each in layout.replaced}
     freed = [each for each in layout.freed if each.first_chunk not in replaced]
     return SegmentLayout(current, freed, layout.unplaced, held=held)
 
 
+def _rollback_serials(history: _History) -> set[int]:
+    """Return the serial numbers of the segments that have replaced another."""
+    return {_serial(each) for segments in history.values() for each in segments[1:]}
+
+
+def _created_by(serial: int, history: _History) -> list[SegmentRecord]:
+    return [each for segments in history.values() for each in segments if _serial(each) == serial]
+
+
+def _skipped_allocations(serial: int, allocated: dict[int, set[int]]) -> set[int]:
+    """Return the indices that were allocated before a rollback, but not by it."""
+    earlier = {index for other, indices in allocated.items() if other < serial for index in indices}
+    return earlier - allocated.get(serial, set())
+
+
+def _is_partial(serial: int, history: _History, incomplete: set[int], skipped: set[int]) -> bool:
+    """Return whether a rollback lacks a whole segment at an index that has an older one or is in `skipped`."""
+    created = _created_by(serial, history)
+    older = {index for index, segments in history.items() if segments and _serial(segments[0]) < serial}
+    missing = (older | skipped) - {each.index for each in created}
+    return bool(missing) or any(each.first_chunk in incomplete for each in created)
+
+
+def _undo_rollback(serial: int, history: _History, present: dict[int, SegmentRecord]) -> list[SegmentRecord]:
+    """Remove a rollback's segments from `history` and return them, except for those that the backup records."""
+    undone = [each for each in _created_by(serial, history) if each != present.get(each.index)]
+    for segment in undone:
+        history[segment.index].remove(segment)
+    return undone
+
+
+def _with_birth(segment: SegmentRecord) -> SegmentRecord:
+    """Return a segment of a clone or rollback with the snapshot number that its chunk IDs encode."""
+    return replace(segment, born=max(segment.born, chunk_ids.birth_of(_serial(segment))))
+
+
 def _segment_history(
     tables: Tables, volume: int, traces: VolumeTraces, layout: SegmentLayout
-) -> tuple[dict[int, list[SegmentRecord]], set[int]]:
+) -> tuple[_History, set[int]]:
     """Return the segments of each index, oldest first, and the first chunks of those that are only partly allocated."""
     recorded = {each.first_chunk: each for each in tables.segments.get(volume, {}).values()}
     found = {each.first_chunk: each for each in (*layout.replaced, *layout.segments)} | recorded

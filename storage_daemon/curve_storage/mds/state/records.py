@@ -165,11 +165,15 @@ class SegmentRecord(EtcdRecord, frozen=True, kw_only=True):
         )
 
 
+NEVER_LIVE = 0
+"""The value of `HeldSegmentRecord.died` for a segment of an undone rollback, which belongs to no snapshot."""
+
+
 class HeldSegmentRecord(EtcdRecord, frozen=True, kw_only=True):
     """A segment that a rollback has replaced. It is kept for the snapshots that include it.
 
     Attributes:
-        died: The volume's snapshot number when the segment was replaced.
+        died: The volume's snapshot number when the segment was replaced, or `NEVER_LIVE`.
         retired: The copysets have discarded the data that no snapshot includes.
     """
 
