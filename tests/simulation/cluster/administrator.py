@@ -207,13 +207,14 @@ class Administrator(ClientMachine):
     def back_up_metadata(self) -> dict[str, bytes]:
         return records(self.world.etcd.backup())
 
-    async def restore_metadata(self, backup: dict[str, bytes]) -> set[str]:
+    async def restore_metadata(self, backup: dict[str, bytes], *, accept: bool = True) -> set[str]:
         """Restore a backup, and return the kinds of its findings."""
         await retry_until_ready(lambda: metadata_backup.load(self.mds, backup, force=True))
         while (state := await self.call(self.mds.metadata.GetState, metadata_pb2.Empty())).restoring:
             assert "error" not in state.restoring, state.restoring
             await asyncio.sleep(0.5)
-        await self.call(self.mds.metadata.Accept, metadata_pb2.AcceptRequest())
+        if accept:
+            await self.call(self.mds.metadata.Accept, metadata_pb2.AcceptRequest())
         return {each.kind for each in state.findings}
 
 

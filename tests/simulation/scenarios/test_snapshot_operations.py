@@ -17,6 +17,7 @@ from curve_storage.mds.api import snapshot_service
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.restore.procedure import RestoreProcedure
 from curve_storage.mds.restore.volumes import WriterClaim
+from curve_storage.mds.snapshots import cleaner
 from curve_storage.mds.snapshots.clones import Clones
 from curve_storage.mds.state.records import CounterRecord
 from curve_storage.mds.state.tables import ClusterState
@@ -256,7 +257,7 @@ async def test_metadata_restore_keeps_a_newer_snapshot_clone_and_rollback(admin:
     await admin.settle()
     await admin.expect({"/v": "acad", "/v@kept": "aaa.", newer: "baab", clone: "baab", "/v@next": "aca."})
     assert await admin.snapshots() == ["/v@kept", newer, "/v@next"]
-    assert findings == {"snapshots_found", "volume_found"}
+    assert findings == {"rollback_found", "snapshots_found", "volume_found"}
     with pytest.raises(InUse):
         await admin.delete(newer)
     await admin.check_nothing_leaks()
@@ -401,6 +402,77 @@ def test_empty_segment_does_not_make_an_interrupted_rollback_lose_writes(restore
             await admin.restore_metadata(backup)
             await admin.settle()
         await admin.expect({"/v": "cccc" if restores == 1 else "ccc.", "/v@s": "aaa."})
+
+    run_scenario(scenario)
+
+
+async def interrupt_rollback(admin: Administrator, name: str) -> None:
+    """Start a rollback whose empty segments are allocated in only one of the two copysets."""
+    send, late = ChunkAllocations._send, min(admin.tables.copysets)
+
+    async def send_to_one(allocations: ChunkAllocations, key: Any, *arguments: Any, **options: Any) -> None:
+        await (asyncio.sleep(10_000) if key == late else send(allocations, key, *arguments, **options))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ChunkAllocations, "_send", send_to_one)
+        running = asyncio.ensure_future(admin.rollback(name))
+        await asyncio.wait([running], timeout=1)
+        assert running.cancel()
+
+
+@pytest.mark.parametrize("second", ["same", "newer"])
+def test_two_restores_agree_on_a_rollback_with_a_partly_allocated_segment(second: str) -> None:
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "aaa.")
+        await admin.snapshot("/v@s")
+        backups = {"same": admin.back_up_metadata()}
+        await admin.write("/v", "bbbb")
+        if second == "newer":
+            await discard_second_segment(admin)
+            backups["newer"] = admin.back_up_metadata()
+        await interrupt_rollback(admin, "/v@s")
+        await admin.restore_metadata(backups["same"])
+        await admin.settle()
+        await admin.write("/v", "ccc.")
+        await discard_second_segment(admin)
+        await admin.restore_metadata(backups[second])
+        await admin.settle()
+        await admin.expect({"/v": "ccc.", "/v@s": "aaa."})
+
+    run_scenario(scenario)
+
+
+@pytest.mark.shard(4, "storage_daemon/curve_storage/mds/restore")
+@pytest.mark.parametrize("remedy", ["older", "latest"])
+@pytest.mark.parametrize("rollback", ["interrupted", "complete"])
+def test_writes_that_a_restore_takes_for_rolled_back_are_kept_until_it_is_accepted(rollback: str, remedy: str) -> None:
+    """The newer backup records segments of a rollback that the restore of the older one has dropped."""
+
+    async def scenario(admin: Administrator) -> None:
+        await admin.create("/v", "aaa.")
+        await admin.until("all allocations are sent", lambda: "allocations_complete_1" in admin.tables.counters)
+        await admin.snapshot("/v@s")
+        older = admin.back_up_metadata()
+        await admin.write("/v", "bbbb")
+        if rollback == "interrupted":
+            await interrupt_rollback(admin, "/v@s")
+        else:
+            await discard_second_segment(admin)
+            await admin.snapshot("/v@t")
+            await admin.rollback("/v@s")
+            await admin.settle()
+        newer = admin.back_up_metadata()
+        await admin.restore_metadata(older)
+        await admin.settle()
+        latest = admin.back_up_metadata()
+        await admin.write("/v", "cccc")
+
+        findings = await admin.restore_metadata(newer, accept=False)
+        await asyncio.sleep(5 * cleaner.INTERVAL_SECONDS)
+        await admin.restore_metadata(older if remedy == "older" else latest)
+        await admin.settle()
+        await admin.expect({"/v": "cccc", "/v@s": "aaa."})
+        assert "rollback_found" in findings
 
     run_scenario(scenario)
 

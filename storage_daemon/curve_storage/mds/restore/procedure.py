@@ -516,6 +516,11 @@ class RestoreProcedure:
             if entry.status != DELETING
         ]
         records += [
+            restore_findings.rollback_found(entry.id, tables.path(entry))
+            for entry in tables.entries.values()
+            if entry.status != DELETING and snapshots.has_unconfirmed_rollback(tables, entry.id, cluster_inventory)
+        ]
+        records += [
             restore_findings.chunkserver_gone(record.id, health.describe_server(record))
             for record in tables.chunkservers.values()
             if record.admin != RETIRED

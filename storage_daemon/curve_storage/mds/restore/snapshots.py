@@ -7,7 +7,7 @@ when that happened. The exception is a segment that an earlier restore has dropp
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection
 from itertools import pairwise
 
@@ -77,11 +77,11 @@ def _empty_segments(tables: Tables, entry: EntryRecord, inventory: ClusterInvent
 
 
 def _allocated_indices(traces: VolumeTraces) -> dict[int, set[int]]:
-    """Return the indices of the segments that the backup lacks, by serial number."""
+    """Return the indices of the completely allocated segments that the backup lacks, by serial number."""
     indices: defaultdict[int, set[int]] = defaultdict(set)
-    for chunk in traces.allocated:
-        if (index := chunk_ids.index_of(chunk)) is not None:
-            indices[chunk_ids.serial_of(chunk)].add(index)
+    for first, count in Counter(chunk - chunk % CHUNKS_PER_SEGMENT for chunk in traces.allocated).items():
+        if count == CHUNKS_PER_SEGMENT and (index := chunk_ids.index_of(first)) is not None:
+            indices[chunk_ids.serial_of(first)].add(index)
     return indices
 
 
@@ -239,6 +239,19 @@ def _segment_history(
     for first in sorted(found):
         history[found[first].index].append(found[first])
     return history, incomplete
+
+
+def has_unconfirmed_rollback(tables: Tables, volume: int, inventory: ClusterInventory) -> bool:
+    """Return whether a rollback, as this restore has settled it, would discard data that may be the volume's latest.
+
+    An earlier restore of another backup may have settled it the other way, and the copysets do not record that.
+    """
+    held = tables.held.get(volume, {}).values()
+    with_data = [each for each in held if not (each.retired or inventory.is_empty(each.segment))]
+    if any(each.died != NEVER_LIVE for each in with_data):
+        return True
+    # A restore drops only empty segments. Without one, a rollback that looks partial really is.
+    return bool(with_data) and any(map(inventory.is_empty, tables.segments.get(volume, {}).values()))
 
 
 def reconcile(

@@ -12,6 +12,7 @@ from curve_storage.mds.context import MdsContext
 from curve_storage.mds.copyset_rpc import CopysetCaller
 from curve_storage.mds.snapshots.clones import Clones
 from curve_storage.mds.snapshots.registry import Snapshots
+from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import DELETING, RECYCLE_ID, EntryRecord, HeldSegmentRecord
 from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.volumes.cuts import Cuts
@@ -103,6 +104,9 @@ class SnapshotCleaner:
         context, tables = self._context, self._tables
         entry = tables.entries.get(volume)
         if entry is None or entry.pending_clone or volume not in tables.held:
+            return
+        # A restore may have taken the volume's latest data for replaced, so the administrator must confirm it first.
+        if (restore_findings.ROLLBACK, volume) in tables.findings:
             return
         new = [each for each in tables.held[volume].values() if not each.retired]
         await self._retire(volume, new)

@@ -12,6 +12,7 @@ from curve_storage.units import format_size
 LOST_AND_FOUND = "/lost+found"
 """The directory for volumes whose path is unknown or taken."""
 VOLUME, RECYCLED, FILESYSTEM = "volume_found", "volume_recycled", "filesystem_found"
+ROLLBACK = "rollback_found"
 
 
 def volume_found(volume: int, path: str, *, claimed: bool) -> FindingRecord:
@@ -43,6 +44,15 @@ def snapshots_found(volume: int, path: str, count: int) -> FindingRecord:
         f"are unknown. To list them: curve snapshot list {volume}"
     )
     return FindingRecord(kind="snapshots_found", id=volume, message=text)
+
+
+def rollback_found(volume: int, path: str) -> FindingRecord:
+    text = (
+        f"{path} has traces of a rollback whose outcome the backup does not record. The data that is no longer part of "
+        "the volume is kept until this finding is accepted. If the metadata was restored before, check the volume's "
+        "contents first. If writes are missing, restore a backup from between the restores, or the one used before"
+    )
+    return FindingRecord(kind=ROLLBACK, id=volume, message=text)
 
 
 def attachment_lost(volume: int, path: str) -> FindingRecord:
