@@ -477,6 +477,26 @@ def test_writes_that_a_restore_takes_for_rolled_back_are_kept_until_it_is_accept
     run_scenario(scenario)
 
 
+@simulated
+async def test_rollback_that_a_second_restore_repeats_frees_nothing_until_it_is_accepted(admin: Administrator) -> None:
+    await admin.create("/v", "aaaa")
+    await admin.snapshot("/v@s")
+    older = admin.back_up_metadata()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Clones, "complete", lambda *_: asyncio.sleep(10_000))
+        running = asyncio.ensure_future(admin.rollback("/v@s"))
+        await asyncio.wait([running], timeout=1)
+        assert running.cancel()
+        newer = admin.back_up_metadata()
+    await admin.restore_metadata(older)
+    await admin.write("/v", "cccc")
+
+    assert "rollback_found" in await admin.restore_metadata(newer, accept=False)
+    await asyncio.sleep(5 * cleaner.INTERVAL_SECONDS)
+    (held,) = admin.tables.held.values()
+    assert held and not any(each.retired for each in held.values())
+
+
 @pytest.mark.parametrize("rollback", [False, True])
 def test_restore_of_an_older_and_then_a_newer_backup_keeps_the_writes_in_between(rollback: bool) -> None:
     """The first restore forgets an empty segment that the newer backup records."""

@@ -518,7 +518,7 @@ class RestoreProcedure:
         records += [
             restore_findings.rollback_found(entry.id, tables.path(entry))
             for entry in tables.entries.values()
-            if entry.status != DELETING and snapshots.has_unconfirmed_rollback(tables, entry.id, cluster_inventory)
+            if entry.status != DELETING and snapshots.has_rollback(tables, entry)
         ]
         records += [
             restore_findings.chunkserver_gone(record.id, health.describe_server(record))

@@ -241,17 +241,13 @@ def _segment_history(
     return history, incomplete
 
 
-def has_unconfirmed_rollback(tables: Tables, volume: int, inventory: ClusterInventory) -> bool:
-    """Return whether a rollback, as this restore has settled it, would discard data that may be the volume's latest.
+def has_rollback(tables: Tables, entry: EntryRecord) -> bool:
+    """Return whether a volume is being rolled back, or holds segments because of a complete or an undone rollback.
 
-    An earlier restore of another backup may have settled it the other way, and the copysets do not record that.
+    An earlier restore of another backup may have settled that rollback differently, which the copysets do not record.
     """
-    held = tables.held.get(volume, {}).values()
-    with_data = [each for each in held if not (each.retired or inventory.is_empty(each.segment))]
-    if any(each.died != NEVER_LIVE for each in with_data):
-        return True
-    # A restore drops only empty segments. Without one, a rollback that looks partial really is.
-    return bool(with_data) and any(map(inventory.is_empty, tables.segments.get(volume, {}).values()))
+    # A new clone is pending too, but has no snapshots yet.
+    return bool(tables.held.get(entry.id) or (entry.pending_clone and tables.snapshots.get(entry.id)))
 
 
 def reconcile(

@@ -76,6 +76,9 @@ class SnapshotCleaner:
     async def _clean(self, volume: int) -> None:
         entries = self._tables.entries
         await self._clones.complete(volume, _TIMEOUT_SECONDS)
+        # A restore may have misjudged which data and snapshots are current, so nothing is freed until it is accepted.
+        if (restore_findings.ROLLBACK, volume) in self._tables.findings:
+            return
         async with self._context.locks.hold(volume):
             if volume not in entries or self._tables.is_removable(entries[volume]):
                 return
@@ -104,9 +107,6 @@ class SnapshotCleaner:
         context, tables = self._context, self._tables
         entry = tables.entries.get(volume)
         if entry is None or entry.pending_clone or volume not in tables.held:
-            return
-        # A restore may have taken the volume's latest data for replaced, so the administrator must confirm it first.
-        if (restore_findings.ROLLBACK, volume) in tables.findings:
             return
         new = [each for each in tables.held[volume].values() if not each.retired]
         await self._retire(volume, new)

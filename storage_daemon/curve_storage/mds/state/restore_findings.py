@@ -48,8 +48,8 @@ def snapshots_found(volume: int, path: str, count: int) -> FindingRecord:
 
 def rollback_found(volume: int, path: str) -> FindingRecord:
     text = (
-        f"{path} has traces of a rollback whose outcome the backup does not record. The data that is no longer part of "
-        "the volume is kept until this finding is accepted. If the metadata was restored before, check the volume's "
+        f"{path} was rolled back, or its rollback was interrupted. None of its replaced data and deleted snapshots "
+        "is freed until this finding is accepted. If the metadata was restored before, check the volume's "
         "contents first. If writes are missing, restore a backup from between the restores, or the one used before"
     )
     return FindingRecord(kind=ROLLBACK, id=volume, message=text)
