@@ -18,8 +18,6 @@ from tests.unit.fs.client.test_s3_errors import Server, server, store_at
 __all__ = ["server"]
 
 TIMEOUT = 1
-LATEST_DETECTION = TIMEOUT + 0.9
-"""Seconds within which a stall must be reported. This leaves room for a busy machine, but not for a second timeout."""
 
 
 class Link(ThreadingTCPServer):
@@ -94,10 +92,11 @@ async def test_slow_uploads_outlast_the_timeout_and_get_their_replies(server: Se
 
 
 async def test_stall_is_detected_one_timeout_after_the_last_progress(link: Link) -> None:
-    link.stall_after = 384 * KiB
+    # The bound must exclude a second timeout, so only a long one leaves room for a busy machine.
+    link.stall_after, timeout = 384 * KiB, 5
     with pytest.raises(Unavailable, match="no progress"):
-        await store_at(link.port, timeout=str(TIMEOUT)).put("x", bytes(32 * MiB))
-    assert TIMEOUT / 2 < time.monotonic() - link.stalled_at < LATEST_DETECTION
+        await store_at(link.port, timeout=str(timeout)).put("x", bytes(32 * MiB))
+    assert timeout - 0.5 < time.monotonic() - link.stalled_at < 1.65 * timeout
 
 
 async def test_later_uploads_do_not_hide_a_stalled_one(link: Link) -> None:
