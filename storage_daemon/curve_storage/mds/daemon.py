@@ -205,6 +205,9 @@ class MdsDaemon:
             started = self._clock.monotonic()
             try:
                 records = await term.start()
+                # The watch can lag behind the election. A first pool that is created before the MDSs are known would
+                # leave a new cluster at the old feature level.
+                self._candidates = self._candidates or await self._election.candidates()
             except CurveError as error:
                 term.close()
                 self._load_error = "" if isinstance(error, NotLeader) else f"cannot lead: {error}"
