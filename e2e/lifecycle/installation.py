@@ -6,6 +6,8 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from curve_operator.components import chunkserver, etcd, mds, metaserver
+from curve_operator.controllers.cluster import fs_worker
 from curve_storage.units import GiB
 from e2e.lifecycle.workloads import Loads
 from e2e.smoke.install import FILES_CLASS, NAMESPACE, Installation, disks
@@ -17,8 +19,13 @@ from e2e.testcluster.s3_server import S3_ENDPOINT, S3_KEYS, ensure_bucket
 SMALL_DISK = 4 * GiB
 REQUIRED_DISK_SPACE = 7 * SMALL_DISK
 TIMEOUT = 900.0
-REQUESTS = {"etcd": "20m", "mds": "30m", "storage": "120m", "metaserver": "140m"}
-"""CPU requests per component.
+REQUESTS = {
+    "etcd": etcd.REQUESTS["requests"] | {"cpu": "20m"},
+    "mds": mds.REQUESTS["requests"] | {"cpu": "30m"},
+    "storage": chunkserver.REQUESTS["requests"] | {"cpu": "120m"},
+    "metaserver": metaserver.REQUESTS["requests"] | {"cpu": "140m"},
+}
+"""The requests of each component: the operator's default for memory, and less CPU in total.
 
 With the operator's defaults, three of each daemon would fill a two-CPU node. Most goes to the daemons on the I/O path,
 because they get no more than their requests while other pods are starting.
@@ -58,9 +65,10 @@ class LifecycleInstallation:
         # Use the operator's default image, so that upgrades follow the documented procedure.
         del cluster["spec"]["image"]
         cluster["spec"]["storage"]["selectedNodes"] = [disks(box.nodes()[0].name, 0, 1, 2, size=SMALL_DISK)]
-        for role, cpu in REQUESTS.items():
-            cluster["spec"].setdefault(role, {})["resources"] = {"requests": {"cpu": cpu}}
-        cluster["spec"]["metaserver"]["worker"] = {"resources": {"requests": {"cpu": "10m"}}}
+        for role, requests in REQUESTS.items():
+            cluster["spec"].setdefault(role, {})["resources"] = {"requests": requests}
+        worker_requests = fs_worker.REQUESTS["requests"] | {"cpu": "10m"}
+        cluster["spec"]["metaserver"]["worker"] = {"resources": {"requests": worker_requests}}
         cluster["filesystem"] = {"spec": {"objectServer": {"size": "1Gi"}}}
         installation.install()
         return cls(box, installation, progress)
