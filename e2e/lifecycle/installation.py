@@ -25,7 +25,7 @@ REQUESTS = {
     "storage": chunkserver.REQUESTS["requests"] | {"cpu": "120m"},
     "metaserver": metaserver.REQUESTS["requests"] | {"cpu": "140m"},
 }
-"""The requests of each component: the operator's default for memory, and less CPU in total.
+"""The Kubernetes resource requests of each daemon. Only the CPU values differ from the operator's defaults.
 
 With the operator's defaults, three of each daemon would fill a two-CPU node. Most goes to the daemons on the I/O path,
 because they get no more than their requests while other pods are starting.

@@ -192,7 +192,10 @@ class Administrator(ClientMachine):
         self.world.scheduler.later(1.5, process.start)
 
     async def crash_during_request(self, victim: str) -> None:
-        """Crash a chunkserver during the caller's next request, or the leading MDS ("mds") just before it."""
+        """Crash a daemon so that the caller's next request is interrupted.
+
+        `victim` is the name of a chunkserver, or "mds" for the MDS leader.
+        """
         if victim == "mds":
             term = self.world.term()
             process = next(each.process for each in self.world.mds if each.daemon._term is term)

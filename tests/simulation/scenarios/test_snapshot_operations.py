@@ -525,7 +525,7 @@ def test_restore_of_an_older_and_then_a_newer_backup_keeps_the_writes_in_between
 
 @pytest.mark.parametrize("second", ["same", "newer"])
 def test_second_restore_finds_the_chunks_that_were_unwritten_at_the_first(second: str) -> None:
-    """At the first restore, each volume has data in only one of its segment's two copysets."""
+    """A restore must keep unwritten chunks in their original copysets, or a second one misses later writes."""
 
     async def scenario(admin: Administrator) -> None:
         contents = {f"/v{number}": "a..." if number % 2 else "..a." for number in range(4)}

@@ -15,10 +15,10 @@ from curve_storage.objectstore.api import MARKER_NAME
 
 MAX_CONCURRENT_DELETIONS: Final = 8
 PACED_DELETION_SIZE: Final = 2
-"""The objects in one paced request. An object server needs as much I/O to delete an object as to store a small one."""
+"""The number of objects that one request deletes while deletion is slowed down in favor of application I/O."""
 _PACED_BATCH_SLICES: Final = 64
 _PAUSE_PER_DELETION: Final = 2
-"""After a paced request, deletion pauses for this many times as long as the request took."""
+"""The length of the pause between two slowed-down delete requests, as a multiple of the first one's duration."""
 _MAX_PAUSE_SECONDS: Final = 0.2
 
 

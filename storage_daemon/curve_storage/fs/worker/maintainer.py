@@ -110,7 +110,10 @@ class Maintainer:
                 return
 
     def _is_deletion_paced(self) -> bool:
-        """Return whether deletion can take its time. S3, which reports no free space, prefers few large requests."""
+        """Return whether to slow down deletion, which requires a store that reports ample free space.
+
+        S3 reports no free space, and is never slowed down because it handles large requests well.
+        """
         return self._space.free is not None and not (self._space.nearly_full or self._scanner.urgent)
 
     async def _expire_trash(self) -> None:

@@ -3,6 +3,9 @@
 The copysets know each volume's latest cut, the chunks that still depend on a source, and all allocated chunks. A newer
 segment at the index of an older one can only stem from a rollback (see `Segments.deallocate`), and its chunk IDs reveal
 when that happened. The exception is a segment that an earlier restore has dropped (see `abandoned_segments`).
+
+A segment's *index* is its position in the volume. Its *serial number*, which is part of its chunk IDs, identifies the
+allocation, clone or rollback that created it. Later operations have higher serial numbers.
 """
 
 from __future__ import annotations
@@ -77,7 +80,7 @@ def _empty_segments(tables: Tables, entry: EntryRecord, inventory: ClusterInvent
 
 
 def _allocated_indices(traces: VolumeTraces) -> dict[int, set[int]]:
-    """Return the indices of the completely allocated segments that the backup lacks, by serial number."""
+    """Map the serial number of each operation after the backup to the segment indices that it fully allocated."""
     indices: defaultdict[int, set[int]] = defaultdict(set)
     for first, count in Counter(chunk - chunk % CHUNKS_PER_SEGMENT for chunk in traces.allocated).items():
         if count == CHUNKS_PER_SEGMENT and (index := chunk_ids.index_of(first)) is not None:
@@ -198,7 +201,7 @@ def _skipped_allocations(serial: int, allocated: dict[int, set[int]]) -> set[int
 
 
 def _is_partial(serial: int, history: _History, incomplete: set[int], skipped: set[int]) -> bool:
-    """Return whether a rollback lacks a whole segment at an index that has an older one or is in `skipped`."""
+    """Return whether a rollback was interrupted before it had replaced every segment of the volume."""
     created = _created_by(serial, history)
     older = {index for index, segments in history.items() if segments and _serial(segments[0]) < serial}
     missing = (older | skipped) - {each.index for each in created}
@@ -206,7 +209,10 @@ def _is_partial(serial: int, history: _History, incomplete: set[int], skipped: s
 
 
 def _undo_rollback(serial: int, history: _History, present: dict[int, SegmentRecord]) -> list[SegmentRecord]:
-    """Remove a rollback's segments from `history` and return them, except for those that the backup records."""
+    """Undo an interrupted rollback in `history`, and return the segments that this removes.
+
+    Segments in `present`, which is the volume's layout in the backup, are kept.
+    """
     undone = [each for each in _created_by(serial, history) if each != present.get(each.index)]
     for segment in undone:
         history[segment.index].remove(segment)
@@ -214,7 +220,7 @@ def _undo_rollback(serial: int, history: _History, present: dict[int, SegmentRec
 
 
 def _with_birth(segment: SegmentRecord) -> SegmentRecord:
-    """Return a segment of a clone or rollback with the snapshot number that its chunk IDs encode."""
+    """Return a copy of a cloned segment with `born` set, so that older snapshots do not include it."""
     return replace(segment, born=max(segment.born, chunk_ids.birth_of(_serial(segment))))
 
 
@@ -242,7 +248,7 @@ def _segment_history(
 
 
 def has_rollback(tables: Tables, entry: EntryRecord) -> bool:
-    """Return whether a volume is being rolled back, or holds segments because of a complete or an undone rollback.
+    """Return whether a volume has a rollback in progress, or still stores segments left over from one.
 
     An earlier restore of another backup may have settled that rollback differently, which the copysets do not record.
     """
