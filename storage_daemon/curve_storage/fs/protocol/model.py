@@ -222,12 +222,14 @@ class SliceObjects(msgspec.Struct, array_like=True, frozen=True):
         number: A counter that is unique within that session.
         checksums: The CRC32C of each PIECE_SIZE bytes of the slice, as little-endian u32.
         compaction: 0 if a mount wrote the objects, and otherwise one more than the highest value that they replace.
+        store: The ID of the file system's store to which the objects were written.
     """
 
     session: Number
     number: Number
     checksums: bytes = b""
     compaction: Uint32 = 0
+    store: Uint32 = 0
 
     def name(self, ino: int, block: int) -> str:
         """Return the object name of one block, relative to the file system's prefix."""
