@@ -12,7 +12,6 @@ from typing import Any
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.write_behind.client import WriteBehindClient
 from curve_storage.fs.client.write_behind.lease_policy import MIN_CHANGES_PER_SECOND
-from curve_storage.fs.metadata import queries
 from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import ROOT_INO, Slice
@@ -57,7 +56,7 @@ class Link:
         if isinstance(query, r.RecallLease):
             self._recalls.recall((1, 0, query.lease), query.ino)
         if not isinstance(query, r.WatchLease):
-            return queries.execute(self._world.engine, head, query)
+            return self._world.query(head, query)
         told: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
         self._recalls.watch((1, 0, query.lease), lambda node: told.done() or told.set_result(node))
         node = await told

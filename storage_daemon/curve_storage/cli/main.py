@@ -30,6 +30,7 @@ from curve_storage.cli.commands import (
     clone,
     feature_level,
     filesystem,
+    filesystem_snapshot,
     filesystem_space,
     filesystem_tools,
     filesystem_trash,
@@ -61,6 +62,8 @@ app.add_typer(backup.app, name="backup")
 filesystem_tools.register(filesystem.app)
 filesystem.app.command("warmup")(warmup.warmup)
 filesystem.app.add_typer(filesystem_trash.app, name="trash")
+filesystem.app.add_typer(filesystem_snapshot.app, name="snapshot")
+filesystem.app.command("clone")(filesystem_snapshot.clone)
 app.add_typer(filesystem.app, name="fs")
 app.add_typer(topology.servers, name="server")
 app.add_typer(topology.chunkservers, name="chunkserver")

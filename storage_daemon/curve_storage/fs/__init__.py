@@ -9,5 +9,6 @@ them, so the metadata never points to data that does not exist.
 - `client`: the logic of a mount, with staging, caching and write-behind. `mount` connects it to FUSE.
 - `admin`: creating, deleting, exporting and checking file systems, and setting quotas.
 - `maintenance`: compaction and garbage collection. `worker` is the daemon that runs them in the background.
+- `snapshots`: snapshots, restores and clones.
 - `objectserver`: an object store for clusters without S3.
 """

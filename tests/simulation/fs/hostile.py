@@ -28,7 +28,8 @@ _TIMEOUT = 3.0
 _MAINTENANCE_REQUESTS = (
     r.RenewMaintenance(), r.ReportStore(1, 0, 1), r.CollectGarbage(early=True), r.Compact(ROOT_INO, 0, 0, 0, [1], []),
     r.ForgetChangedChunks([]), r.RecordOrphanScan(), r.ExpireTrash(), r.RestoreTrash(1, ROOT_INO, b"hostile", 0),
-    r.ExportPage(1, b""),
+    r.ExportPage(1, b""), r.BeginCapture(1, 0), r.EndCapture(1, drop=True), r.AddRestoredItems(1, [], borrow=True),
+    r.ReadView(1, [], create=True), r.GetSnapshotPage(1, 0),
 )  # fmt: skip
 
 

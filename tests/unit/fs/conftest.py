@@ -143,6 +143,8 @@ class World:
     def query(self, head: r.RequestHeader, query: r.Query) -> r.Reply:
         if isinstance(query, r.ExportPage):
             return self.exports.handle(head, query)
+        if isinstance(query, r.ReadView):
+            return self.exports.read(head, query)
         return queries.execute(self.engine, head, query)
 
     def wait(self, seconds: int) -> None:

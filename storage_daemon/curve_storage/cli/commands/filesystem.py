@@ -237,6 +237,7 @@ def delete(
         bool,
         typer.Option("--leave-metadata", help="Do not contact its metaservers. Use this if they are permanently lost."),
     ] = False,
+    with_snapshots: Annotated[bool, typer.Option("--with-snapshots", help="Delete its snapshots too.")] = False,
     config: ConfigOption = None,
 ) -> None:
     """Delete a file system and its objects. It must not be mounted on any node."""
@@ -251,7 +252,9 @@ def delete(
                     todo="To delete it anyway, add --yes",
                 )
             _refuse_unless_empty(await lifecycle.usage(cluster, name), name)
-        await lifecycle.delete(cluster, name, leave_objects=leave_objects, leave_metadata=leave_metadata)
+        await lifecycle.delete(
+            cluster, name, leave_objects=leave_objects, leave_metadata=leave_metadata, with_snapshots=with_snapshots
+        )
 
     run_on_cluster(config, work)
     print(f"{name} deleted")
@@ -482,7 +485,7 @@ def _show_usage(used: QuotaUsage, output: Format) -> None:
 
 
 def _space_fields(used: SpaceUsage) -> dict[str, int]:
-    return {f"{kind}_bytes": getattr(used, kind) for kind in ("live", "hidden", "pending", "trash", "inline")}
+    return {f"{kind}_bytes": getattr(used, kind) for kind in ("live", "hidden", "pending", "trash", "held", "inline")}
 
 
 def _format_store(report: space.SpaceReport) -> str:
@@ -502,6 +505,7 @@ _TREE_COLUMNS = (
     Column("HIDDEN", lambda r: size(r["hidden_bytes"])),
     Column("PENDING", lambda r: size(r["pending_bytes"])),
     Column("TRASH", lambda r: size(r["trash_bytes"])),
+    Column("HELD", lambda r: size(r["held_bytes"])),
     Column("THROTTLED", lambda r: "yes" if r["throttled"] else "no"),
 )
 
@@ -510,7 +514,8 @@ _TREE_COLUMNS = (
 def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption = Format.TABLE) -> None:
     """Show the usage and quota of a file system and of each quota directory, and what occupies the object store.
 
-    Hidden data has been overwritten and awaits compaction. Pending data awaits deletion. Directories count as files.
+    Hidden data has been overwritten and awaits compaction. Pending data awaits deletion. Held data is kept only for
+    snapshots. Directories count as files.
     """
 
     async def work(cluster: Cluster) -> tuple[QuotaUsage, dict[str, QuotaUsage], DeletionBacklog, space.SpaceReport]:
@@ -535,7 +540,7 @@ def usage(name: NameArgument, config: ConfigOption = None, output: OutputOption 
         ("data", _format_bytes(data)),
         ("files", _format_files(data)),
         ("store", _format_store(report)),
-        *((kind, size(data[f"{kind}_bytes"])) for kind in ("live", "hidden", "pending", "trash")),
+        *((kind, size(data[f"{kind}_bytes"])) for kind in ("live", "hidden", "pending", "trash", "held")),
         ("worker", "active" if report.worker_active else "not active; no space is freed until curve-fs-worker runs"),
     )
     show_fields(data, fields, output)

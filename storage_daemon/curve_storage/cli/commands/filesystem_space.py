@@ -20,6 +20,7 @@ from curve_storage.fs.maintenance.compactor import CompactionTotals, Compactor, 
 from curve_storage.fs.maintenance.policy import DEFAULT_THRESHOLD
 from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import CHUNK_SIZE, MAX_INT64, Slice
+from curve_storage.fs.snapshots import cleanup
 from curve_storage.units import parse_size
 
 _RECORD_COLUMNS = (
@@ -97,6 +98,7 @@ def gc(
             deleted = 0
             if not dry_run:
                 await orphans.end_abandoned_sessions(cluster, session)
+                await cleanup.run(session.metadata)
                 deleted = await garbage.collect(session, early=now)
             found = await orphans.collect(session, dry_run=dry_run)
         return deleted, found, (await space.report(cluster, name)).usage.pending

@@ -222,7 +222,7 @@ async def _check_source(source: ObjectStore | None) -> None:
 
 def _iter_objects(partition: Partition) -> Iterator[tuple[int, str]]:
     """Yield the inode number and the object name of every object that the dumped files refer to."""
-    for ino, _, record in consistency.iter_slices(partition):
+    for ino, _, record in consistency.iter_needed_slices(partition):
         assert record.objects is not None
         yield from ((ino, name) for name in record.objects.names(ino, record.length))
 

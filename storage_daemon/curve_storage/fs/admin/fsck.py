@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import secrets
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -22,10 +23,11 @@ from curve_storage.fs.admin.lifecycle import admin_access, check_store, has_obje
 from curve_storage.fs.client.data.object_io import checksums_of
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.metadata import consistency, keys
+from curve_storage.fs.metadata.ops import sharing
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, OBJECT_SIZE, PIECE_SIZE, ROOT_INO, Slice
-from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, GetSlices
+from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, ExportPage, GetSlices, ReadView
 from curve_storage.objectstore.api import MARKER_NAME, RELEASED_SUFFIX, ObjectStore
 
 MAX_FINDINGS: Final = 1000
@@ -34,6 +36,8 @@ MAX_REPAIR_SAMPLES: Final = 16
 """The number of mismatching objects after which `repair_marker` concludes that it has the wrong store."""
 _LISTED_PREFIX: Final = bytes(8) + b"object/"
 """The key prefix, in the temporary database, of listed objects that no slice has referred to yet."""
+_VISITED_PREFIX: Final = bytes(8) + b"visited/"
+"""The key prefix of the shared slices that have been checked."""
 
 
 @dataclass(frozen=True)
@@ -130,6 +134,7 @@ class FilesystemCheck:
         self._read_data = read_data
         self._report = FsckReport()
         self._found: list[consistency.Problem] = []
+        self._view_lock = asyncio.Lock()
 
     async def run(self) -> FsckReport:
         """Check the metadata and the objects. Raises CurveError if either cannot be read."""
@@ -151,7 +156,7 @@ class FilesystemCheck:
                     await asyncio.sleep(0)
                 else:
                     self._add_problem(problem)
-            slices = consistency.iter_slices(partition)
+            slices = consistency.iter_needed_slices(partition)
             await gather_or_cancel(self._check_slices(slices) for _ in range(_MAX_CONCURRENT_READS))
             for ino, _, file_slice in consistency.iter_slices(partition, keys.GARBAGE):
                 for name in file_slice.objects.names(ino, file_slice.length) if file_slice.objects else ():
@@ -176,7 +181,7 @@ class FilesystemCheck:
         """
         slices, mismatches = 0, 0
         for partition in self.partitions.values():
-            for ino, _, file_slice in consistency.iter_slices(partition):
+            for ino, _, file_slice in consistency.iter_needed_slices(partition):
                 assert file_slice.objects is not None
                 slices += 1
                 name, length = file_slice.objects.name(ino, 0), min(OBJECT_SIZE, file_slice.length)
@@ -207,6 +212,11 @@ class FilesystemCheck:
         for ino, seq, file_slice in slices:
             await asyncio.sleep(0)  # The worker must go on renewing its sessions during a long check.
             assert file_slice.objects is not None
+            if sharing.is_shared(self.partitions[ino >> INO_BITS], ino, file_slice):
+                visited = _VISITED_PREFIX + sharing.key_of(ino, file_slice.objects)
+                if self._kv_store.get(visited) is not None:
+                    continue
+                self._kv_store.write({visited: b""})
             for block, name in enumerate(file_slice.objects.names(ino, file_slice.length)):
                 self._report.objects += 1
                 length = min(OBJECT_SIZE, file_slice.length - block * OBJECT_SIZE)
@@ -217,7 +227,8 @@ class FilesystemCheck:
                 )
                 if fault and await self._slice_exists(ino, seq, file_slice):
                     start = file_slice.offset + block * OBJECT_SIZE
-                    self._add_problem((ino, f"the object {name} {fault}: {length} bytes at file offset {start}"))
+                    owner = "" if seq else " of a snapshot"
+                    self._add_problem((ino, f"the object {name}{owner} {fault}: {length} bytes at file offset {start}"))
 
     async def _diagnose(self, name: str, length: int, expected: bytes) -> str:
         """Read an object and return what is wrong with it, or an empty string if it is intact."""
@@ -232,10 +243,17 @@ class FilesystemCheck:
         return "" if expected.startswith(checksums_of(data)) else "is corrupt"
 
     async def _slice_exists(self, ino: int, seq: int, file_slice: Slice) -> bool:
-        """Return whether a slice from the exported metadata is still part of the live file.
+        """Return whether a slice from the exported metadata is still part of the live file or of a snapshot.
 
         If not, its objects were legitimately deleted during the check.
         """
+        if not seq:
+            assert file_slice.objects is not None
+            key, view = sharing.key_of(ino, file_slice.objects), secrets.randbits(63)
+            async with self._view_lock:
+                found = await self._metadata.query(ino, ReadView(view, [(key, key + b"\0")], create=True))
+                await self._metadata.query(ino, ExportPage(view, None))
+            return bool(found.pairs)
         query = GetSlices(ino, file_slice.offset // CHUNK_SIZE, max(0, seq - 1))
         return (seq, file_slice) in (await self._metadata.query(ino, query, expected=(errno.ESTALE,))).slices
 

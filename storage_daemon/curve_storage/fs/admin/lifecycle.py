@@ -9,7 +9,7 @@ from typing import Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
-from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, NoSpace, NotFound, Unavailable
+from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InUse, NoSpace, NotFound, Unavailable
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol.model import ROOT_INO, QuotaUsage
@@ -19,6 +19,7 @@ from curve_storage.fs.protocol.requests import (
     FormatPartition,
     GetDeletionBacklog,
     GetUsage,
+    ListSnapshots,
     SetQuota,
 )
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
@@ -208,14 +209,24 @@ async def set_store_options(cluster: Cluster, name: str, options: Mapping[str, s
     await cluster.mds.filesystems.SetStoreOptions(request)
 
 
-async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False, leave_metadata: bool = False) -> None:
+async def delete(
+    cluster: Cluster,
+    name: str,
+    *,
+    leave_objects: bool = False,
+    leave_metadata: bool = False,
+    with_snapshots: bool = False,
+) -> None:
     """Permanently delete a file system with all its data.
 
     With `leave_metadata` the metaservers are not contacted, and keep the metadata forever. With `leave_objects` the
-    object store is not touched. Raises InUse while the file system is mounted, or another CurveError.
+    object store is not touched. Raises InUse while the file system is mounted or, without `with_snapshots`, while it
+    has snapshots, or another CurveError.
     """
     service = cluster.mds.filesystems
-    async with admin_access(cluster, name) as (grant, _):
+    async with admin_access(cluster, name) as (grant, metadata):
+        if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and not (with_snapshots or leave_metadata):
+            await _check_no_snapshots(metadata, name, leave_objects)
         if grant.filesystem.status == pb.FILESYSTEM_STATUS_READY and not leave_objects:
             # With the wrong object store, the deletion would appear to succeed while the real objects remain.
             await check_store(grant.store(cluster), grant.filesystem)
@@ -227,12 +238,39 @@ async def delete(cluster: Cluster, name: str, *, leave_objects: bool = False, le
             raise Unavailable(
                 f"the metaservers did not delete the file system's metadata: {error.what}",
                 where=name,
-                todo="Retry when a majority of the metaservers is available. If they are permanently lost, run: "
-                f"curve fs delete {name} --yes --leave-metadata{' --leave-objects' * leave_objects}",
+                todo=_lost_metaservers_remedy(name, leave_objects),
             ) from error
         if not leave_objects:
             await grant.store(cluster).clear()
     await service.FinishDeletion(pb.IdRequest(id=grant.filesystem.id))
+
+
+def _lost_metaservers_remedy(name: str, leave_objects: bool) -> str:
+    return (
+        "Retry when a majority of the metaservers is available. If they are permanently lost, run: "
+        f"curve fs delete {name} --yes --leave-metadata{' --leave-objects' * leave_objects}"
+    )
+
+
+async def _check_no_snapshots(metadata: RemoteMetadataClient, name: str, leave_objects: bool) -> None:
+    """Raise InUse if the file system has a snapshot, including one that is being taken or is still being read."""
+    try:
+        # A snapshot that is being taken moves from the first list to the second.
+        unnamed = (await metadata.query(ROOT_INO, ListSnapshots(unnamed=True))).snapshots
+        named = (await metadata.query(ROOT_INO, ListSnapshots())).snapshots
+    except (DeadlineExceeded, Unavailable) as error:
+        raise Unavailable(
+            f"cannot check whether the file system has snapshots: {error.what}",
+            where=name,
+            todo=_lost_metaservers_remedy(name, leave_objects),
+        ) from error
+    if named or any(each.sessions for each in unnamed):
+        cause = f"it has snapshots, such as {named[0].name!r}" if named else "a snapshot of it is being taken or read"
+        raise InUse(
+            f"cannot delete the file system: {cause}",
+            where=name,
+            todo=f"Delete the snapshots that `curve fs snapshot list {name}` shows, or pass --with-snapshots",
+        )
 
 
 async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> QuotaUsage:

@@ -44,8 +44,8 @@ async def create(
         AlreadyExists: Something other than a quota directory has this name.
         NoSpace: The file system has reached its limit on the number of files.
     """
-    _check_limits(max_bytes, max_files)
-    command = CreateQuotaDirectory(_encode_name(name), mode & 0o7777, _now(cluster), max_bytes, max_files, uid, gid)
+    check_limits(max_bytes, max_files)
+    command = CreateQuotaDirectory(encode_name(name), mode & 0o7777, _now(cluster), max_bytes, max_files, uid, gid)
     async with admin_access(cluster, filesystem) as (_, metadata):
         reply = await metadata.execute(ROOT_INO, command, expected=(errno.EEXIST, errno.ENOSPC))
     where = f"{filesystem}/{name}"
@@ -67,19 +67,24 @@ async def create(
 async def usage(cluster: Cluster, filesystem: str, name: str) -> QuotaUsage:
     """Return the usage and limits of a quota directory. Raises NotFound if it does not exist."""
     async with admin_access(cluster, filesystem) as (_, metadata):
-        found = (await metadata.query(ROOT_INO, GetQuotaDirectory(_encode_name(name)), expected=_ABSENT)).quota_dir
+        return (await get(metadata, filesystem, name)).usage
+
+
+async def get(metadata: MetadataClient, filesystem: str, name: str) -> QuotaDirectory:
+    """Return a quota directory. Raises NotFound if it does not exist."""
+    found = (await metadata.query(ROOT_INO, GetQuotaDirectory(encode_name(name)), expected=_ABSENT)).quota_dir
     if found is None:
         raise _not_found_error(filesystem, name)
-    return found.usage
+    return found
 
 
 async def set_quota(
     cluster: Cluster, filesystem: str, name: str, *, max_bytes: int | None, max_files: int | None = None
 ) -> QuotaUsage:
     """Change a quota directory's limits, even to less than it uses. None leaves a limit unchanged. Raises NotFound."""
-    _check_limits(max_bytes or 0, max_files or 0)
+    check_limits(max_bytes or 0, max_files or 0)
     async with admin_access(cluster, filesystem) as (_, metadata):
-        reply = await metadata.execute(ROOT_INO, SetQuota(max_bytes, max_files, _encode_name(name)), expected=_ABSENT)
+        reply = await metadata.execute(ROOT_INO, SetQuota(max_bytes, max_files, encode_name(name)), expected=_ABSENT)
     if reply.usage is None:
         raise _not_found_error(filesystem, name)
     return reply.usage
@@ -92,7 +97,7 @@ async def delete(cluster: Cluster, filesystem: str, name: str, *, to_trash: bool
     day. The maintenance worker then removes its contents.
     """
     async with admin_access(cluster, filesystem) as (_, metadata):
-        quota_dir = (await metadata.query(ROOT_INO, GetQuotaDirectory(_encode_name(name)), expected=_ABSENT)).quota_dir
+        quota_dir = (await metadata.query(ROOT_INO, GetQuotaDirectory(encode_name(name)), expected=_ABSENT)).quota_dir
         if quota_dir is not None:
             await metadata.execute(
                 ROOT_INO, DeleteQuotaDirectory(quota_dir.ino, _now(cluster), to_trash, quota_dir.restores)
@@ -104,7 +109,7 @@ async def list_directories(metadata: MetadataClient) -> list[QuotaDirectory]:
     found: list[QuotaDirectory] = []
     while page := (await metadata.query(ROOT_INO, ListQuotaDirectories(found[-1].ino if found else 0))).quota_dirs:
         found += page
-    return [each for each in found if not each.in_trash]
+    return [each for each in found if each.is_attached]
 
 
 async def usages(cluster: Cluster, filesystem: str) -> dict[str, QuotaUsage]:
@@ -122,7 +127,8 @@ async def names(cluster: Cluster, filesystem: str) -> list[str]:
     return list(await usages(cluster, filesystem))
 
 
-def _encode_name(name: str) -> bytes:
+def encode_name(name: str) -> bytes:
+    """Validate and encode the name of a quota directory."""
     encoded = os.fsencode(name)
     if encoded in (b"", b".", b"..") or b"/" in encoded or b"\0" in encoded or len(encoded) > MAX_NAME_LENGTH:
         raise InvalidArgument(
@@ -132,7 +138,8 @@ def _encode_name(name: str) -> bytes:
     return encoded
 
 
-def _check_limits(*limits: int) -> None:
+def check_limits(*limits: int) -> None:
+    """Raise InvalidArgument if a limit is out of range."""
     for limit in limits:
         if not 0 <= limit <= MAX_INT64:
             raise InvalidArgument(

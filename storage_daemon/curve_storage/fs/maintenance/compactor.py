@@ -12,7 +12,7 @@ import itertools
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.client.token_bucket import TokenBucket
-from curve_storage.errors import Corruption, CurveError, FailedPrecondition, NoSpace, NotFound, Unavailable
+from curve_storage.errors import Corruption, CurveError, NoSpace, NotFound, Unavailable
 from curve_storage.fs.admin import paths
 from curve_storage.fs.client.data.object_io import SliceStore, checksums_of
 from curve_storage.fs.client.meta.client import MetadataClient
@@ -42,12 +42,16 @@ _MAX_CONFLICTS: Final = 5
 
 @dataclass(frozen=True)
 class Chunk:
-    """The slices of one chunk, with the inode and the `SlicesReply.layout` that were current when they were read."""
+    """The slices of one chunk, with the inode and the `SlicesReply.layout` that were current when they were read.
+
+    `shared` has the sequence numbers of the slices that snapshots or clones refer to.
+    """
 
     inode: Inode
     index: int
     layout: int
     slices: list[NumberedSlice]
+    shared: set[int] = field(default_factory=set)
 
 
 @dataclass
@@ -66,11 +70,12 @@ async def load_chunk(metadata: MetadataClient, ino: int, index: int, limit: int 
     chunk = None
     while True:
         after = chunk.slices[-1][0] if chunk else 0
-        page = await metadata.query(ino, r.GetSlices(ino, index, after), expected=(errno.ESTALE,))
+        page = await metadata.query(ino, r.GetSlices(ino, index, after, find_shared=True), expected=(errno.ESTALE,))
         if page.inode is None:
             return None
         chunk = chunk or Chunk(page.inode, index, page.layout, [])
         chunk.slices.extend(page.slices)
+        chunk.shared.update(page.shared)
         if (page.inode.truncations, page.layout) != (chunk.inode.truncations, chunk.layout):
             chunk = None
         elif not page.has_more or len(chunk.slices) >= limit:
@@ -123,9 +128,9 @@ class Compactor:
                 return
             # Later writes are left out, because this would otherwise never end for a file that is being written.
             slices = [numbered for numbered in chunk.slices if numbered[0] <= inode.last_slice_seq]
-            if (wanted := policy.choose(slices, conditions)) is None:
+            if (wanted := policy.choose(slices, conditions, shared=chunk.shared)) is None:
                 return
-            if (plan := policy.choose(slices, conditions, await self.free_bytes(inode.ino))) is None:
+            if (plan := policy.choose(slices, conditions, await self.free_bytes(inode.ino), chunk.shared)) is None:
                 raise NoSpace(
                     f"cannot compact inode {inode.ino}: the store has no room for {wanted.rewritten_bytes} bytes",
                     where=self._session.filesystem.name,
@@ -153,7 +158,7 @@ class Compactor:
             CurveError: The object store is full or unavailable, or the metaservers are unavailable.
         """
         ino = chunk.inode.ino
-        await self._check_mount_levels(ino)
+        await self._session.check_mount_levels(ino, "compact files")
         await self._session.check_store()
         version = 1 + max(each.objects.compaction if each.objects else 0 for _, each in plan.removed)
         targets = [
@@ -177,16 +182,6 @@ class Compactor:
                 with suppress(CurveError, TimeoutError):
                     async with asyncio.timeout(_CLEANUP_TIMEOUT):
                         await self._objects.delete((ino, each) for each in targets)
-
-    async def _check_mount_levels(self, ino: int) -> None:
-        sessions = (await self._metadata.query(ino, r.ListSessions())).sessions
-        if old := [f"{each.session:016x}" for each in sessions if each.level < r.MOUNT_LEVEL]:
-            name = self._session.filesystem.name
-            raise FailedPrecondition(
-                f"cannot compact files, because these mounts are too old to read the result: {', '.join(old)}",
-                where=name,
-                todo=f"Find their nodes with `curve fs mounts {name}`, and run `curve fs upgrade` there",
-            )
 
     async def _copy_all(self, chunk: Chunk, plan: Plan, targets: list[Slice]) -> list[Slice] | None:
         """Fill the new slices with data. Return None if some of it has been overwritten and deleted meanwhile."""

@@ -11,8 +11,9 @@ being written, a window is therefore rewritten only if the slices and hidden byt
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from curve_storage.fs.client.data.extents import ExtentMap
@@ -26,6 +27,8 @@ _BYTES_PER_REMOVED_SLICE: Final = 48 * KiB
 """The bytes that may be rewritten to remove one slice from a chunk that is being written."""
 _MIN_HIDDEN_BYTES: Final = 4 * MiB
 """Fewer hidden bytes than this are left in a chunk that is being written, unless it was truncated."""
+_MAX_SLICES_WHILE_SHARED: Final = 1024
+"""A chunk with more slices than this is compacted even if that duplicates data of snapshots and clones."""
 _USUAL_WINDOW: Final = 2048
 """The usual limit on the slices of one compaction, because its command blocks all others on the metaserver."""
 
@@ -68,10 +71,13 @@ class Plan:
         return sum(end - start for start, end in self.ranges)
 
 
-def choose(slices: Sequence[NumberedSlice], conditions: Conditions, max_bytes: int = MAX_INT64) -> Plan | None:
+def choose(
+    slices: Sequence[NumberedSlice], conditions: Conditions, max_bytes: int = MAX_INT64, shared: Container[int] = ()
+) -> Plan | None:
     """Return the next compaction of a chunk, or None if it needs none.
 
-    `slices` are all slices of the chunk or its oldest ones. The plan rewrites at most `max_bytes`.
+    `slices` are all slices of the chunk or its oldest ones. The plan rewrites at most `max_bytes`. Rewriting the slices whose
+    sequence numbers are in `shared` frees nothing, so it is avoided unless the chunk then takes less space overall.
     """
     extents = _overlay(slices).within(0, MAX_INT64)
     visible = sum(end - start for start, end, (_, each) in extents if not each.is_hole)
@@ -79,6 +85,11 @@ def choose(slices: Sequence[NumberedSlice], conditions: Conditions, max_bytes: i
     in_use = {seq for _, _, (seq, _) in extents}
     unused = [numbered for numbered in slices if numbered[0] not in in_use]
     drop_unused = Plan(unused[:_USUAL_WINDOW], [], ExtentMap()) if unused else None
+    shared_bytes = sum(each.length for seq, each in slices if seq in shared)
+    if shared_bytes and hidden <= shared_bytes and len(slices) <= _MAX_SLICES_WHILE_SHARED:
+        runs = groupby(slices, key=lambda numbered: numbered[0] in shared or numbered[1].is_hole)
+        plans = (choose(list(run), conditions, max_bytes) for is_kept, run in runs if not is_kept)
+        return drop_unused or next(filter(None, plans), None)
     fragmented = len(slices) > conditions.threshold
     if conditions.idle or conditions.short_of_space:
         wasteful = 100 * hidden > TOLERATED_HIDDEN_PERCENT * visible

@@ -15,11 +15,19 @@ from typing import Final
 
 from curve_storage.aio.tasks import TaskSet
 from curve_storage.client.cluster import Cluster
-from curve_storage.errors import CurveError
+from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO
-from curve_storage.fs.protocol.requests import SESSION_TTL, EndSession, GetSpace, RenewMaintenance, ReportStore
+from curve_storage.fs.protocol.requests import (
+    MOUNT_LEVEL,
+    SESSION_TTL,
+    EndSession,
+    GetSpace,
+    ListSessions,
+    RenewMaintenance,
+    ReportStore,
+)
 from curve_storage.objectstore.api import ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 
@@ -42,6 +50,17 @@ class MaintenanceSession:
         In another store, uploads and deletions would appear to succeed.
         """
         await lifecycle.check_store(self.store, self.filesystem)
+
+    async def check_mount_levels(self, ino: int, operation: str) -> None:
+        """Raise FailedPrecondition if a mount is too old for the result of an operation in the partition of `ino`."""
+        sessions = (await self.metadata.query(ino, ListSessions())).sessions
+        if old := [f"{each.session:016x}" for each in sessions if each.level < MOUNT_LEVEL]:
+            name = self.filesystem.name
+            raise FailedPrecondition(
+                f"cannot {operation}, because these mounts are too old to read the result: {', '.join(old)}",
+                where=name,
+                todo=f"Find their nodes with `curve fs mounts {name}`, and run `curve fs upgrade` there",
+            )
 
     async def report_store(self) -> None:
         """Tell the metaservers the store's size and free space, and that a worker is active. Raises CurveError."""

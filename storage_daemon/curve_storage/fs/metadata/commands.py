@@ -20,7 +20,10 @@ from curve_storage.fs.metadata.ops import (
     locks,
     quotas,
     reservations,
+    restores,
     slices,
+    snapshot_catalog,
+    snapshot_pages,
     space,
     trash,
 )
@@ -126,6 +129,8 @@ def _execute_admin_command(partition: Partition, command: r.Command) -> Reply:
             return Reply()
         case r.PurgeTrash():
             return trash.purge(partition, command.ids)
+        case r.DeleteSnapshot():
+            return snapshot_catalog.delete(partition, command)
     fail(errno.EINVAL)
 
 
@@ -142,6 +147,8 @@ def _execute_maintenance_command(
     partition: Partition, session: sessions.MountSession, session_id: int, command: r.MaintenanceCommand
 ) -> Reply:
     """Execute a command of a maintenance session. Raises OSError or LeaseConflictError."""
+    if isinstance(command, r.SnapshotCommand):
+        return _execute_snapshot_command(partition, session_id, command)
     match command:
         case r.RenewMaintenance():
             session.is_maintenance = True
@@ -165,6 +172,40 @@ def _execute_maintenance_command(
             assert_never(command)
 
 
+def _execute_snapshot_command(partition: Partition, session_id: int, command: r.SnapshotCommand) -> Reply:
+    match command:
+        case r.BeginSnapshot():
+            return snapshot_catalog.begin(partition, session_id, command)
+        case r.CommitSnapshot():
+            return snapshot_catalog.commit(partition, session_id, command)
+        case r.PinSnapshot():
+            return snapshot_catalog.pin(partition, session_id, command)
+        case r.UnpinSnapshot():
+            return snapshot_catalog.unpin(partition, session_id, command)
+        case r.ForgetSnapshot():
+            return snapshot_catalog.forget(partition, command)
+        case r.BeginCapture():
+            return snapshot_pages.begin(partition, command)
+        case r.QuiesceWriters():
+            return snapshot_pages.quiesce(partition, command)
+        case r.ResumeWriters():
+            return snapshot_pages.resume(partition, command)
+        case r.AddSnapshotPage():
+            return snapshot_pages.add_page(partition, command)
+        case r.EndCapture():
+            return snapshot_pages.end(partition, command)
+        case r.BeginRestore():
+            return restores.begin(partition, session_id, command)
+        case r.AddRestoredItems():
+            return restores.add_items(partition, command)
+        case r.FinishRestore():
+            return restores.finish(partition, command)
+        case r.AbortRestore():
+            return restores.abort(partition, command)
+        case _:
+            assert_never(command)
+
+
 def _execute_mount_command(
     stored: KeyReader, partition: Partition, session: sessions.MountSession, session_id: int, command: r.Command
 ) -> Reply:
@@ -175,6 +216,8 @@ def _execute_mount_command(
     # that journal would be rejected.
     if not isinstance(command, r.InvalidateInodes):
         partition.unreturned = dict.fromkeys(session.journals, InodeLease(session_id, 0))
+    if partition.state.captures and isinstance(command, r.JournaledCommand | r.Append | r.LateWrite):
+        snapshot_pages.check_not_frozen(partition)
     if session.overdue and isinstance(command, (r.Write, r.LateWrite)):
         fail(errno.ETIME)
     if journaled.changes_content(command):
@@ -252,6 +295,7 @@ def _execute_mount_command(
             | r.HoldGarbage()
             | r.SetTrashRetention()
             | r.PurgeTrash()
+            | r.DeleteSnapshot()
         ):
             fail(errno.EINVAL)
         case _:

@@ -1,6 +1,6 @@
 """Check the consistency of a partition's metadata, for `curve fs fsck` and before an import.
 
-The check is read-only and needs about 20 bytes of memory per inode.
+The check is read-only and needs about 20 bytes of memory per inode, and 200 bytes per shared slice.
 """
 
 from __future__ import annotations
@@ -15,7 +15,15 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import attributes, directories, slices, trash_entries
+from curve_storage.fs.metadata.ops import (
+    attributes,
+    directories,
+    sharing,
+    slices,
+    snapshot_catalog,
+    snapshot_pages,
+    trash_entries,
+)
 from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space
 from curve_storage.fs.protocol.dump_format import Pair
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inode, QuotaUsage, Slice, SpaceUsage
@@ -39,15 +47,28 @@ def iter_pairs(partition: Partition, kind: bytes) -> Iterator[Pair]:
 def iter_slices(partition: Partition, kind: bytes = keys.SLICE) -> Iterator[tuple[int, int, Slice]]:
     """Yield the inode number, sequence number and slice for every readable slice that has objects.
 
-    Pass `keys.GARBAGE` as `kind` to get the removed slices instead of the live ones.
+    Pass `keys.GARBAGE` as `kind` to get the removed slices instead of the live ones, or `keys.SHARED` to get those that
+    only snapshots keep. The latter have the sequence number 0.
     """
     for key, value in iter_pairs(partition, kind):
         try:
-            numbers, file_slice = keys.unpack(key, 3), slices.decode_slice(value)
+            numbers = keys.unpack(key, 3)
+            if kind != keys.SHARED:
+                file_slice = slices.decode_slice(value)
+            elif (record := sharing.decode(value)).files:
+                continue
+            else:
+                file_slice = record.file_slice
         except (struct.error, msgspec.DecodeError):
             continue
         if file_slice.objects is not None:
-            yield numbers[0 if kind == keys.SLICE else 1], numbers[2], file_slice
+            yield numbers[1 if kind == keys.GARBAGE else 0], 0 if kind == keys.SHARED else numbers[2], file_slice
+
+
+def iter_needed_slices(partition: Partition) -> Iterator[tuple[int, int, Slice]]:
+    """Yield what `iter_slices` does for the slices of all files and snapshots. Clones repeat those of their source."""
+    yield from iter_slices(partition)
+    yield from iter_slices(partition, keys.SHARED)
 
 
 def find_paths(partition: Partition, inos: set[int]) -> dict[int, bytes]:
@@ -110,6 +131,8 @@ class _ConsistencyCheck:
         self._used: defaultdict[int, QuotaUsage] = defaultdict(QuotaUsage)
         """The recomputed usage of each quota directory."""
         self._space: defaultdict[int, SpaceUsage] = defaultdict(SpaceUsage)
+        self._file_references: Counter[bytes] = Counter()
+        self._snapshot_references: Counter[bytes] = Counter()
 
     def run(self) -> Iterator[Problem | None]:
         steps: tuple[tuple[bytes, Callable[[bytes, bytes], Iterator[Problem]]], ...] = (
@@ -119,13 +142,15 @@ class _ConsistencyCheck:
             (keys.SLICE, self._check_slice), (keys.XATTR, self._check_inode_exists),
             (keys.DELETED_DIR, self._check_inode_exists),
             (keys.INODE, self._check_inode), (keys.QUOTA_DIR, self._check_quota_dir),
+            (keys.SNAPSHOT, self._check_snapshot), (keys.SNAPSHOT_PAGE, self._count_holds),
+            (keys.CAPTURED, self._count_holds), (keys.SHARED, self._check_shared),
             (keys.GARBAGE, self._check_garbage), (keys.SPACE, self._check_space),
         )  # fmt: skip
         if self._index_of(ROOT_INO) is None and not self._partition.number:
             yield ROOT_INO, "the root directory is missing"
         for kind, step in steps:
             for count, (key, value) in enumerate(iter_pairs(self._partition, kind)):
-                if not count % _KEYS_PER_STEP:
+                if not count % _KEYS_PER_STEP or kind == keys.SNAPSHOT_PAGE:
                     yield None
                 try:
                     yield from step(key, value)
@@ -204,6 +229,32 @@ class _ConsistencyCheck:
         file_slice = slices.decode_slice(value)
         if file_slice.is_temporarily_inline and (inode := _read_inode(self._partition, keys.unpack(key, 1)[0])):
             self._space[inode.quota_dir].inline += file_slice.length
+        (ino,), objects = keys.unpack(key, 1), file_slice.objects
+        if objects is not None and objects.origin and (inode := _read_inode(self._partition, ino)):
+            self._space[inode.quota_dir].shared += file_slice.length
+        if objects is not None and sharing.is_shared(self._partition, ino, file_slice):
+            self._file_references[sharing.key_of(ino, objects)] += 1
+
+    def _check_snapshot(self, _: bytes, value: bytes) -> Iterator[Problem]:
+        snapshot = snapshot_catalog.decode(value)
+        # Other partitions are exported at other times, when the snapshot may have been deleted.
+        for tree in (each for each in snapshot.trees if each.partition == self._partition.number):
+            for page in range(tree.first_page, tree.first_page + tree.pages):
+                if self._partition.get(keys.key(keys.SNAPSHOT_PAGE, snapshot.id, page)) is None:
+                    yield ROOT_INO, f"page {page} of the snapshot {snapshot.name!r} is missing"
+
+    def _count_holds(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        for reference in snapshot_pages.references(value) if key.startswith(keys.SNAPSHOT_PAGE) else [key[9:]]:
+            self._snapshot_references[reference] += 1
+            if self._partition.get(reference) is None:
+                yield keys.unpack(reference, 1)[0], "a snapshot refers to a slice that is not recorded as shared"
+
+    def _check_shared(self, key: bytes, value: bytes) -> Iterator[Problem]:
+        record = sharing.decode(value)
+        record.count(self._space[record.quota_dir])
+        recorded, found = (record.files, record.holds), (self._file_references[key], self._snapshot_references[key])
+        if recorded != found:
+            yield keys.unpack(key, 1)[0], f"a shared slice records {recorded} files and snapshots, but has {found}"
 
     def _check_garbage(self, key: bytes, value: bytes) -> Iterator[Problem]:
         (_, ino, _, _, quota_dir), file_slice = keys.unpack(key, 5), slices.decode_slice(value)
@@ -239,7 +290,8 @@ class _ConsistencyCheck:
         if inode.links or inode.open_unlinked:
             self._used[inode.quota_dir].bytes += inode.charged_bytes
             self._used[inode.quota_dir].files += inode.charged_files
-        links = self._names[at] + (ino == ROOT_INO or ino in self._trashed_quota_dirs)
+        is_being_restored = ino == inode.quota_dir and partition.get(keys.key(keys.RESTORE, ino)) is not None
+        links = self._names[at] + (ino == ROOT_INO or is_being_restored or ino in self._trashed_quota_dirs)
         if inode.is_directory and links:
             links += 1 + self._directories[at]
             if not self._is_rooted(inode):
@@ -280,7 +332,7 @@ class _ConsistencyCheck:
     def _check_quota_dir(self, key: bytes, value: bytes) -> Iterator[Problem]:
         quota_dir = decode_quota_dir(value)
         entry = self._partition.get(keys.key(keys.ENTRY, ROOT_INO) + quota_dir.name)
-        if not quota_dir.in_trash and (entry is None or directories.decode_entry(entry).ino != quota_dir.ino):
+        if quota_dir.is_attached and (entry is None or directories.decode_entry(entry).ino != quota_dir.ino):
             yield quota_dir.ino, f"the quota directory {quota_dir.name!r} has no entry in the root directory"
         yield from _check_usage(quota_dir.ino, "the quota directory", quota_dir.usage, self._used[quota_dir.ino])
 

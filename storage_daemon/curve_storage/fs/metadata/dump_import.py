@@ -9,14 +9,17 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, slices, trash_entries
+from curve_storage.fs.metadata.ops import directories, restores, sharing, slices, snapshot_catalog, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space, decode_state
 from curve_storage.fs.protocol.requests import ImportPage, encode
+from curve_storage.fs.protocol.snapshots import decode_items
 
 IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.STATE: decode_state, keys.INODE: decode_inode, keys.ENTRY: directories.decode_entry, keys.POSITION: bytes,
     keys.SLICE: slices.decode_slice, keys.XATTR: bytes, keys.UNLINKED: bytes, keys.QUOTA_DIR: decode_quota_dir,
     keys.DELETED_DIR: bytes, keys.SPACE: decode_space, keys.CHANGED_CHUNK: slices.decode_chunk_change,
+    keys.SNAPSHOT: snapshot_catalog.decode, keys.UNNAMED_SNAPSHOT: snapshot_catalog.decode, keys.CAPTURED: bytes,
+    keys.SNAPSHOT_PAGE: decode_items, keys.SHARED: sharing.decode, keys.RESTORE: restores.decode,
     keys.TRASH: trash_entries.decode, keys.TRASH_INDEX: bytes, keys.TRASHED_QUOTA_DIR: trash_entries.decode,
 }  # fmt: skip
 """The kinds of keys that are imported, each with a decoder that validates its values.
@@ -51,7 +54,7 @@ def _imported_value(key: bytes, value: bytes) -> bytes:
     The lease counter is kept, because the dump's inodes still contain lease IDs.
     """
     if key == keys.STATE:
-        return encode(msgspec.structs.replace(decode_state(value), leases={}, reservations=[]))
+        return encode(msgspec.structs.replace(decode_state(value), leases={}, reservations=[], captures={}))
     if key.startswith(keys.SPACE):
         return encode(msgspec.structs.replace(decode_space(value), garbage=0))
     return value

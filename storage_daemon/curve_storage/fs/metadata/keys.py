@@ -22,6 +22,13 @@ its arguments:
     o                          what is known about the object store
     q ino                      a quota directory
     z ino                      a directory below a deleted quota directory: the position up to which it is emptied
+    S name                     a snapshot
+    U id                       a snapshot that is incomplete, temporary or deleted
+    G id page                  one page of a snapshot's items
+    H ino session number ver   the references to the objects of a slice that is shared
+    V id H-key                 a reference to a slice that was removed while the snapshot was being taken
+    X id                       a snapshot that has been removed
+    F ino                      a quota directory that a restore is filling
     t id                       a removed name in the trash
     n dir id                   the index of those names by quota directory
     d id                       a deleted quota directory in the trash
@@ -60,6 +67,13 @@ CHANGED_CHUNK: Final = b"f"
 CHUNK_LAYOUT: Final = b"y"
 SPACE: Final = b"w"
 STORE: Final = b"o"
+SNAPSHOT: Final = b"S"
+UNNAMED_SNAPSHOT: Final = b"U"
+SNAPSHOT_PAGE: Final = b"G"
+SHARED: Final = b"H"
+CAPTURED: Final = b"V"
+DROPPED_SNAPSHOT: Final = b"X"
+RESTORE: Final = b"F"
 TRASH: Final = b"t"
 TRASH_INDEX: Final = b"n"
 TRASHED_QUOTA_DIR: Final = b"d"

@@ -7,7 +7,21 @@ from typing import assert_never
 
 from curve_storage.errors import Fenced
 from curve_storage.fs.metadata import keys, sessions
-from curve_storage.fs.metadata.ops import attributes, compaction, directories, gc, locks, quotas, slices, space, trash
+from curve_storage.fs.metadata.ops import (
+    attributes,
+    compaction,
+    directories,
+    gc,
+    locks,
+    quotas,
+    restores,
+    sharing,
+    slices,
+    snapshot_catalog,
+    snapshot_pages,
+    space,
+    trash,
+)
 from curve_storage.fs.metadata.partition import (
     KeyReader,
     LeaseConflictError,
@@ -118,7 +132,15 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
             return _list_sessions(partition)
         case r.GetDeletionBacklog():
             return r.DeletionBacklogReply(backlog=gc.backlog(partition))
-        case r.ExportPage():
+        case r.GetSnapshot():
+            return r.SnapshotReply(snapshot=snapshot_catalog.find(partition, query.name))
+        case r.ListSnapshots():
+            return snapshot_catalog.list_page(partition, query)
+        case r.GetSnapshotPage():
+            return snapshot_pages.get_page(partition, query)
+        case r.ListAbandonedRestores():
+            return restores.list_abandoned(partition)
+        case r.ExportPage() | r.ReadView():
             # Exports need a snapshot of the database, so `fs.metaserver.exports` answers them.
             fail(errno.EINVAL)
         case _:
@@ -168,5 +190,7 @@ def _get_slices(partition: Partition, query: r.GetSlices) -> r.SlicesReply:
         reply.slices.append((keys.unpack(key, 3)[2], slices.decode_slice(value)))
         if (size := size + len(value)) > _MAX_REPLY_BYTES:
             break
+    if query.find_shared:
+        reply.shared = [seq for seq, each in reply.slices if sharing.is_shared(partition, query.ino, each)]
     reply.has_more = size > _MAX_REPLY_BYTES or len(reply.slices) == MAX_PAGE_ITEMS
     return reply

@@ -183,6 +183,11 @@ def register_maintenance(partition: Partition, session_id: int) -> None:
     partition.put(keys.key(keys.OPEN_SESSION, session_id), encode(OpenSession(MOUNT_LEVEL, MAX_INT64, MAX_INT64)))
 
 
+def is_open(partition: Partition, session_id: int) -> bool:
+    """Return whether a session has registered and has not ended."""
+    return partition.get(keys.key(keys.OPEN_SESSION, session_id)) is not None
+
+
 def list_open(partition: Partition) -> dict[int, OpenSession]:
     """Return the sessions that have not ended, by their IDs."""
     return {keys.unpack(key, 1)[0]: _decode_open(value) for key, value in partition.scan_prefix(keys.OPEN_SESSION)}

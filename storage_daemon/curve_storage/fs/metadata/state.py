@@ -35,6 +35,23 @@ class Reservation(msgspec.Struct, array_like=True):
     recalled: bool = False
 
 
+class Capture(msgspec.Struct, array_like=True):
+    """A snapshot that is being taken. Times are on the partition's clock.
+
+    Attributes:
+        quota_dir: Its source, or 0 for the whole partition. Slices that are removed from the source are kept.
+        no_leases_until: The time until which no leases are granted in the source.
+        frozen_until: The time until which mounts cannot change any file.
+    """
+
+    quota_dir: int
+    no_leases_until: int = 0
+    frozen_until: int = 0
+
+    def covers(self, quota_dir: int) -> bool:
+        return self.quota_dir in (0, quota_dir)
+
+
 class PartitionState(msgspec.Struct, array_like=True):
     """The state of a partition, which every command reads and updates.
 
@@ -48,6 +65,8 @@ class PartitionState(msgspec.Struct, array_like=True):
         last_lease_id: The ID of the newest lease.
         trash_retention_ms: How long removed files stay in the trash, or 0 if they bypass it.
         last_trash_id: The ID of the newest trash entry.
+        captures: The snapshots that are being taken, by their IDs.
+        has_shared: Whether a snapshot has ever been begun. Until then, no slice can be shared.
     """
 
     retention_ms: int = 0
@@ -61,3 +80,5 @@ class PartitionState(msgspec.Struct, array_like=True):
     reservations: list[Reservation] = []
     trash_retention_ms: int = 0
     last_trash_id: int = 0
+    captures: dict[int, Capture] = {}
+    has_shared: bool = False

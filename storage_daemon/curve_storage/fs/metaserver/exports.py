@@ -1,4 +1,4 @@
-"""Serve point-in-time views of a partition, which `curve fs dump` and `curve fs fsck` read page by page."""
+"""Serve point-in-time views of a partition, which snapshots, `curve fs dump` and `curve fs fsck` read page by page."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metaserver.kv_store import FrozenView, KvStore
-from curve_storage.fs.protocol.requests import ExportPage, ExportReply, RequestHeader
+from curve_storage.fs.protocol.requests import ExportPage, ExportReply, ReadView, RequestHeader, ViewReply
 from curve_storage.units import KiB
 
 IDLE_TIMEOUT: Final = 60.0
@@ -30,16 +30,35 @@ class ExportViews:
         if query.after is None:
             self._close(query.view)
             return ExportReply()
-        if query.view not in self._views:
-            if query.after or len(self._views) >= _MAX_VIEWS:
-                return ExportReply(errno.ESTALE if query.after else errno.EBUSY)
-            self._views[query.view] = self._kv_store.create_view()
-        self._idle_since.pop(query.view, None)
+        if refusal := self._use(query.view, create=not query.after):
+            return ExportReply(refusal)
         view, prefix = self._views[query.view], keys.prefix(header.filesystem, header.partition)
         view.seek(prefix + query.after + b"\0")
         return ExportReply(
             pairs=[(key[len(prefix) :], value) for key, value in view.next_batch(_PAGE_BYTES) if key.startswith(prefix)]
         )
+
+    def read(self, header: RequestHeader, query: ReadView) -> ViewReply:
+        """Read key ranges of a view, as described in `ReadView`. Errors of the database are propagated."""
+        if refusal := self._use(query.view, create=query.create):
+            return ViewReply(refusal)
+        view, prefix = self._views[query.view], keys.prefix(header.filesystem, header.partition)
+        own_keys = dict(view.read_ranges([(keys.APPLIED, keys.prefix_end(keys.APPLIED))], _PAGE_BYTES)[0])
+        pairs, has_more = view.read_ranges([(prefix + start, prefix + end) for start, end in query.ranges], _PAGE_BYTES)
+        return ViewReply(
+            pairs=[(key[len(prefix) :], value) for key, value in pairs],
+            has_more=has_more,
+            applied=int.from_bytes(own_keys.get(keys.APPLIED, b"")),
+        )
+
+    def _use(self, view: int, *, create: bool) -> int:
+        """Keep a view from expiring, or create it if that is allowed. Return 0 or an errno."""
+        if view not in self._views:
+            if not create or len(self._views) >= _MAX_VIEWS:
+                return errno.EBUSY if create else errno.ESTALE
+            self._views[view] = self._kv_store.create_view()
+        self._idle_since.pop(view, None)
+        return 0
 
     def expire(self, now: float) -> None:
         """Close idle views. Call it periodically with the monotonic time."""

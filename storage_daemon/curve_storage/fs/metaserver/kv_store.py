@@ -191,9 +191,7 @@ class FrozenView:
 
         Raises Aborted if the database has been closed.
         """
-        cursor = self._cursor
-        if cursor is None:
-            raise Aborted("the replica was replaced or removed", where=str(self._path))
+        cursor = self._require_open()
         found = []
         with _translate_errors(self._path):
             while size > 0 and cursor.valid():
@@ -205,6 +203,27 @@ class FrozenView:
             if not found:
                 cursor.seek_to_first()
         return found
+
+    def read_ranges(self, ranges: Sequence[KeyRange], size: int) -> tuple[list[Pair], bool]:
+        """Return about `size` bytes of the first pairs in the ranges, and whether there are more. Raises Aborted."""
+        cursor = self._require_open()
+        found: list[Pair] = []
+        with _translate_errors(self._path):
+            for start, end in ranges:
+                cursor.seek(start)
+                while cursor.valid() and (key := cursor.key()) < end:
+                    if size <= 0:
+                        return found, True
+                    found.append((key, cursor.value()))
+                    size -= len(key) + len(found[-1][1])
+                    cursor.next()
+                cursor.status()
+        return found, False
+
+    def _require_open(self) -> Any:
+        if self._cursor is None:
+            raise Aborted("the replica was replaced or removed", where=str(self._path))
+        return self._cursor
 
     def close(self) -> None:
         self._cursor = None

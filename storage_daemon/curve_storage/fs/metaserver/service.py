@@ -42,6 +42,9 @@ _GROWING_COMMANDS = (
     r.LateWrite,
     r.Append,
     r.SetXattr,
+    r.BeginSnapshot,
+    r.AddSnapshotPage,
+    r.AddRestoredItems,
 )
 """The commands that add metadata, and are refused while the disk is full."""
 _READ_ONLY_MOUNT_COMMANDS = (r.RenewSession, r.EndSession, r.ReleaseLeases, r.SetLock, r.CloseLocks, r.CloseUnlinked)
@@ -113,6 +116,8 @@ class MetaService:
         header, query = self._authorize(request, write=False), r.decode_query(request.payload)
         if isinstance(query, r.ExportPage) and _mount_of(request):
             raise PermissionDenied("a mount's token does not allow an export", todo="Use `curve fs dump`")
+        if isinstance(query, r.SnapshotQuery) and _mount_of(request):
+            raise PermissionDenied("a mount's token does not allow reading snapshots", todo="Use `curve fs snapshot`")
         if self._host.lease_valid(header.group):
             self._reply_to_query(request, header, query)
             return

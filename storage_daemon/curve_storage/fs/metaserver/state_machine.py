@@ -25,7 +25,15 @@ from curve_storage.fs.metaserver import raft_snapshot
 from curve_storage.fs.metaserver.deferred_writes import DeferredWrites
 from curve_storage.fs.metaserver.exports import ExportViews
 from curve_storage.fs.metaserver.kv_store import KvStore
-from curve_storage.fs.protocol.requests import REQUEST_HEADER, ExportPage, Query, Reply, RequestHeader, decode_command
+from curve_storage.fs.protocol.requests import (
+    REQUEST_HEADER,
+    ExportPage,
+    Query,
+    ReadView,
+    Reply,
+    RequestHeader,
+    decode_command,
+)
 from curve_storage.replica_server import snapshot_install
 from curve_storage.replica_server.disk.errors import data_lost
 from curve_storage.units import MiB
@@ -143,6 +151,9 @@ class MetadataStateMachine:
             if isinstance(query, ExportPage):
                 self.write_deferred()
                 return self.exports.handle(head, query)
+            if isinstance(query, ReadView):
+                self.write_deferred()
+                return self.exports.read(head, query)
             return queries.execute(self._deferred or self.kv_store, head, query)
         except Corruption as error:
             self.corruption = error

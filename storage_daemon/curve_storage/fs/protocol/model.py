@@ -73,6 +73,9 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         garbage: Objects of removed slices that await deletion.
         inline: The part of all the above that is in the metadata until compaction moves it to the object store.
         trash_entries: The number of removed names in the trash.
+        held: Data that only snapshots refer to.
+        shared: The part of the files' data that snapshots or clones may refer to as well.
+        duplicate: The bytes that are counted more than once above, because several files share them.
     """
 
     live: int = 0
@@ -82,6 +85,9 @@ class SpaceUsage(msgspec.Struct, array_like=True):
     garbage: int = 0
     inline: int = 0
     trash_entries: int = 0
+    held: int = 0
+    shared: int = 0
+    duplicate: int = 0
 
     @property
     def pending(self) -> int:
@@ -90,7 +96,7 @@ class SpaceUsage(msgspec.Struct, array_like=True):
 
     @property
     def total(self) -> int:
-        return self.live + self.hidden + self.trash + self.pending
+        return self.live + self.hidden + self.trash + self.pending + self.held - self.duplicate
 
     def add(self, other: SpaceUsage, sign: int = 1) -> None:
         """Add another usage to this one, or subtract it if `sign` is -1."""
@@ -101,6 +107,9 @@ class SpaceUsage(msgspec.Struct, array_like=True):
         self.garbage += sign * other.garbage
         self.inline += sign * other.inline
         self.trash_entries += sign * other.trash_entries
+        self.held += sign * other.held
+        self.shared += sign * other.shared
+        self.duplicate += sign * other.duplicate
 
 
 class Inode(msgspec.Struct, array_like=True):
@@ -215,7 +224,7 @@ class DirEntry(msgspec.Struct, array_like=True):
 
 
 class SliceObjects(msgspec.Struct, array_like=True, frozen=True):
-    """Identifies the objects that store the data of one slice. No other slice shares them.
+    """Identifies the objects that store the data of one slice. Snapshots and clones may share them.
 
     Attributes:
         session: The ID of the mount or maintenance session that wrote the objects.
@@ -223,6 +232,7 @@ class SliceObjects(msgspec.Struct, array_like=True, frozen=True):
         checksums: The CRC32C of each PIECE_SIZE bytes of the slice, as little-endian u32.
         compaction: 0 if a mount wrote the objects, and otherwise one more than the highest value that they replace.
         store: The ID of the file system's store to which the objects were written.
+        origin: In a restored or cloned file, the inode for which the objects were written. Otherwise 0.
     """
 
     session: Number
@@ -230,10 +240,11 @@ class SliceObjects(msgspec.Struct, array_like=True, frozen=True):
     checksums: bytes = b""
     compaction: Uint32 = 0
     store: Uint32 = 0
+    origin: Number = 0
 
     def name(self, ino: int, block: int) -> str:
         """Return the object name of one block, relative to the file system's prefix."""
-        return f"{self.session:016x}/{ino}_{self.number}_{block}_{self.compaction}"
+        return f"{self.session:016x}/{self.origin or ino}_{self.number}_{block}_{self.compaction}"
 
     def names(self, ino: int, length: int) -> list[str]:
         """Return the object names of all blocks of a slice that is `length` bytes long."""
@@ -309,6 +320,13 @@ class QuotaDirectory(msgspec.Struct, array_like=True):
     """Whether it was deleted but can be restored. It then has no name, cannot grow and uses no file system quota."""
     restores: int = 0
     """How often it has been restored from the trash."""
+    origin: str = ""
+    """Identifies the snapshot, backup or directory from which it was restored or cloned."""
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether it has an entry in the root. It has none in the trash, or while it is being filled by a restore."""
+        return bool(self.name) and not self.in_trash
 
     def has_too_much_deleted(self, exempt_bytes: int = 0) -> bool:
         """Return whether the deleted inodes, less `exempt_bytes`, exceed the quota by more than a fixed allowance.

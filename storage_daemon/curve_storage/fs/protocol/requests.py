@@ -29,6 +29,7 @@ from curve_storage.fs.protocol.model import (
     TrashEntry,
     Uint32,
 )
+from curve_storage.fs.protocol.snapshots import Snapshot, TreeItem
 from curve_storage.units import MiB
 from curve_storage.wire import frame
 
@@ -278,12 +279,14 @@ class XattrReply(Reply):
 class SlicesReply(InodeReply):
     """A file's inode and one page of a chunk's slices, each with its sequence number.
 
-    `layout` changes when this chunk is compacted. Pages with different values must not be combined.
+    `layout` changes when this chunk is compacted. Pages with different values must not be combined. `shared`
+    has the sequence numbers of the slices that snapshots or clones refer to, if the query has asked for them.
     """
 
     slices: list[tuple[int, Slice]] = []
     has_more: bool = False
     layout: int = 0
+    shared: list[int] = []
 
 
 class NextChunkReply(Reply):
@@ -443,6 +446,39 @@ class WatchReply(Reply):
     """
 
     recalled_ino: int | None = None
+
+
+class SnapshotReply(Reply):
+    """A snapshot, or None if it does not exist."""
+
+    snapshot: Snapshot | None = None
+
+
+class SnapshotsReply(Reply):
+    """One page of snapshots, and the value of `after` for the next one. An empty page marks the end."""
+
+    snapshots: list[Snapshot] = []
+    next_after: bytes = b""
+
+
+class SnapshotPageReply(Reply):
+    """The encoded items of one page of a snapshot."""
+
+    items: bytes = b""
+
+
+class RestoresReply(Reply):
+    """The inode numbers of quota directories that are being restored."""
+
+    inos: list[int] = []
+
+
+class ViewReply(Reply):
+    """Keys and values from a view, and the index of the last Raft log entry that the view includes."""
+
+    pairs: list[tuple[bytes, bytes]] = []
+    has_more: bool = False
+    applied: int = 0
 
 
 ReplyT = TypeVar("ReplyT", bound=Reply)
@@ -647,6 +683,157 @@ class ExpireTrash(BaseCommand[ExpireTrashReply], tag=54):
 
 class RecordOrphanScan(BaseCommand[Reply], tag=52):
     """Record that orphaned objects have just been collected, so that the schedule survives a restart of the worker."""
+
+
+# ---- Snapshots and restores. These requests need an administrator's token. See `fs.snapshots`.
+
+
+class DeleteSnapshot(BaseCommand[Reply], tag=100):
+    """Delete a snapshot. The ID keeps a delayed duplicate from deleting a newer one of that name."""
+
+    name: str
+    id: Number
+
+
+class BeginSnapshot(BaseCommand[Reply], tag=101):
+    """Record, in partition 0, an unnamed snapshot that the session is about to take."""
+
+    snapshot: Snapshot
+
+
+class CommitSnapshot(BaseCommand[SnapshotReply], tag=102):
+    """Give a complete snapshot its name. If the name is taken, the reply has the other snapshot."""
+
+    snapshot: Snapshot
+
+
+class PinSnapshot(BaseCommand[SnapshotReply], tag=103):
+    """Keep a snapshot until the session unpins it or ends, even if it is deleted."""
+
+    name: str
+
+
+class UnpinSnapshot(BaseCommand[Reply], tag=104):
+    """Undo one `PinSnapshot`, or abandon a snapshot that was begun and has no name."""
+
+    name: str
+    id: Number
+
+
+class ForgetSnapshot(BaseCommand[Reply], tag=105):
+    """Remove the record of an abandoned snapshot, after all partitions have dropped it."""
+
+    id: Number
+
+
+class BeginCapture(BaseCommand[Reply], tag=106):
+    """Prepare a partition for a snapshot of a quota directory or, with 0, of everything. See `state.Capture`."""
+
+    id: Number
+    quota_dir: Number
+
+
+class QuiesceWriters(BaseCommand[Reply], tag=107):
+    """Wait until the source of a capture has no leases. With `freeze`, then briefly delay all changes of files."""
+
+    id: Number
+    freeze: bool = False
+
+
+class ResumeWriters(BaseCommand[Reply], tag=108):
+    """Allow leases and changes in the source of a capture again."""
+
+    id: Number
+
+
+class AddSnapshotPage(BaseCommand[Reply], tag=109):
+    """Store items from a view that was opened during the capture. Fails with ESTALE if the capture has ended."""
+
+    id: Number
+    page: Number
+    quota_dir: Number
+    items: list[TreeItem]
+
+
+class EndCapture(BaseCommand[Reply], tag=110):
+    """End a capture and, with `drop`, remove the pages too. Repeat the command while it returns EINPROGRESS."""
+
+    id: Number
+    drop: bool
+
+
+class BeginRestore(BaseCommand[RestoresReply], tag=111):
+    """Start to build a quota directory that will have this many inodes, and return its inode number."""
+
+    inodes: Number
+
+
+class AddRestoredItems(BaseCommand[Reply], tag=112):
+    """Add items to the directory `ino`. With `borrow`, their objects are those of a snapshot in the same partition.
+
+    Fails with ENOSPC, with EINVAL for invalid items, with ESTALE if the restore or the snapshot is gone, and with
+    EPROTO if a mount is too old to read borrowed objects.
+    """
+
+    ino: Number
+    items: list[TreeItem]
+    borrow: bool
+
+
+class FinishRestore(BaseCommand[Reply], tag=113):
+    """Attach a complete directory to the root. Fails with EEXIST if the name is taken."""
+
+    ino: Number
+    name: bytes
+    time: Time
+    max_bytes: Number
+    max_files: Number
+    origin: str
+
+
+class AbortRestore(BaseCommand[Reply], tag=114):
+    """Delete the directory of a restore, unless the restore has finished."""
+
+    ino: Number
+
+
+class GetSnapshot(BaseQuery[SnapshotReply], tag=115):
+    """Return a snapshot by its name."""
+
+    name: str
+
+
+class ListSnapshots(BaseQuery[SnapshotsReply], tag=116):
+    """Return one page of the named snapshots, or of the unnamed ones."""
+
+    after: bytes = b""
+    unnamed: bool = False
+
+
+class GetSnapshotPage(BaseQuery[SnapshotPageReply], tag=117):
+    """Return one page of a snapshot. Fails with ESTALE if it does not exist."""
+
+    id: Number
+    page: Number
+
+
+class ListAbandonedRestores(BaseQuery[RestoresReply], tag=118):
+    """Return the unfinished restores whose sessions have ended."""
+
+
+class ReadView(BaseQuery[ViewReply], tag=119):
+    """Return the first pairs in sorted key ranges of a point-in-time view. `ExportPage` closes it, and fails alike."""
+
+    view: Number
+    ranges: Annotated[list[tuple[bytes, bytes]], Meta(max_length=MAX_PAGE_ITEMS)]
+    create: bool = False
+
+
+SnapshotCommand = (
+    BeginSnapshot | CommitSnapshot | PinSnapshot | UnpinSnapshot | ForgetSnapshot | BeginCapture | QuiesceWriters
+    | ResumeWriters | AddSnapshotPage | EndCapture | BeginRestore | AddRestoredItems | FinishRestore | AbortRestore
+)  # fmt: skip
+SnapshotQuery = GetSnapshot | ListSnapshots | GetSnapshotPage | ListAbandonedRestores | ReadView
 
 
 # ---- Mount commands
@@ -940,6 +1127,7 @@ class GetSlices(BaseQuery[SlicesReply], tag=68):
     ino: Number
     chunk: Number
     after: Number = 0
+    find_shared: bool = False
 
 
 class NextChunk(BaseQuery[NextChunkReply], tag=69):
@@ -1072,11 +1260,11 @@ class WatchLease(BaseQuery[WatchReply], tag=92):
 
 AdminCommand = (
     FormatPartition | DropPartition | SetQuota | CreateQuotaDirectory | DeleteQuotaDirectory | ImportPage | EvictSession
-    | HoldGarbage | SetTrashRetention | PurgeTrash
+    | HoldGarbage | SetTrashRetention | PurgeTrash | DeleteSnapshot
 )  # fmt: skip
 MaintenanceCommand = (
     RenewMaintenance | ReportStore | CollectGarbage | Compact | ForgetChangedChunks | RecordOrphanScan | RestoreTrash
-    | ExpireTrash
+    | ExpireTrash | SnapshotCommand
 )  # fmt: skip
 Command = (
     AdminCommand | RenewSession | EndSession | CreateInode | Link | Remove | Rename | SetAttributes | SetXattr | Write
@@ -1088,7 +1276,7 @@ Query = (
     Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork
     | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
     | ListLocks | GetDeletionBacklog | FindUnlinked | GetWriteBudget | GetSpace | ListChangedChunks | PeekInode
-    | ListSessions | ListTrash
+    | ListSessions | ListTrash | SnapshotQuery
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -17,6 +17,7 @@ from curve_storage.fs.maintenance.session import RENEW_INTERVAL, MaintenanceSess
 from curve_storage.fs.metadata.ops.space import AMPLE_FREE_BYTES
 from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests import SESSION_TTL, ExpireTrash, SpaceReply
+from curve_storage.fs.snapshots import catalog, cleanup
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
 from curve_storage.fs.worker.config import WorkerConfig
@@ -59,6 +60,8 @@ class Maintainer:
                     self._repeat("trash", _POLL_INTERVAL, self._expire_trash),
                     self._repeat("compaction", _POLL_INTERVAL, self._scanner.scan),
                     self._repeat("orphans", SESSION_TTL, self._collect_orphans),
+                    self._repeat("snapshots", _POLL_INTERVAL, lambda: cleanup.run(self._session.metadata)),
+                    self._repeat("snapshots", SESSION_TTL, self._count_snapshots),
                 ]
             )
         finally:
@@ -122,6 +125,9 @@ class Maintainer:
             metrics.PURGED.labels(self._name, "space" if reply.early else "expired").inc(reply.purged)
             if reply.early:
                 _log.warning("purged trash entries early to free space", filesystem=self._name, entries=reply.purged)
+
+    async def _count_snapshots(self) -> None:
+        metrics.SNAPSHOTS.labels(self._name).set(len(await catalog.list_all(self._session.metadata)))
 
     async def _collect_orphans(self) -> None:
         await orphans.end_abandoned_sessions(self._cluster, self._session)

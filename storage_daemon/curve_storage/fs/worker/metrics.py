@@ -12,6 +12,7 @@ REWRITTEN = metrics.counter("curve_fs_rewritten_bytes_total", "Bytes that compac
 DELETED = metrics.counter("curve_fs_deleted_bytes_total", "Bytes deleted from the object store", (_LABEL, "kind"))
 PURGED = metrics.counter("curve_fs_purged_trash_entries_total", "Purged trash entries", (_LABEL, "reason"))
 FAILURES = metrics.counter("curve_fs_maintenance_failures_total", "Failed maintenance steps", (_LABEL, "task"))
+SNAPSHOTS = metrics.gauge("curve_fs_snapshots", "Snapshots of the file system and its quota directories", (_LABEL,))
 _DATA = metrics.gauge("curve_fs_data_bytes", "Stored file data, by the reason it is kept", (_LABEL, "state"))
 _INLINE = metrics.gauge("curve_fs_inline_bytes", "Small writes that are held on the metaservers", (_LABEL,))
 _CAPACITY = metrics.gauge("curve_fs_store_capacity_bytes", "Size of the object store, if it is known", (_LABEL,))
@@ -22,7 +23,13 @@ _THROTTLED = metrics.gauge("curve_fs_throttled_directories", "Quota directories 
 def record_space(filesystem: str, space: SpaceReply) -> None:
     """Update the gauges of a file system."""
     usage = space.usage
-    states = {"live": usage.live, "hidden": usage.hidden, "pending": usage.pending, "trash": usage.trash}
+    states = {
+        "live": usage.live,
+        "hidden": usage.hidden,
+        "pending": usage.pending,
+        "trash": usage.trash,
+        "held": usage.held,
+    }
     for state, size in states.items():
         _DATA.labels(filesystem, state).set(size)
     _INLINE.labels(filesystem).set(usage.inline)
@@ -34,5 +41,17 @@ def record_space(filesystem: str, space: SpaceReply) -> None:
 
 def forget(filesystem: str) -> None:
     """Remove the series of a file system that this worker no longer maintains."""
-    for metric in (COMPACTIONS, REWRITTEN, DELETED, PURGED, FAILURES, _DATA, _INLINE, _CAPACITY, _FREE, _THROTTLED):
+    for metric in (
+        COMPACTIONS,
+        REWRITTEN,
+        DELETED,
+        PURGED,
+        FAILURES,
+        SNAPSHOTS,
+        _DATA,
+        _INLINE,
+        _CAPACITY,
+        _FREE,
+        _THROTTLED,
+    ):
         metric.remove_by_labels({_LABEL: filesystem})

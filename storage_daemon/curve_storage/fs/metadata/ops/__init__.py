@@ -7,5 +7,6 @@ Each operation reads and changes a `Partition`. It reports a POSIX error by rais
 - `leases`, `journaled`: exclusive access by one mount, and the commands that it may then apply locally.
 - `gc`: removal of unlinked inodes and unreferenced objects.
 - `trash`, `trash_entries`: removed files and quota directories that can still be restored.
+- `snapshot_catalog`, `snapshot_pages`, `restores`, `sharing`: snapshots, clones and the objects that they share.
 - `compaction`, `space`: replacing fragmented slices, and sharing the free space of the object store.
 """

@@ -29,7 +29,7 @@ def set_attributes(partition: Partition, request: SetAttributes) -> InodeReply:
     if request.mode is not None:
         inode.mode = stat.S_IFMT(inode.mode) | stat.S_IMODE(request.mode)
         if (access := get_xattr(partition, inode, acl.ACCESS)) is not None:
-            _store_xattr(partition, inode, acl.ACCESS, acl.with_mode(access, inode.mode))
+            store_xattr(partition, inode, acl.ACCESS, acl.with_mode(access, inode.mode))
     inode.uid = inode.uid if request.uid is None else request.uid
     inode.gid = inode.gid if request.gid is None else request.gid
     inode.atime = inode.atime if request.atime is None else request.atime
@@ -62,7 +62,7 @@ def set_xattr(partition: Partition, request: SetXattr) -> InodeReply:
     elif not exists and (value is None or request.flags & os.XATTR_REPLACE):
         fail(errno.ENODATA)
     before = inode.charged_bytes
-    _store_xattr(partition, inode, name, value)
+    store_xattr(partition, inode, name, value)
     slices.charge(partition, inode, before)
     partition.mark_changed(inode, request.time)
     return InodeReply(inode=inode)
@@ -93,9 +93,9 @@ def inherit(partition: Partition, parent: Inode, inode: Inode, umask: int) -> No
         return
     inode.mode &= ~0o777 | acl.mode_of(default)
     if acl.is_extended(default):
-        _store_xattr(partition, inode, acl.ACCESS, acl.with_mode(default, inode.mode))
+        store_xattr(partition, inode, acl.ACCESS, acl.with_mode(default, inode.mode))
     if inode.is_directory:
-        _store_xattr(partition, inode, acl.DEFAULT, default)
+        store_xattr(partition, inode, acl.DEFAULT, default)
 
 
 def xattr_size(name: bytes, value: bytes | None) -> int:
@@ -103,7 +103,8 @@ def xattr_size(name: bytes, value: bytes | None) -> int:
     return 0 if value is None else len(name) + len(value) + XATTR_OVERHEAD
 
 
-def _store_xattr(partition: Partition, inode: Inode, name: bytes, value: bytes | None) -> None:
+def store_xattr(partition: Partition, inode: Inode, name: bytes, value: bytes | None) -> None:
+    """Set or remove an extended attribute without charging the quotas. Fails with ENOSPC if there are too many."""
     key = keys.key(keys.XATTR, inode.ino) + name
     old = get_xattr(partition, inode, name)
     inode.xattr_list_size += (len(name) + 1) * ((value is not None) - (old is not None))

@@ -18,7 +18,7 @@ from curve_storage.fs.protocol.model import MAX_LINKS, MAX_NAME_LENGTH, MAX_SYML
 from curve_storage.fs.protocol.requests import CreateInode, InodeReply, Link, Remove, Rename, UnlinkReply, encode
 
 DIRECTORY_SIZE: Final = 4096
-_TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
+INODE_TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
 decode_entry: Final = msgspec.msgpack.Decoder(DirEntry).decode
 
 
@@ -49,7 +49,7 @@ def find_entry(partition: Partition, parent: int, name: bytes) -> DirEntry | Non
 def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
     """Create an inode and, unless it is an unnamed temporary file, its directory entry."""
     parent, kind, time = get_directory(partition, request.parent), stat.S_IFMT(request.mode & 0xFFFF), request.time
-    if kind not in _TYPES or (request.name is None and kind != stat.S_IFREG):
+    if kind not in INODE_TYPES or (request.name is None and kind != stat.S_IFREG):
         fail(errno.EINVAL)
     if len(request.target) > MAX_SYMLINK_LENGTH:
         fail(errno.ENAMETOOLONG)
@@ -169,6 +169,15 @@ def attach_to_root(partition: Partition, name: bytes, inode: Inode, time: int) -
     if find_entry(partition, ROOT_INO, name) is not None:
         fail(errno.EEXIST)
     _add_entry(partition, partition.inode(ROOT_INO), name, inode, time)
+
+
+def restore_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode) -> None:
+    """Add an entry to a directory that is being restored, without changing any times. Fails with EINVAL."""
+    if not parent.is_directory or find_entry(partition, parent.ino, name) is not None:
+        fail(errno.EINVAL)
+    times = parent.mtime, parent.ctime
+    _add_entry(partition, parent, name, inode, inode.ctime)
+    parent.mtime, parent.ctime = times
 
 
 def _keep_in_trash(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int) -> None:

@@ -76,9 +76,12 @@ def acquire_lease(
     ):
         return r.AcquireReply()
     quota_dir = partition.get_quota_dir(inode.quota_dir)
-    if quota_dir is not None and (quota_dir.in_trash or partition.has_too_much_deleted(quota_dir)):
+    if quota_dir is not None and (not quota_dir.is_attached or partition.has_too_much_deleted(quota_dir)):
         return r.AcquireReply()
     state = partition.state
+    for capture in state.captures.values():
+        if capture.covers(inode.quota_dir) and state.clock < capture.no_leases_until:
+            return r.AcquireReply()
     inode.lease = next(
         (n for n, each in state.leases.items() if (each.session, each.quota_dir) == (session_id, inode.quota_dir)), 0
     )

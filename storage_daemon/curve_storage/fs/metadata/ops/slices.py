@@ -3,8 +3,8 @@
 A file's size and slices change together in one command, after the client has uploaded the objects. Two invariants hold:
 
 - Beyond the file's size, its slices yield only zeros.
-- A slice that is removed is recorded as garbage by the same command. An object is therefore never deleted while a slice
-  refers to it, and never leaked once a slice has referred to it.
+- A slice that is removed is recorded as garbage by the same command, unless it is still shared (see `sharing`). An
+  object is therefore never deleted while a slice refers to it, and never leaked once a slice has referred to it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import space
+from curve_storage.fs.metadata.ops import sharing, space
 from curve_storage.fs.metadata.partition import Partition, fail
 from curve_storage.fs.protocol.model import (
     CHUNK_SIZE,
@@ -60,6 +60,10 @@ def write(partition: Partition, request: Write) -> InodeReply:
     inode = partition.inode(request.ino)
     if not all(map(is_valid_slice, request.slices)):
         fail(errno.EINVAL)
+    for each in request.slices:
+        # Removing such a slice would drop a reference that belongs to a snapshot or to another file.
+        if each.objects is not None and (each.objects.origin or sharing.is_shared(partition, inode.ino, each)):
+            fail(errno.EINVAL)
     before = _new_version(partition, inode)
     size = inode.size
     _add_slices(partition, inode, request.slices)
@@ -212,11 +216,11 @@ def _add_slices(partition: Partition, inode: Inode, slices: list[Slice]) -> None
             if any(new.offset <= old.offset and old.end <= new.end for new in slices):
                 remove_slice(partition, inode, key, old)
     for file_slice in slices:
-        _put_slice(partition, inode, file_slice)
+        put_slice(partition, inode, file_slice)
         inode.size = max(inode.size, file_slice.end)
 
 
-def _put_slice(partition: Partition, inode: Inode, file_slice: Slice) -> None:
+def put_slice(partition: Partition, inode: Inode, file_slice: Slice) -> None:
     """Add a file's newest slice, and list its chunk for the maintenance worker if it could need compaction."""
     inode.last_slice_seq += 1
     store_slice(partition, inode, inode.last_slice_seq, file_slice)
@@ -236,16 +240,22 @@ def store_slice(partition: Partition, inode: Inode, seq: int, file_slice: Slice)
         inode.stored_bytes += file_slice.length
     if file_slice.is_temporarily_inline:
         partition.space_change(inode.quota_dir).inline += file_slice.length
+    if file_slice.objects is not None and file_slice.objects.origin:
+        partition.space_change(inode.quota_dir).shared += file_slice.length
 
 
 def remove_slice(partition: Partition, inode: Inode, key: bytes, file_slice: Slice) -> None:
-    """Remove a slice and queue its objects for deletion."""
+    """Remove a slice and queue its objects for deletion, unless they are shared."""
     partition.delete(key)
     if not file_slice.is_hole:
         inode.stored_bytes -= file_slice.length
     if file_slice.is_temporarily_inline:
         partition.space_change(inode.quota_dir).inline -= file_slice.length
     if file_slice.objects is not None:
+        if file_slice.objects.origin:
+            partition.space_change(inode.quota_dir).shared -= file_slice.length
+        if partition.state.has_shared and sharing.remove_from_file(partition, inode, file_slice):
+            return
         seq = keys.unpack(key, 3)[2]
         time = (
             DUE_IMMEDIATELY
@@ -295,7 +305,7 @@ def _thin_out_chunk(partition: Partition, inode: Inode, chunk: int) -> bool:
         return False
     for key, value in found:
         remove_slice(partition, inode, key, decode_slice(value))
-    _put_slice(partition, inode, Slice(chunk * CHUNK_SIZE, _chunk_end(chunk) - chunk * CHUNK_SIZE))
+    put_slice(partition, inode, Slice(chunk * CHUNK_SIZE, _chunk_end(chunk) - chunk * CHUNK_SIZE))
     return True
 
 
@@ -314,7 +324,7 @@ def _zero_in_chunk(partition: Partition, inode: Inode, chunk: int, start: int, e
         elif file_slice.offset < end and start < file_slice.end and not file_slice.is_hole:
             needs_hole = True
     if needs_hole:
-        _put_slice(partition, inode, Slice(start, end - start))
+        put_slice(partition, inode, Slice(start, end - start))
     elif 0 < dropped < len(found):
         _mark_chunk_changed(partition, inode, chunk)
     return dropped

@@ -151,7 +151,9 @@ def _total_usage(partition: Partition) -> SpaceUsage:
 
 def _reclaimable(usage: SpaceUsage) -> int:
     """Return the bytes that compaction and garbage collection will free."""
-    return usage.pending + max(0, usage.hidden - (usage.live + usage.trash) * TOLERATED_HIDDEN_PERCENT // 100)
+    # The hidden bytes may lie in shared slices, which compaction leaves alone.
+    hidden = usage.hidden - usage.shared
+    return usage.pending + max(0, hidden - (usage.live + usage.trash) * TOLERATED_HIDDEN_PERCENT // 100)
 
 
 def _worth_waiting_for(usage: SpaceUsage, free: int | None) -> int:

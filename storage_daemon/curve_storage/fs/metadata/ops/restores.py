@@ -1,0 +1,145 @@
+"""Build a quota directory from the items of a snapshot or a backup, and give it its name when it is complete.
+
+The directory is a consistent tree after every command, so it can be checked and deleted like any other.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata.ops import attributes, directories, quotas, sharing, slices
+from curve_storage.fs.metadata.partition import Partition, fail
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, ROOT_INO, Inode, QuotaDirectory, QuotaUsage
+from curve_storage.fs.protocol.snapshots import TreeInode, TreeLink, TreeSlice, TreeXattr
+
+
+class Restore(msgspec.Struct, array_like=True):
+    """An unfinished restore: its session, and how many inodes it has reserved and created."""
+
+    session: int
+    reserved: int
+    created: int = 0
+
+
+decode: Final = msgspec.msgpack.Decoder(Restore).decode
+
+
+def begin(partition: Partition, session: int, request: r.BeginRestore) -> r.RestoresReply:
+    """Reserve consecutive inode numbers, of which the first is that of the new quota directory."""
+    ino = partition.allocate_ino(0)
+    partition.state.ino_counter += request.inodes
+    if partition.state.ino_counter >> INO_BITS:
+        fail(errno.ENOSPC)
+    partition.put(keys.key(keys.RESTORE, ino), r.encode(Restore(session, request.inodes)))
+    return r.RestoresReply(inos=[ino])
+
+
+def add_items(partition: Partition, request: r.AddRestoredItems) -> r.Reply:
+    """Apply one page of items, and charge it to the quotas."""
+    restore, top = _load(partition, request.ino), request.ino
+    if request.borrow and any(each.level < r.MOUNT_LEVEL for each in sessions.list_open(partition).values()):
+        fail(errno.EPROTO)
+
+    def get_inode(index: int) -> Inode:
+        return partition.inode(top + index) if index < restore.created else fail(errno.EINVAL)
+
+    size = files = 0
+    for item in request.items:
+        if isinstance(item, TreeInode):
+            if not item.index == restore.created < restore.reserved or partition.peek(top + item.index) is not None:
+                fail(errno.EINVAL)
+            _create_inode(partition, top, item, get_inode(item.parent) if item.index else None)
+            restore.created += 1
+            files += 1
+            continue
+        inode = get_inode(item.index)
+        before = inode.charged_bytes
+        partition.mark_changed(inode)
+        if isinstance(item, TreeLink):
+            if inode.is_directory:
+                fail(errno.EINVAL)
+            inode.links += 1
+            files += 1
+            directories.restore_entry(partition, get_inode(item.parent), item.name, inode)
+        elif isinstance(item, TreeXattr):
+            attributes.store_xattr(partition, inode, item.name, item.value)
+        else:
+            _add_slice(partition, inode, item, request.borrow)
+        size += inode.charged_bytes - before
+    partition.charge_quota(get_inode(0), size, files)
+    partition.put(keys.key(keys.RESTORE, top), r.encode(restore))
+    return r.Reply()
+
+
+def _create_inode(partition: Partition, top: int, item: TreeInode, parent: Inode | None) -> None:
+    if item.mode > 0xFFFF or stat.S_IFMT(item.mode) not in (directories.INODE_TYPES if parent else (stat.S_IFDIR,)):
+        fail(errno.EINVAL)
+    links = 2 if stat.S_ISDIR(item.mode) else 1
+    inode = Inode(top + item.index, item.mode, item.uid, item.gid, links, item.atime, item.mtime, item.ctime, item.size)
+    inode.device, inode.target, inode.quota_dir = item.device, item.target, top
+    partition.mark_changed(inode)
+    if parent is None:
+        inode.parent = ROOT_INO
+        partition.store_quota_dir(QuotaDirectory(top, b"", QuotaUsage()))
+    else:
+        directories.restore_entry(partition, parent, item.name, inode)
+
+
+def _add_slice(partition: Partition, inode: Inode, item: TreeSlice, borrow: bool) -> None:
+    file_slice, objects = item.file_slice, item.file_slice.objects
+    is_valid_hole = file_slice.is_hole and file_slice.offset % CHUNK_SIZE + file_slice.length <= CHUNK_SIZE
+    if not (inode.is_file and (is_valid_hole or slices.is_valid_slice(file_slice))):
+        fail(errno.EINVAL)
+    if not inode.size:
+        # Nothing would ever read or remove the slice.
+        return
+    if objects is not None and borrow:
+        sharing.borrow(partition, item.ino, objects)
+        file_slice = replace(file_slice, objects=replace(objects, origin=objects.origin or item.ino))
+    elif objects is not None and objects.origin:
+        fail(errno.EINVAL)
+    inode.version += 1
+    slices.put_slice(partition, inode, file_slice)
+
+
+def finish(partition: Partition, request: r.FinishRestore) -> r.Reply:
+    """Give the directory its name and its limits."""
+    restore, quota_dir = _load(partition, request.ino), partition.get_quota_dir(request.ino)
+    if quota_dir is None or restore.created != restore.reserved:
+        fail(errno.EINVAL)
+    directories.attach_to_root(partition, request.name, partition.inode(request.ino), request.time)
+    quota_dir.name, quota_dir.origin = request.name, request.origin
+    quota_dir.usage.max_bytes, quota_dir.usage.max_files = request.max_bytes, request.max_files
+    partition.store_quota_dir(quota_dir)
+    partition.delete(keys.key(keys.RESTORE, request.ino))
+    return r.Reply()
+
+
+def abort(partition: Partition, request: r.AbortRestore) -> r.Reply:
+    """Queue the directory of an unfinished restore for removal. A finished one is left alone."""
+    key = keys.key(keys.RESTORE, request.ino)
+    if partition.get(key) is not None and (quota_dir := partition.get_quota_dir(request.ino)) is not None:
+        partition.require_no_leases(request.ino)
+        partition.charge_quota(partition.inode(request.ino), -quota_dir.usage.bytes, -quota_dir.usage.files)
+        quotas.destroy(partition, request.ino)
+    partition.delete(key)
+    return r.Reply()
+
+
+def list_abandoned(partition: Partition) -> r.RestoresReply:
+    """Return unfinished restores whose sessions have ended."""
+    found = partition.scan_prefix(keys.RESTORE, r.MAX_PAGE_ITEMS)
+    return r.RestoresReply(
+        inos=[keys.unpack(key, 1)[0] for key, value in found if not sessions.is_open(partition, decode(value).session)]
+    )
+
+
+def _load(partition: Partition, ino: int) -> Restore:
+    return decode(partition.get(keys.key(keys.RESTORE, ino)) or fail(errno.ESTALE))

@@ -1,0 +1,111 @@
+"""The list of a file system's snapshots, which partition 0 keeps.
+
+A snapshot has a name only while it is complete. Before that, and after its deletion, it is unnamed. An unnamed snapshot
+that no session uses is abandoned. That is final, and the maintenance worker then removes its pages and its record.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Final
+
+import msgspec
+
+from curve_storage.fs.metadata import keys, sessions
+from curve_storage.fs.metadata.partition import Partition, fail
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.snapshots import Snapshot
+from curve_storage.units import MiB
+
+_SNAPSHOTS_PER_PAGE: Final = 100
+_MAX_REPLY_BYTES: Final = MiB
+
+decode: Final = msgspec.msgpack.Decoder(Snapshot).decode
+
+
+def begin(partition: Partition, session: int, request: r.BeginSnapshot) -> r.Reply:
+    """Record an unnamed snapshot that the session is about to take."""
+    snapshot = msgspec.structs.replace(request.snapshot, sessions=[session])
+    partition.put(_unnamed_key(snapshot.id), r.encode(snapshot))
+    return r.Reply()
+
+
+def commit(partition: Partition, session: int, request: r.CommitSnapshot) -> r.SnapshotReply:
+    """Give a complete snapshot its name, unless that is taken. Reply with the snapshot that has the name."""
+    snapshot = request.snapshot
+    if (existing := find(partition, snapshot.name)) is not None:
+        return r.SnapshotReply(snapshot=existing)
+    begun = _load(partition, _unnamed_key(snapshot.id))
+    if begun is None or session not in begun.sessions:
+        fail(errno.ESTALE)
+    partition.delete(_unnamed_key(snapshot.id))
+    partition.put(_named_key(snapshot.name), r.encode(snapshot))
+    return r.SnapshotReply(snapshot=snapshot)
+
+
+def delete(partition: Partition, request: r.DeleteSnapshot) -> r.Reply:
+    """Remove a snapshot's name."""
+    if (snapshot := find(partition, request.name)) is not None and snapshot.id == request.id:
+        partition.delete(_named_key(snapshot.name))
+        partition.put(_unnamed_key(snapshot.id), r.encode(snapshot))
+    return r.Reply()
+
+
+def pin(partition: Partition, session: int, request: r.PinSnapshot) -> r.SnapshotReply:
+    """Keep a named snapshot for the session, and reply with it."""
+    if (snapshot := find(partition, request.name)) is not None:
+        snapshot.sessions = [*_open_sessions(partition, snapshot), session]
+        partition.put(_named_key(snapshot.name), r.encode(snapshot))
+    return r.SnapshotReply(snapshot=snapshot)
+
+
+def unpin(partition: Partition, session: int, request: r.UnpinSnapshot) -> r.Reply:
+    """Undo one `pin` or `begin` of the session."""
+    for key in (_named_key(request.name), _unnamed_key(request.id)):
+        snapshot = _load(partition, key)
+        if snapshot is not None and snapshot.id == request.id and session in snapshot.sessions:
+            snapshot.sessions.remove(session)
+            partition.put(key, r.encode(snapshot))
+    return r.Reply()
+
+
+def forget(partition: Partition, request: r.ForgetSnapshot) -> r.Reply:
+    """Remove the record of an abandoned snapshot whose pages are gone."""
+    partition.delete(_unnamed_key(request.id))
+    return r.Reply()
+
+
+def find(partition: Partition, name: str) -> Snapshot | None:
+    """Return the snapshot with this name, or None."""
+    return _load(partition, _named_key(name))
+
+
+def list_page(partition: Partition, query: r.ListSnapshots) -> r.SnapshotsReply:
+    """Return one page of the named or the unnamed snapshots, without the sessions that have ended."""
+    kind = keys.UNNAMED_SNAPSHOT if query.unnamed else keys.SNAPSHOT
+    reply, size = r.SnapshotsReply(), 0
+    for key, value in partition.scan(kind + query.after + b"\0", keys.prefix_end(kind), _SNAPSHOTS_PER_PAGE):
+        snapshot = decode(value)
+        snapshot.sessions = _open_sessions(partition, snapshot)
+        reply.snapshots.append(snapshot)
+        reply.next_after = key[1:]
+        if (size := size + len(value)) > _MAX_REPLY_BYTES:
+            break
+    return reply
+
+
+def _open_sessions(partition: Partition, snapshot: Snapshot) -> list[int]:
+    return [each for each in snapshot.sessions if sessions.is_open(partition, each)]
+
+
+def _load(partition: Partition, key: bytes) -> Snapshot | None:
+    found = partition.get(key)
+    return None if found is None else decode(found)
+
+
+def _named_key(name: str) -> bytes:
+    return keys.SNAPSHOT + name.encode()
+
+
+def _unnamed_key(snapshot_id: int) -> bytes:
+    return keys.key(keys.UNNAMED_SNAPSHOT, snapshot_id)

@@ -1,0 +1,102 @@
+"""Capture and release the part of a snapshot that lies in one partition. `fs.snapshots.capture` drives the steps."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from typing import Final
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import sharing
+from curve_storage.fs.metadata.partition import LeaseConflictError, Partition, fail
+from curve_storage.fs.metadata.state import Capture, InodeLease
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.protocol.snapshots import TreeSlice, decode_items
+
+MAX_FREEZE_MS: Final = 2000
+"""The longest time for which a snapshot of several partitions delays changes."""
+_MAX_LEASE_BAN_MS: Final = int(2 * r.LEASE_TTL * 1000)
+_REFERENCES_PER_STEP: Final = 256
+
+
+def begin(partition: Partition, request: r.BeginCapture) -> r.Reply:
+    """Start to keep the slices that are removed from the source, and stop granting leases in it."""
+    if partition.get(keys.key(keys.DROPPED_SNAPSHOT, request.id)) is not None:
+        fail(errno.ESTALE)
+    state = partition.state
+    state.has_shared = True
+    state.captures[request.id] = Capture(request.quota_dir, no_leases_until=state.clock + _MAX_LEASE_BAN_MS)
+    return r.Reply()
+
+
+def quiesce(partition: Partition, request: r.QuiesceWriters) -> r.Reply:
+    """Raise LeaseConflictError until the source has no leases, and then freeze the partition if that is requested."""
+    capture = _get_capture(partition, request.id)
+    partition.require_no_leases(capture.quota_dir)
+    if request.freeze:
+        capture.frozen_until = partition.state.clock + MAX_FREEZE_MS
+    return r.Reply()
+
+
+def resume(partition: Partition, request: r.ResumeWriters) -> r.Reply:
+    """Allow leases and changes again."""
+    capture = _get_capture(partition, request.id)
+    capture.no_leases_until = capture.frozen_until = 0
+    return r.Reply()
+
+
+def check_not_frozen(partition: Partition) -> None:
+    """Raise LeaseConflictError while the partition is frozen, so that the mount retries its change shortly."""
+    if any(partition.state.clock < each.frozen_until for each in partition.state.captures.values()):
+        # Mounts of all versions poll after a conflict with reservations. None exist for ROOT_INO, so none is recalled.
+        raise LeaseConflictError(0, InodeLease(0, 0), ROOT_INO)
+
+
+def add_page(partition: Partition, request: r.AddSnapshotPage) -> r.Reply:
+    """Store a page of items, and add a reference to each of their objects."""
+    _get_capture(partition, request.id)
+    key = keys.key(keys.SNAPSHOT_PAGE, request.id, request.page)
+    if partition.get(key) is not None:
+        fail(errno.EEXIST)
+    partition.put(key, r.encode(request.items))
+    for item in request.items:
+        if isinstance(item, TreeSlice) and item.file_slice.objects is not None:
+            sharing.hold(partition, request.quota_dir, item.ino, item.file_slice)
+    return r.Reply()
+
+
+def end(partition: Partition, request: r.EndCapture) -> r.Reply:
+    """End a capture and release one batch of references. Reply with EINPROGRESS if there may be more."""
+    partition.state.captures.pop(request.id, None)
+    prefix = keys.key(keys.CAPTURED, request.id)
+    found = partition.scan_prefix(prefix, _REFERENCES_PER_STEP)
+    for key, _ in found:
+        sharing.release(partition, key[len(prefix) :])
+        partition.delete(key)
+    if request.drop and not found:
+        # The session that took the snapshot may have ended in partition 0 only, and must not start here afterwards.
+        partition.put(keys.key(keys.DROPPED_SNAPSHOT, request.id), b"")
+        found = partition.scan_prefix(keys.key(keys.SNAPSHOT_PAGE, request.id), 1)
+        for key, page in found:
+            for reference in references(page):
+                sharing.release(partition, reference)
+            partition.delete(key)
+    return r.Reply(errno.EINPROGRESS if found else 0)
+
+
+def references(page: bytes) -> Iterator[bytes]:
+    """Yield the key of each `SharedSlice` that a stored page refers to."""
+    for item in decode_items(page):
+        if isinstance(item, TreeSlice) and item.file_slice.objects is not None:
+            yield sharing.key_of(item.ino, item.file_slice.objects)
+
+
+def get_page(partition: Partition, query: r.GetSnapshotPage) -> r.SnapshotPageReply:
+    """Return a stored page. Fails with ESTALE if it does not exist."""
+    key = keys.key(keys.SNAPSHOT_PAGE, query.id, query.page)
+    return r.SnapshotPageReply(items=partition.get(key) or fail(errno.ESTALE))
+
+
+def _get_capture(partition: Partition, snapshot_id: int) -> Capture:
+    return partition.state.captures.get(snapshot_id) or fail(errno.ESTALE)

@@ -1,0 +1,108 @@
+"""The records that describe a file system snapshot, and the items in which it stores a directory tree.
+
+A tree is a sequence of items that rebuilds it when they are applied in order. Items refer to inodes by an index, which
+counts the `TreeInode` items from 0 for the top directory, so they do not depend on inode numbers.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from curve_storage.fs.protocol.model import Number, QuotaUsage, Slice, Time, Uint32
+
+
+class TreeInode(msgspec.Struct, array_like=True, tag=1):
+    """An inode with its first name. The top directory has the index 0, and its parent and name are ignored."""
+
+    index: Number
+    parent: Number
+    name: bytes
+    mode: Uint32
+    uid: Uint32
+    gid: Uint32
+    atime: Time
+    mtime: Time
+    ctime: Time
+    size: Number
+    device: Uint32 = 0
+    target: bytes = b""
+
+
+class TreeLink(msgspec.Struct, array_like=True, tag=2):
+    """A further name of a file."""
+
+    index: Number
+    parent: Number
+    name: bytes
+
+
+class TreeXattr(msgspec.Struct, array_like=True, tag=3):
+    """An extended attribute or an access control list."""
+
+    index: Number
+    name: bytes
+    value: bytes
+
+
+class TreeSlice(msgspec.Struct, array_like=True, tag=4):
+    """A slice, which hides the file's earlier ones. `ino` is the inode number to pass to `SliceObjects.name`."""
+
+    index: Number
+    ino: Number
+    file_slice: Slice
+
+
+TreeItem = TreeInode | TreeLink | TreeXattr | TreeSlice
+decode_items: Final = msgspec.msgpack.Decoder(list[TreeItem]).decode
+
+
+class SnapshotTree(msgspec.Struct, array_like=True):
+    """One directory tree of a snapshot.
+
+    Attributes:
+        name: The name of the quota directory, or empty for the files outside all quota directories.
+        usage: The quota that a restored copy uses, and the limits that the quota directory had.
+        inodes: The number of `TreeInode` items.
+        object_bytes: The size of the objects that the tree refers to.
+        partition, first_page, pages: Where the items are stored.
+    """
+
+    name: bytes
+    usage: QuotaUsage
+    inodes: int = 0
+    object_bytes: int = 0
+    partition: int = 0
+    first_page: int = 0
+    pages: int = 0
+
+
+class Snapshot(msgspec.Struct, array_like=True):
+    """A snapshot of a quota directory or of a whole file system.
+
+    Attributes:
+        id: A random number that identifies the snapshot's pages.
+        source: The name that the quota directory had, or empty for the whole file system.
+        time: When it was taken, in nanoseconds since the Unix epoch.
+        partitions: The numbers of the partitions that store its pages.
+        sessions: The maintenance sessions that are taking or reading it. It is kept while one of them lasts.
+    """
+
+    id: Number
+    name: str
+    source: bytes
+    time: Time
+    partitions: list[Uint32]
+    trees: list[SnapshotTree] = []
+    labels: dict[str, str] = {}
+    sessions: list[Number] = []
+
+    @property
+    def size(self) -> int:
+        """The bytes of quota that a restored copy uses."""
+        return sum(tree.usage.bytes for tree in self.trees)
+
+    @property
+    def files(self) -> int:
+        return sum(tree.usage.files for tree in self.trees)

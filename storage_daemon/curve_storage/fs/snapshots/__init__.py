@@ -1,0 +1,10 @@
+"""Snapshots and clones of quota directories and of whole file systems. They copy metadata, and share the objects.
+
+The caller does the work in its own maintenance session, and the result gets its name in the last step. An interrupted
+operation therefore starts again when it is repeated, and the maintenance worker removes what it has left.
+
+- `catalog`: finds, lists, pins, reads and deletes snapshots.
+- `capture`: takes them. `tree_reader` turns a point-in-time view of a partition into their items.
+- `restore`: restores and clones them into new quota directories.
+- `cleanup`: removes deleted snapshots and the remains of interrupted operations.
+"""

@@ -1,0 +1,165 @@
+"""Take a snapshot of a quota directory or of a whole file system.
+
+1. Each partition starts to keep the slices that are removed from the source, and stops granting leases in it.
+2. The existing leases are recalled, so that the metaservers have all changes that applications have completed.
+3. A point-in-time view of each partition is opened. If there are several, all are frozen until all views are open.
+4. The trees are read from the views and stored as pages, which add their references to the objects.
+5. The snapshot gets its name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import re
+import secrets
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import Final
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.client.retry import Backoff
+from curve_storage.errors import Aborted, AlreadyExists, InvalidArgument, Unavailable
+from curve_storage.fs.admin import quotas
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.partition import decode_quota_dir
+from curve_storage.fs.metadata.state import PartitionState
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, QuotaDirectory, QuotaUsage
+from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree
+from curve_storage.fs.snapshots import catalog, cleanup
+from curve_storage.fs.snapshots.tree_reader import TreeReader, View
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,254}")
+_MAX_ATTEMPTS: Final = 8
+
+
+async def create(
+    session: MaintenanceSession, name: str, source: str | None, labels: Mapping[str, str] | None = None
+) -> Snapshot:
+    """Take a snapshot of the quota directory `source`, or with None of the file system. An existing one is returned.
+
+    Raises:
+        NotFound: The quota directory does not exist.
+        AlreadyExists: A snapshot of another source has this name.
+        CurveError: A name is invalid, or the metaservers are unavailable.
+    """
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument(
+            f"{name!r} is not a valid name for a snapshot",
+            todo="Use up to 255 letters, digits and the characters _ . : - and begin with a letter or a digit",
+        )
+    if (snapshot := await catalog.find(session.metadata, name)) is None:
+        async with temporary(session, source) as taken:
+            taken.name, taken.labels = name, dict(labels or {})
+            snapshot = (await session.metadata.execute(ROOT_INO, r.CommitSnapshot(taken))).snapshot
+    assert snapshot is not None
+    if snapshot.source != os.fsencode(source or ""):
+        raise AlreadyExists(
+            f"cannot create the snapshot {name!r}: a snapshot of /{os.fsdecode(snapshot.source)} has this name",
+            where=session.filesystem.name,
+            todo="Choose another name",
+        )
+    return snapshot
+
+
+@asynccontextmanager
+async def temporary(session: MaintenanceSession, source: str | None) -> AsyncIterator[Snapshot]:
+    """Provide a new snapshot that has no name, and abandon it on exit. Raises as `create`."""
+    metadata, backoff, cause = session.metadata, Backoff(0.1, 5.0), ""
+    for _ in range(_MAX_ATTEMPTS):
+        quota_dir = 0 if source is None else (await quotas.get(metadata, session.filesystem.name, source)).ino
+        partitions = [ino >> INO_BITS for ino in ([quota_dir] if quota_dir else metadata.partition_inos)]
+        snapshot = Snapshot(secrets.randbits(63), "", os.fsencode(source or ""), 0, partitions)
+        try:
+            try:
+                await metadata.execute(ROOT_INO, r.BeginSnapshot(snapshot))
+                await _Attempt(metadata, snapshot, quota_dir).run()
+            except Aborted as error:
+                cause = error.what
+            else:
+                yield snapshot
+                return
+        finally:
+            await catalog.try_to_release(metadata.execute(ROOT_INO, r.UnpinSnapshot("", snapshot.id)))
+        await asyncio.sleep(backoff.next())
+    raise Unavailable(f"cannot take the snapshot: {cause}", where=session.filesystem.name, todo="Retry")
+
+
+class _Attempt:
+    """One attempt to store the pages of a snapshot. It raises Aborted if another attempt may succeed."""
+
+    def __init__(self, metadata: MetadataClient, snapshot: Snapshot, quota_dir: int) -> None:
+        self._metadata = metadata
+        self._snapshot = snapshot
+        self._quota_dir = quota_dir
+        # Partitions in the same copyset share one view, because they use the same ID.
+        self._views = [View(metadata, number, snapshot.id) for number in snapshot.partitions]
+        self._needs_freeze = len(self._views) > 1
+
+    async def run(self) -> None:
+        try:
+            await self._open_views()
+            await gather_or_cancel(map(self._store_trees, self._views))
+            self._snapshot.trees.sort(key=lambda tree: tree.name)
+        finally:
+            await catalog.try_to_release(gather_or_cancel(view.close() for view in self._views))
+
+    async def _open_views(self) -> None:
+        snapshot = self._snapshot
+        try:
+            await self._execute_everywhere(r.BeginCapture(snapshot.id, self._quota_dir))
+            # A recall can take seconds, so no partition is frozen until all of them are free of leases.
+            await self._execute_everywhere(r.QuiesceWriters(snapshot.id))
+            if self._needs_freeze:
+                await self._execute_everywhere(r.QuiesceWriters(snapshot.id, freeze=True))
+            snapshot.time = int(self._metadata.clock.wall() * 1e9)
+            states = await gather_or_cancel(view.open() for view in self._views)
+        finally:
+            await catalog.try_to_release(self._execute_everywhere(r.ResumeWriters(snapshot.id)))
+        if not all(map(self._is_quiescent, states)):
+            raise Aborted("the metaservers answered too slowly to establish a consistent point in time")
+
+    def _is_quiescent(self, state: PartitionState) -> bool:
+        """Return whether a view was opened before the ban on leases and the freeze had expired."""
+        capture = state.captures.get(self._snapshot.id)
+        if capture is None or any(capture.covers(lease.quota_dir) for lease in state.leases.values()):
+            return False
+        return not self._needs_freeze or state.clock < capture.frozen_until
+
+    async def _store_trees(self, view: View) -> None:
+        page = 0
+        for source in await self._list_sources(view):
+            limits = QuotaUsage(max_bytes=source.usage.max_bytes, max_files=source.usage.max_files)
+            tree = SnapshotTree(source.name, limits, partition=view.partition, first_page=page)
+            reader = TreeReader(view, source.ino or ROOT_INO, tree)
+            async for items in reader.pages():
+                await self._execute(view, r.AddSnapshotPage(self._snapshot.id, page, source.ino, items))
+                page += 1
+            if unknown := reader.partitions.difference(self._snapshot.partitions):
+                # This request makes the client reload the list of partitions for the next attempt.
+                await self._metadata.query(max(unknown) << INO_BITS, r.GetUsage())
+                raise Aborted("a partition was added")
+            tree.pages = page - tree.first_page
+            self._snapshot.trees.append(tree)
+        await cleanup.end_capture(self._metadata, view.partition, self._snapshot.id, drop=False)
+
+    async def _list_sources(self, view: View) -> list[QuotaDirectory]:
+        """Return the quota directories to store. One with the number 0 stands for the files outside all of them."""
+        prefix = keys.key(keys.QUOTA_DIR, self._quota_dir) if self._quota_dir else keys.QUOTA_DIR
+        found = [] if self._quota_dir or view.partition else [QuotaDirectory(0, b"", QuotaUsage())]
+        async for pairs in view.read([(prefix, keys.prefix_end(prefix))]):
+            found += [each for _, value in pairs if (each := decode_quota_dir(value)).is_attached]
+        if self._quota_dir and not found:
+            raise Aborted("the quota directory was deleted")
+        return found
+
+    async def _execute_everywhere(self, command: r.BaseCommand[r.Reply]) -> None:
+        await gather_or_cancel(self._execute(view, command) for view in self._views)
+
+    async def _execute(self, view: View, command: r.BaseCommand[r.Reply]) -> None:
+        if (await self._metadata.execute(view.partition << INO_BITS, command, expected=(errno.ESTALE,))).errno:
+            raise Aborted("the maintenance session was out of contact for too long")

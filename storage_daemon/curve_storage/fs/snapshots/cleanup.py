@@ -1,0 +1,48 @@
+"""Remove deleted snapshots, and what interrupted snapshots and restores have left. All functions raise CurveError."""
+
+from __future__ import annotations
+
+import errno
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
+from curve_storage.fs.protocol.snapshots import Snapshot
+from curve_storage.fs.snapshots import catalog
+
+
+async def run(metadata: MetadataClient) -> None:
+    """Remove all abandoned snapshots and restores. Garbage collection then deletes the objects that only they kept."""
+    await remove_snapshots(metadata)
+    for partition_ino in metadata.partition_inos:
+        await abort_restores(metadata, partition_ino)
+
+
+async def remove_snapshots(metadata: MetadataClient) -> None:
+    """Remove the unnamed snapshots that no session uses."""
+    groups: dict[tuple[int, ...], list[Snapshot]] = {}
+    for snapshot in await catalog.list_all(metadata, unnamed=True):
+        if not snapshot.sessions:
+            groups.setdefault(tuple(snapshot.partitions), []).append(snapshot)
+
+    async def remove(snapshots: list[Snapshot]) -> None:
+        for each in snapshots:
+            await gather_or_cancel(end_capture(metadata, number, each.id, drop=True) for number in each.partitions)
+            await metadata.execute(ROOT_INO, r.ForgetSnapshot(each.id))
+
+    # An unavailable partition must not keep the snapshots of the others from being removed.
+    await gather_or_cancel(map(remove, groups.values()))
+
+
+async def abort_restores(metadata: MetadataClient, partition_ino: int) -> None:
+    """Delete the unfinished directories of a partition whose sessions have ended."""
+    for ino in (await metadata.query(partition_ino, r.ListAbandonedRestores())).inos:
+        await metadata.execute(ino, r.AbortRestore(ino))
+
+
+async def end_capture(metadata: MetadataClient, partition: int, snapshot_id: int, *, drop: bool) -> None:
+    """Repeat `EndCapture` until it is done."""
+    command = r.EndCapture(snapshot_id, drop)
+    while (await metadata.execute(partition << INO_BITS, command, expected=(errno.EINPROGRESS,))).errno:
+        pass

@@ -1,0 +1,88 @@
+"""Copy the objects of a snapshot or a backup into a file system that cannot share them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.client.stall_monitor import StallMonitor
+from curve_storage.errors import Corruption, NotFound, Unavailable
+from curve_storage.fs.client.data.object_io import SliceStore, checksums_of
+from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.protocol.model import OBJECT_SIZE, PIECE_SIZE
+from curve_storage.fs.protocol.snapshots import TreeItem, TreeSlice
+
+ObjectReader = Callable[[TreeSlice, int], Awaitable[bytes]]
+"""Returns one whole object of a slice, given the number of its block."""
+_MAX_CONCURRENT_COPIES: Final = 6
+_STORE_TIMEOUT: Final = 120.0
+
+
+def reader_of(session: MaintenanceSession) -> ObjectReader:
+    """Return a reader for the objects of a file system's snapshots."""
+    objects = _open_slice_store(session)
+
+    async def read(item: TreeSlice, block: int) -> bytes:
+        start = item.file_slice.offset + block * OBJECT_SIZE
+        try:
+            return await objects.read(item.ino, item.file_slice, start, min(start + OBJECT_SIZE, item.file_slice.end))
+        except NotFound as error:
+            raise Corruption(
+                "cannot restore the snapshot: one of its objects is missing from the object store",
+                where=error.where,
+                todo=f"Run `curve fs fsck {session.filesystem.name}`",
+            ) from error
+
+    return read
+
+
+class ObjectCopier:
+    """Verifies and uploads objects for the restored directory `top`.
+
+    Each object becomes a slice of its own, so that only a few objects are in memory at a time.
+    """
+
+    def __init__(self, session: MaintenanceSession, top: int, read: ObjectReader) -> None:
+        self._objects = _open_slice_store(session)
+        self._top = top
+        self._read = read
+        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_COPIES)
+
+    async def copy(self, items: list[TreeItem]) -> list[TreeItem]:
+        """Return equivalent items that refer to new objects. Raises Corruption, NoSpace or another CurveError."""
+        return [each for copied in await gather_or_cancel(map(self._copy_item, items)) for each in copied]
+
+    async def _copy_item(self, item: TreeItem) -> list[TreeItem]:
+        if not isinstance(item, TreeSlice) or item.file_slice.objects is None:
+            return [item]
+        starts = range(0, item.file_slice.length, OBJECT_SIZE)
+        try:
+            return await gather_or_cancel(self._copy_block(item, start) for start in starts)
+        except TimeoutError:
+            raise Unavailable(
+                f"cannot copy an object for the restore: a store did not answer within {_STORE_TIMEOUT:g} s",
+                todo="Retry when the store is available",
+            ) from None
+
+    async def _copy_block(self, item: TreeSlice, start: int) -> TreeItem:
+        source, ino, block = item.file_slice, self._top + item.index, start // OBJECT_SIZE
+        assert source.objects is not None
+        offset, length = source.offset + start, min(OBJECT_SIZE, source.length - start)
+        async with self._slots, asyncio.timeout(_STORE_TIMEOUT):
+            data = await self._read(item, block)
+            checksums = source.objects.checksums[start // PIECE_SIZE * 4 :]
+            if len(data) != length or not checksums.startswith(checksums_of(data)):
+                raise Corruption(
+                    "cannot restore an object: its length or checksum does not match",
+                    where=source.objects.name(item.ino, block),
+                    todo="Restore another snapshot or backup",
+                )
+            copy = await self._objects.write(ino, offset, length, lambda at, n: data[at - offset : at - offset + n])
+        return TreeSlice(item.index, ino, copy)
+
+
+def _open_slice_store(session: MaintenanceSession) -> SliceStore:
+    metadata = session.metadata
+    return SliceStore(session.store, metadata, StallMonitor(metadata.clock, session.filesystem.name), 0)

@@ -1,0 +1,225 @@
+"""Restore snapshots and clone quota directories. The result is a new quota directory that appears only when complete.
+
+Within one file system the objects are shared, and into another one they are copied. Before they start, all functions
+raise OutOfRange if the content exceeds the target's limits, NoSpace if the file system or its store has no room for it,
+and AlreadyExists if the name is taken. A directory that an earlier call with the same source has created is accepted.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import AsyncIterator
+from typing import Final, NamedTuple
+
+from curve_storage.errors import (
+    Aborted,
+    AlreadyExists,
+    Corruption,
+    CurveError,
+    InvalidArgument,
+    NoSpace,
+    NotFound,
+    OutOfRange,
+)
+from curve_storage.fs.admin import quotas
+from curve_storage.fs.client.meta.client import ANY_ERRNO
+from curve_storage.fs.maintenance.session import MaintenanceSession
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
+from curve_storage.fs.protocol.snapshots import Snapshot, SnapshotTree, TreeItem
+from curve_storage.fs.snapshots import capture, catalog, object_copier
+from curve_storage.fs.snapshots.object_copier import ObjectCopier, ObjectReader
+
+_REFUSALS: Final[dict[int, tuple[type[CurveError], str, str]]] = {
+    errno.ENOSPC: (NoSpace, "the file system has reached its quota", "Raise the quota or delete files, then retry"),
+    errno.ESTALE: (Aborted, "the maintenance session was out of contact for too long", "Retry"),
+    errno.EPROTO: (Aborted, "a mount of an older version has started", "Run `curve fs upgrade` on its node"),
+    errno.EEXIST: (Aborted, "another client has used the name in the meantime", "Retry"),
+}
+_INVALID_ITEMS: Final = (Corruption, "the source is not a valid directory tree", "Restore another snapshot or backup")
+
+
+class Target(NamedTuple):
+    """The name and the limits of a new quota directory. A limit of None is taken from the source."""
+
+    name: str
+    max_bytes: int | None = None
+    max_files: int | None = None
+
+
+async def restore(
+    session: MaintenanceSession,
+    name: str,
+    target: Target,
+    *,
+    tree: str | None = None,
+    into: MaintenanceSession | None = None,
+) -> list[str]:
+    """Restore a snapshot, and return the names of the directories that this call has created. Raises NotFound.
+
+    From a snapshot of a whole file system, `tree` selects one quota directory. Otherwise each of them is restored as
+    TARGET-NAME, and all other files as TARGET. `into` is the session of another file system to restore into.
+    """
+    origin = f"snapshot:{session.filesystem.name}/{name}" + ("" if tree is None else f"/{tree}")
+    if await is_restored(into or session, target, origin):
+        return []
+    async with catalog.pinned(session, name) as snapshot:
+        if tree is not None:
+            snapshot.trees = [each for each in snapshot.trees if each.name == os.fsencode(tree)]
+        if not snapshot.trees:
+            raise NotFound(
+                f"the snapshot {name!r} does not contain the quota directory {tree!r}",
+                where=session.filesystem.name,
+                todo=f"See `curve fs snapshot list {session.filesystem.name} -o json`",
+            )
+        return await _restore_trees(session, snapshot, into or session, target, origin)
+
+
+async def clone(
+    session: MaintenanceSession, source: str | None, target: Target, *, into: MaintenanceSession | None = None
+) -> list[str]:
+    """Restore a temporary snapshot of a quota directory, or with None of the whole file system. See `restore`."""
+    origin = f"clone:{session.filesystem.name}/{source or ''}"
+    if await is_restored(into or session, target, origin):
+        return []
+    async with capture.temporary(session, source) as snapshot:
+        return await _restore_trees(session, snapshot, into or session, target, origin)
+
+
+async def fill(
+    session: MaintenanceSession,
+    target: Target,
+    tree: SnapshotTree,
+    pages: AsyncIterator[list[TreeItem]],
+    *,
+    origin: str,
+    read: ObjectReader,
+) -> None:
+    """Create a quota directory from pages of items, and copy their objects. Raises Corruption if they are invalid."""
+    if not await is_restored(session, target, origin):
+        await check_fits(session, target, [tree], copy=True)
+        await _build(session, target, tree, pages, origin, read)
+
+
+async def is_restored(session: MaintenanceSession, target: Target, origin: str) -> bool:
+    """Return whether the target was restored from `origin`. Raises AlreadyExists if something else has its name."""
+    name = quotas.encode_name(target.name)
+    if (await session.metadata.query(ROOT_INO, r.Lookup(ROOT_INO, name), expected=(errno.ENOENT,))).errno:
+        return False
+    found = (await session.metadata.query(ROOT_INO, r.GetQuotaDirectory(name), expected=(errno.ENOENT,))).quota_dir
+    if found is None or found.origin != _printable(origin):
+        raise exists_error(session.filesystem.name, target.name)
+    return True
+
+
+def exists_error(filesystem: str, name: str) -> AlreadyExists:
+    """Return the error for a target whose name is taken."""
+    return AlreadyExists(
+        f"cannot create {name!r}: it already exists", where=filesystem, todo="Choose another name, or delete it first"
+    )
+
+
+async def check_fits(session: MaintenanceSession, target: Target, trees: list[SnapshotTree], *, copy: bool) -> None:
+    """Raise OutOfRange or NoSpace unless the trees fit. With `copy`, their objects must fit into the store too."""
+    quotas.check_limits(target.max_bytes or 0, target.max_files or 0)
+    name, failure = session.filesystem.name, f"cannot create {target.name!r}"
+    whole = (await session.metadata.query(ROOT_INO, r.GetUsage())).usage
+    assert whole is not None
+    for unit, needed, limit, used, quota in (
+        ("bytes", sum(each.usage.bytes for each in trees), target.max_bytes, whole.bytes, whole.max_bytes),
+        ("files", sum(each.usage.files for each in trees), target.max_files, whole.files, whole.max_files),
+    ):
+        if limit and needed > limit:
+            raise OutOfRange(
+                f"{failure}: the source has {needed} {unit}, but the limit is {limit}",
+                where=name,
+                todo="Request a higher limit",
+            )
+        if quota and needed > (left := max(0, quota - used)):
+            raise NoSpace(
+                f"{failure}: the source has {needed} {unit}, but the file system's quota has room for {left}",
+                where=name,
+                todo=f"Raise it with `curve fs quota {name}`, or delete files",
+            )
+    if copy and (space := await session.store.space()) is not None:
+        needed, left = sum(each.object_bytes for each in trees), space.free + max(0, space.limit - space.capacity)
+        if needed > left:
+            raise NoSpace(
+                f"{failure}: {needed} bytes must be copied, but the object store has room for {left}",
+                where=name,
+                todo="Enlarge the store, or delete files and snapshots",
+            )
+
+
+async def _restore_trees(
+    source: MaintenanceSession, snapshot: Snapshot, into: MaintenanceSession, target: Target, origin: str
+) -> list[str]:
+    main, *others = snapshot.trees
+    if others and target != Target(target.name):
+        raise InvalidArgument(
+            "cannot set limits when several quota directories are restored", todo="Change their quotas afterwards"
+        )
+    jobs = []
+    for tree in others:
+        # The ID keeps a repeated clone from combining directories of two points in time.
+        other, other_origin = Target(f"{target.name}-{os.fsdecode(tree.name)}"), f"{origin}@{snapshot.id:x}"
+        if not await is_restored(into, other, other_origin):
+            jobs.append((other, tree, other_origin))
+    # The target itself comes last, because its existence shows that everything has been restored.
+    jobs.append((target, main, origin))
+    read = None if into.filesystem.id == source.filesystem.id else object_copier.reader_of(source)
+    await check_fits(into, target, [tree for _, tree, _ in jobs], copy=read is not None)
+    for each, tree, each_origin in jobs:
+        await _build(into, each, tree, catalog.read_pages(source.metadata, snapshot, tree), each_origin, read)
+    return sorted(each.name for each, _, _ in jobs)
+
+
+async def _build(
+    session: MaintenanceSession,
+    target: Target,
+    tree: SnapshotTree,
+    pages: AsyncIterator[list[TreeItem]],
+    origin: str,
+    read: ObjectReader | None,
+) -> None:
+    """Create one directory. Without `read`, it borrows the objects of a snapshot, in that snapshot's partition."""
+    metadata = session.metadata
+
+    def check(reply: r.ReplyT) -> r.ReplyT:
+        if reply.errno:
+            error, cause, remedy = _REFUSALS.get(reply.errno, _INVALID_ITEMS)
+            raise error(f"cannot create {target.name!r}: {cause}", where=session.filesystem.name, todo=remedy)
+        return reply
+
+    if read is None:
+        partition_ino = tree.partition << INO_BITS
+        await session.check_mount_levels(partition_ino, f"create {target.name!r}")
+    else:
+        partition_ino = ROOT_INO
+        await session.check_store()
+    (top,) = check(await metadata.execute(partition_ino, r.BeginRestore(tree.inodes), expected=ANY_ERRNO)).inos
+    try:
+        copier = None if read is None else ObjectCopier(session, top, read)
+        async for page in pages:
+            command = r.AddRestoredItems(top, await copier.copy(page) if copier else page, borrow=copier is None)
+            check(await metadata.execute(top, command, expected=ANY_ERRNO))
+        finish = r.FinishRestore(
+            top,
+            quotas.encode_name(target.name),
+            int(metadata.clock.wall() * 1e9),
+            tree.usage.max_bytes if target.max_bytes is None else target.max_bytes,
+            tree.usage.max_files if target.max_files is None else target.max_files,
+            _printable(origin),
+        )
+        reply = await metadata.execute(top, finish, expected=ANY_ERRNO)
+        if reply.errno != errno.EEXIST or not await is_restored(session, target, origin):
+            check(reply)
+    finally:
+        # This does nothing if the directory has got its name, even if the reply to that command was lost.
+        await catalog.try_to_release(metadata.execute(top, r.AbortRestore(top)))
+
+
+def _printable(origin: str) -> str:
+    """Escape the bytes of file names that are not valid UTF-8, because they cannot be encoded in a request."""
+    return os.fsencode(origin).decode(errors="backslashreplace")

@@ -1,0 +1,162 @@
+"""Read a directory tree from a point-in-time view of a partition, as the items of a snapshot."""
+
+from __future__ import annotations
+
+import errno
+from collections import deque
+from collections.abc import AsyncIterator, Iterable
+from typing import Final
+
+from curve_storage.errors import Aborted, Corruption
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.keys import KeyRange
+from curve_storage.fs.metadata.ops.slices import decode_slice
+from curve_storage.fs.metadata.partition import decode_inode, decode_state
+from curve_storage.fs.metadata.state import PartitionState
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.dump_format import Pair
+from curve_storage.fs.protocol.model import INO_BITS, Inode
+from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeLink, TreeSlice, TreeXattr
+from curve_storage.units import KiB
+
+ITEMS_PER_PAGE: Final = 256
+"""The most items in a page. Storing or restoring a page is one command, which blocks all others."""
+_BYTES_PER_PAGE: Final = 128 * KiB
+
+
+class View:
+    """A point-in-time view of one partition on its leader. Methods raise Aborted if the view is lost."""
+
+    def __init__(self, metadata: MetadataClient, partition: int, view_id: int) -> None:
+        self.partition = partition
+        self._metadata = metadata
+        self._id = view_id
+        self._applied: int | None = None
+
+    async def open(self) -> PartitionState:
+        """Create the view, and return the partition's state in it."""
+        return decode_state((await self._query([(keys.STATE, keys.prefix_end(keys.STATE))])).pairs[0][1])
+
+    async def close(self) -> None:
+        await self._metadata.query(self.partition << INO_BITS, r.ExportPage(self._id, None))
+
+    async def read(self, ranges: list[KeyRange]) -> AsyncIterator[list[Pair]]:
+        """Yield pages of the pairs in sorted, disjoint ranges."""
+        while ranges:
+            reply = await self._query(ranges[: r.MAX_PAGE_ITEMS])
+            yield reply.pairs
+            if reply.has_more:
+                following = reply.pairs[-1][0] + b"\0"
+                ranges = [(max(start, following), end) for start, end in ranges if end > following]
+            else:
+                ranges = ranges[r.MAX_PAGE_ITEMS :]
+
+    async def _query(self, ranges: list[KeyRange]) -> r.ViewReply:
+        query = r.ReadView(self._id, ranges, create=self._applied is None)
+        reply = await self._metadata.query(self.partition << INO_BITS, query, expected=(errno.ESTALE, errno.EBUSY))
+        if reply.errno == errno.EBUSY:
+            raise Aborted("too many snapshots and exports are running")
+        # A retry of the first query may have created a view with the same ID on another leader, at another time.
+        if reply.errno or self._applied not in (None, reply.applied):
+            raise Aborted("the metaserver leader changed")
+        self._applied = reply.applied
+        return reply
+
+
+class TreeReader:
+    """Walks one tree breadth first, without the quota directories below it, and adds its totals to `tree`.
+
+    It keeps only the directories that are yet to be listed, and the files with several names, in memory.
+
+    Attributes:
+        partitions: The numbers of all partitions that the directory entries so far refer to.
+    """
+
+    def __init__(self, view: View, top: int, tree: SnapshotTree) -> None:
+        self.partitions: set[int] = set()
+        self._view = view
+        self._top = top
+        self._tree = tree
+        self._directories: deque[tuple[int, int]] = deque()
+        """The inode numbers and indexes of the directories that are yet to be listed."""
+        self._linked: dict[int, int] = {}
+
+    async def pages(self) -> AsyncIterator[list[TreeItem]]:
+        """Yield the items in pages that each fit into one command. Raises Aborted or Corruption."""
+        page: list[TreeItem] = []
+        size = 0
+        async for names in self._list_names():
+            async for item in self._read_inodes(names):
+                if len(page) >= ITEMS_PER_PAGE or size >= _BYTES_PER_PAGE:
+                    yield page
+                    page, size = [], 0
+                page.append(item)
+                size += len(r.encode(item))
+        yield page
+
+    async def _list_names(self) -> AsyncIterator[list[tuple[int, int, bytes]]]:
+        """Yield sorted batches of (inode number, index of the parent, name)."""
+        yield [(self._top, 0, b"")]
+        while self._directories:
+            parents = dict(self._directories.popleft() for _ in range(min(len(self._directories), r.MAX_PAGE_ITEMS)))
+            async for pairs in self._view.read(_ranges(keys.POSITION, parents)):
+                names = [
+                    (int.from_bytes(entry[:8]), parents[keys.unpack(key, 1)[0]], entry[8:]) for key, entry in pairs
+                ]
+                self.partitions.update(ino >> INO_BITS for ino, _, _ in names)
+                yield sorted(each for each in names if each[0] >> INO_BITS == self._view.partition)
+
+    async def _read_inodes(self, names: list[tuple[int, int, bytes]]) -> AsyncIterator[TreeItem]:
+        inodes: dict[int, Inode] = {}
+        async for pairs in self._view.read(_ranges(keys.INODE, {ino for ino, _, _ in names})):
+            inodes.update((keys.unpack(key, 1)[0], decode_inode(value)) for key, value in pairs)
+        pending: deque[tuple[int, TreeItem]] = deque()
+        indexes: dict[int, int] = {}
+        for ino, parent, name in names:
+            if ino not in inodes:
+                raise Corruption(f"cannot take the snapshot: inode {ino} is missing", todo="Run `curve fs fsck`")
+            if ino in self._linked:
+                pending.append((ino, TreeLink(self._linked[ino], parent, name)))
+            elif ino == self._top or inodes[ino].quota_dir != ino:
+                indexes[ino] = self._tree.inodes
+                pending.append((ino, self._add_inode(inodes[ino], parent, name)))
+        self._tree.usage.files += len(pending)
+        # Slices follow their inode directly, so that a restore usually stores each inode only once.
+        async for pairs in self._view.read(_ranges(keys.SLICE, indexes)):
+            for key, value in pairs:
+                (ino,), file_slice = keys.unpack(key, 1), decode_slice(value)
+                while pending and pending[0][0] <= ino:
+                    yield pending.popleft()[1]
+                if file_slice.objects is not None:
+                    self._tree.object_bytes += file_slice.length
+                yield TreeSlice(indexes[ino], ino, file_slice)
+        for _, item in pending:
+            yield item
+        async for pairs in self._view.read(_ranges(keys.XATTR, (ino for ino in indexes if inodes[ino].xattr_bytes))):
+            for key, value in pairs:
+                yield TreeXattr(indexes[keys.unpack(key, 1)[0]], key[9:], value)
+
+    def _add_inode(self, inode: Inode, parent: int, name: bytes) -> TreeInode:
+        index = self._tree.inodes
+        self._tree.inodes += 1
+        self._tree.usage.bytes += inode.charged_bytes
+        if inode.is_directory:
+            self._directories.append((inode.ino, index))
+        elif inode.links > 1:
+            self._linked[inode.ino] = index
+        times = (inode.atime, inode.mtime, inode.ctime)
+        return TreeInode(
+            index, parent, name, inode.mode, inode.uid, inode.gid, *times, inode.size, inode.device, inode.target
+        )
+
+
+def _ranges(kind: bytes, inos: Iterable[int]) -> list[KeyRange]:
+    """Return the ranges of one kind of key for these inodes. Consecutive inodes share a range, which saves seeks."""
+    runs: list[list[int]] = []
+    for ino in sorted(inos):
+        if runs and runs[-1][1] == ino:
+            runs[-1][1] += 1
+        else:
+            runs.append([ino, ino + 1])
+    return [(keys.key(kind, start), keys.key(kind, end)) for start, end in runs]
