@@ -76,8 +76,10 @@ def choose(
 ) -> Plan | None:
     """Return the next compaction of a chunk, or None if it needs none.
 
-    `slices` are all slices of the chunk or its oldest ones. The plan rewrites at most `max_bytes`. Rewriting the slices whose
-    sequence numbers are in `shared` frees nothing, so it is avoided unless the chunk then takes less space overall.
+    `slices` are all slices of the chunk or its oldest ones. The plan rewrites at most `max_bytes`.
+
+    `shared` has the sequence numbers of the slices that snapshots or clones refer to. Rewriting those frees nothing, so
+    it is avoided unless the chunk then takes less space overall.
     """
     extents = _overlay(slices).within(0, MAX_INT64)
     visible = sum(end - start for start, end, (_, each) in extents if not each.is_hole)

@@ -143,7 +143,7 @@ async def check_fits(session: MaintenanceSession, target: Target, trees: list[Sn
                 todo=f"Raise it with `curve fs quota {name}`, or delete files",
             )
     if copy and (space := await session.store.space()) is not None:
-        needed, left = sum(each.object_bytes for each in trees), space.free + max(0, space.limit - space.capacity)
+        needed, left = sum(each.object_bytes for each in trees), space.free + max(0, space.limit - space.total)
         if needed > left:
             raise NoSpace(
                 f"{failure}: {needed} bytes must be copied, but the object store has room for {left}",
