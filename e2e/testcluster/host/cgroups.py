@@ -132,6 +132,14 @@ def _vacate_container_root() -> None:
                 (ROOT / CONTAINER_GROUP / "cgroup.procs").write_text(str(process))
 
 
+def enable_cpu_controller() -> Path:
+    """Make the cpu controller available to the cgroups directly below the root of its hierarchy, and return that."""
+    if is_v2():
+        _vacate_container_root()
+        (ROOT / "cgroup.subtree_control").write_text("+cpu")
+    return cpu_directory().parent
+
+
 def raise_cpu_weight() -> None:
     """Give the cluster 16 times the default CPU weight, so that other programs on the host disturb it less."""
     set_cpu_weight("", 16 * 1024)
