@@ -54,11 +54,11 @@ class Link:
 
     async def _answer(self, head: r.RequestHeader, query: r.Query) -> r.Reply:
         if isinstance(query, r.RecallLease):
-            self._recalls.recall((1, 0, query.lease), query.ino)
+            self._recalls.recall((1, head.partition, query.lease), query.ino)
         if not isinstance(query, r.WatchLease):
             return self._world.query(head, query)
         told: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-        self._recalls.watch((1, 0, query.lease), lambda node: told.done() or told.set_result(node))
+        self._recalls.watch((1, head.partition, query.lease), lambda node: told.done() or told.set_result(node))
         node = await told
         await self.up.wait()
         return r.WatchReply(recalled_ino=node)

@@ -85,7 +85,7 @@ class SchedulerLoop:
             planned += copyset_balance.spread(cluster_view)
             planned += copyset_balance.balance(cluster_view, config.balance_tolerance)
         if self.enabled(leader_balance.NAME):
-            planned += leader_balance.balance_leaders(cluster_view, config.leader_transfers)
+            planned += self._balance_leaders(cluster_view, config.leader_transfers)
         return [step for step in planned if self._begin(step)]
 
     def rapid_leader(self, pool: int) -> int:
@@ -93,8 +93,12 @@ class SchedulerLoop:
         cluster_view = self._view()
         if pool and pool not in self._context.tables.pools:
             raise NotFound("no such pool", where=f"pool {pool}", todo="List them: curve pool list")
-        steps = leader_balance.balance_leaders(cluster_view, len(cluster_view.groups), pool)
+        steps = self._balance_leaders(cluster_view, len(cluster_view.groups), pool)
         return sum(1 for step in steps if self._begin(step))
+
+    def _balance_leaders(self, view: ClusterView, limit: int, pool: int = 0) -> list[Step]:
+        filesystems = [record.partitions for _, record in sorted(self._context.tables.filesystems.items())]
+        return leader_balance.balance_with_partitions(view, filesystems, limit, pool)
 
     def _begin(self, step: Step) -> bool:
         context = self._context

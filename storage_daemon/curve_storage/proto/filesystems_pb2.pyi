@@ -108,6 +108,7 @@ class Filesystem(_message.Message):
     PARTITIONS_FIELD_NUMBER: _builtins.int
     MOUNTS_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
+    PENDING_PARTITIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     status: Global___FilesystemStatus.ValueType
@@ -124,6 +125,10 @@ class Filesystem(_message.Message):
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes whose certificates may mount it."""
 
+    @_builtins.property
+    def pending_partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Partition]:
+        """Reserved, but perhaps not formatted yet. They hold no files."""
+
     def __init__(
         self,
         *,
@@ -136,10 +141,11 @@ class Filesystem(_message.Message):
         partitions: _abc.Iterable[Global___Partition] | None = ...,
         mounts: _abc.Iterable[Global___Mount] | None = ...,
         nodes: _abc.Iterable[_builtins.str] | None = ...,
+        pending_partitions: _abc.Iterable[Global___Partition] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "id", b"id", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "prefix", b"prefix", "status", b"status", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ms", b"created_ms", "id", b"id", "mounts", b"mounts", "name", b"name", "nodes", b"nodes", "partitions", b"partitions", "pending_partitions", b"pending_partitions", "prefix", b"prefix", "status", b"status", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -229,11 +235,14 @@ class CreateRequest(_message.Message):
     STORE_FIELD_NUMBER: _builtins.int
     STORE_OPTIONS_FIELD_NUMBER: _builtins.int
     POOLSET_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     store: _builtins.str
     """If empty, the MDS setting `file_store`."""
     poolset: _builtins.str
     """The poolset of the metaservers. If empty, the default poolset."""
+    partitions: _builtins.int
+    """The number of metadata partitions. If 0, one."""
     @_builtins.property
     def store_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -243,14 +252,38 @@ class CreateRequest(_message.Message):
         store: _builtins.str = ...,
         store_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         poolset: _builtins.str = ...,
+        partitions: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "poolset", b"poolset", "store", b"store", "store_options", b"store_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "partitions", b"partitions", "poolset", b"poolset", "store", b"store", "store_options", b"store_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CreateRequest: _TypeAlias = CreateRequest  # noqa: Y015
+
+@_typing.final
+class PartitionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    count: _builtins.int
+    """The total number of partitions. A number that has already been reached changes nothing."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        count: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PartitionsRequest: _TypeAlias = PartitionsRequest  # noqa: Y015
 
 @_typing.final
 class StoreOptionsRequest(_message.Message):

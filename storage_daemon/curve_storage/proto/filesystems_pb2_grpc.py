@@ -51,6 +51,16 @@ class FilesystemsStub:
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.IdRequest.SerializeToString,
                 response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
                 _registered_method=True)
+        self.ReservePartitions = channel.unary_unary(
+                '/curve.filesystems.v1.Filesystems/ReservePartitions',
+                request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.PartitionsRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Filesystem.FromString,
+                _registered_method=True)
+        self.ActivatePartitions = channel.unary_unary(
+                '/curve.filesystems.v1.Filesystems/ActivatePartitions',
+                request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.PartitionsRequest.SerializeToString,
+                response_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+                _registered_method=True)
         self.Delete = channel.unary_unary(
                 '/curve.filesystems.v1.Filesystems/Delete',
                 request_serializer=curve__storage_dot_proto_dot_filesystems__pb2.NameRequest.SerializeToString,
@@ -117,6 +127,19 @@ class FilesystemsServicer:
 
     def CancelCreation(self, request, context):
         """Does nothing if the file system is ready.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReservePartitions(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ActivatePartitions(self, request, context):
+        """Call it after formatting the reserved partitions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -193,6 +216,16 @@ def add_FilesystemsServicer_to_server(servicer, server):
             'CancelCreation': grpc.unary_unary_rpc_method_handler(
                     servicer.CancelCreation,
                     request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.IdRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
+            ),
+            'ReservePartitions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReservePartitions,
+                    request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.PartitionsRequest.FromString,
+                    response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Filesystem.SerializeToString,
+            ),
+            'ActivatePartitions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ActivatePartitions,
+                    request_deserializer=curve__storage_dot_proto_dot_filesystems__pb2.PartitionsRequest.FromString,
                     response_serializer=curve__storage_dot_proto_dot_filesystems__pb2.Empty.SerializeToString,
             ),
             'Delete': grpc.unary_unary_rpc_method_handler(
@@ -323,6 +356,60 @@ class Filesystems:
             target,
             '/curve.filesystems.v1.Filesystems/CancelCreation',
             curve__storage_dot_proto_dot_filesystems__pb2.IdRequest.SerializeToString,
+            curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReservePartitions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.filesystems.v1.Filesystems/ReservePartitions',
+            curve__storage_dot_proto_dot_filesystems__pb2.PartitionsRequest.SerializeToString,
+            curve__storage_dot_proto_dot_filesystems__pb2.Filesystem.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ActivatePartitions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/curve.filesystems.v1.Filesystems/ActivatePartitions',
+            curve__storage_dot_proto_dot_filesystems__pb2.PartitionsRequest.SerializeToString,
             curve__storage_dot_proto_dot_filesystems__pb2.Empty.FromString,
             options,
             channel_credentials,

@@ -41,6 +41,9 @@ class FilesystemsStub:
     FinishCreation: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Filesystem]
     CancelCreation: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Empty]
     """Does nothing if the file system is ready."""
+    ReservePartitions: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.PartitionsRequest, _filesystems_pb2.Filesystem]
+    ActivatePartitions: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.PartitionsRequest, _filesystems_pb2.Empty]
+    """Call it after formatting the reserved partitions."""
     Delete: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]
     """Fails while the file system is mounted."""
     FinishDeletion: _grpc.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Empty]
@@ -63,6 +66,9 @@ class FilesystemsAsyncStub(FilesystemsStub):
     FinishCreation: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Filesystem]  # type: ignore[assignment]
     CancelCreation: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
     """Does nothing if the file system is ready."""
+    ReservePartitions: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.PartitionsRequest, _filesystems_pb2.Filesystem]  # type: ignore[assignment]
+    ActivatePartitions: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.PartitionsRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
+    """Call it after formatting the reserved partitions."""
     Delete: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.NameRequest, _filesystems_pb2.Access]  # type: ignore[assignment]
     """Fails while the file system is mounted."""
     FinishDeletion: _aio.UnaryUnaryMultiCallable[_filesystems_pb2.IdRequest, _filesystems_pb2.Empty]  # type: ignore[assignment]
@@ -100,6 +106,21 @@ class FilesystemsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]:
         """Does nothing if the file system is ready."""
+
+    @_abc_1.abstractmethod
+    def ReservePartitions(
+        self,
+        request: _filesystems_pb2.PartitionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_filesystems_pb2.Filesystem, _abc.Awaitable[_filesystems_pb2.Filesystem]]: ...
+
+    @_abc_1.abstractmethod
+    def ActivatePartitions(
+        self,
+        request: _filesystems_pb2.PartitionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_filesystems_pb2.Empty, _abc.Awaitable[_filesystems_pb2.Empty]]:
+        """Call it after formatting the reserved partitions."""
 
     @_abc_1.abstractmethod
     def Delete(

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import os
 import stat
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -30,9 +31,10 @@ from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.lease_recall import LeaseRecalls
 from curve_storage.fs.mount.fuse_ops import FilesystemOperations
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, FileLock
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, ROOT_INO, FileLock
 from curve_storage.fuse.request import Request
 from curve_storage.objectstore.directory import DirectoryStore
+from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.units import MiB
 from tests.support.lease_client import Client, Link
 
@@ -75,8 +77,9 @@ class Mount:
         self.calls = Calls(world, generation)
         partitions: Any = RemoteMetadataClient.__new__(RemoteMetadataClient)
         partitions.session, partitions.calls, partitions.settled = session, self.calls, lambda: self.files.settled
-        partitions._grant = SimpleNamespace(filesystem=SimpleNamespace(id=1), where="test")
-        partitions._groups, partitions._sequences = {0: 1}, {0: SequenceAllocator()}
+        partitions._grant = SimpleNamespace(filesystem=world.filesystem, where="test")
+        partitions._groups, partitions._sequences = {0: 1}, defaultdict(SequenceAllocator)
+        partitions.registration, partitions._used = None, {ROOT_INO}
         directory, clock = world.folder / f"mount{session}", SystemClock()
         partitions.clock = clock
         directory.mkdir(exist_ok=True)
@@ -129,9 +132,17 @@ class World:
         self.exports = ExportViews(self.engine)
         self.numbers = itertools.count(1)
         self._wall = 0
-        self.apply(r.RequestHeader(1, 1, 0), r.FormatPartition(1, 600))
+        self.filesystem = pb.Filesystem(id=1, name="test")
+        self.add_partition()
         create = r.CreateInode(ROOT_INO, b"file", stat.S_IFREG, 0, 0, 0, 1)
         self.node = r.decode_reply(create, self.apply(r.RequestHeader(1, 1, 0, 99), create)).inode.ino
+
+    def add_partition(self) -> int:
+        """Add a partition, and return the inode number that stands for it."""
+        number = len(self.filesystem.partitions)
+        self.filesystem.partitions.add(number=number, pool_id=1, copyset_id=number + 1)
+        self.apply(r.RequestHeader(1, 1, number), r.FormatPartition(1, 600))
+        return number << INO_BITS | ROOT_INO
 
     def apply(self, head: r.RequestHeader, command: r.Command) -> bytes:
         outcome = commands.execute(self.engine, head, self._wall, command)
@@ -151,7 +162,8 @@ class World:
         """Advance the metaserver's clock while no mount sends heartbeats."""
         for _ in range(seconds):
             self._wall += 1000
-            self.apply(r.RequestHeader(1, 1, 0), r.SetQuota(None, None))
+            for each in self.filesystem.partitions:
+                self.apply(r.RequestHeader(1, 1, each.number), r.SetQuota(None, None))
 
     def mount(self, session: int, generation: int = 1) -> Mount:
         return Mount(self, session, generation)
@@ -172,8 +184,7 @@ async def mount(world: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Ca
     async def one(
         session: int, generation: int = 1, *, take_leases: bool = True, settled: bool = True, recovered: bool = True
     ) -> Client:
-        filesystem = SimpleNamespace(id=1, partitions=[SimpleNamespace(number=0, pool_id=1, copyset_id=1)])
-        grant: Any = SimpleNamespace(filesystem=filesystem, where="test", generation=generation)
+        grant: Any = SimpleNamespace(filesystem=world.filesystem, where="test", generation=generation)
         remote = RemoteMetadataClient(
             SimpleNamespace(clock=clock), grant, StallMonitor(clock, "test"), session=session, timeout=None
         )

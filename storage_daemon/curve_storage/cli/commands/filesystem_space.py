@@ -97,7 +97,7 @@ def gc(
         async with open_session(cluster, name) as session:
             deleted = 0
             if not dry_run:
-                await orphans.end_abandoned_sessions(cluster, session)
+                await orphans.end_abandoned_sessions(cluster, session, session.metadata.partition_inos)
                 await cleanup.run(session.metadata)
                 deleted = await garbage.collect(session, early=now)
             found = await orphans.collect(session, dry_run=dry_run)

@@ -157,7 +157,9 @@ async def _set_retention(cluster: Cluster, name: str, seconds: int, confirmed: b
             _require_confirmation(
                 [each for each in files if not seconds or each.entry.time < oldest_kept], name, confirmed
             )
-        await metadata.execute(ROOT_INO, SetTrashRetention(seconds))
+        # Partition 0 comes last, so that an interrupted change is not reported as done.
+        for partition_ino in reversed(metadata.partition_inos):
+            await metadata.execute(partition_ino, SetTrashRetention(seconds))
 
 
 def _require_confirmation(items: list[trash.TrashItem], name: str, confirmed: bool) -> None:

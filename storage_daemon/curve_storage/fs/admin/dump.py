@@ -8,6 +8,7 @@ import secrets
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +25,7 @@ from curve_storage.errors import (
     NotFound,
     Unavailable,
 )
-from curve_storage.fs.admin import lifecycle
+from curve_storage.fs.admin import lifecycle, quotas, referrals
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.metadata import consistency, dump_import, keys
 from curve_storage.fs.metadata.partition import Partition
@@ -32,7 +33,7 @@ from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.state_machine import FORMAT
 from curve_storage.fs.protocol import dump_format
 from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, ROOT_INO
-from curve_storage.fs.protocol.requests import ExportPage, GetUsage, HoldGarbage, ImportPage
+from curve_storage.fs.protocol.requests import DeleteQuotaDirectory, ExportPage, GetUsage, HoldGarbage, ImportPage
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.system.atomic_file import fsync_directory
@@ -122,8 +123,8 @@ async def _save(cluster: Cluster, name: str, path: Path, keep_seconds: int) -> i
     return count
 
 
-def read(path: Path, kv_store: KvStore) -> Partition:
-    """Load a dump into an empty database and return its only partition.
+def read(path: Path, kv_store: KvStore) -> list[Partition]:
+    """Load a dump into an empty database and return its partitions in order.
 
     Raises Corruption, NewerVersion, InvalidArgument or OSError.
     """
@@ -141,17 +142,17 @@ def read(path: Path, kv_store: KvStore) -> Partition:
             todo="Run a newer version",
         )
     try:
-        found = [Partition(kv_store, int.from_bytes(each[:4]), int.from_bytes(each[4:])) for each in prefixes]
+        found = [Partition(kv_store, int.from_bytes(each[:4]), int.from_bytes(each[4:])) for each in sorted(prefixes)]
     except msgspec.DecodeError as error:
         raise Corruption(f"the state of a partition is unreadable: {error}", where=where) from error
     found = [each for each in found if not each.state.dropped]
-    if len(found) != 1 or found[0].number:
+    if len({each.filesystem for each in found}) != 1 or found[-1].number != len(found) - 1:
         raise InvalidArgument(
-            f"cannot import a dump that contains {len(found)} partitions; exactly one, partition 0, is required",
+            f"cannot import the dump: its {len(found)} partitions are not those of exactly one file system",
             where=where,
             todo="Use a file that `curve fs dump` has written",
         )
-    return found[0]
+    return found
 
 
 async def restore(
@@ -179,29 +180,42 @@ async def restore(
             todo=f"Choose another name. If an earlier import failed, delete it first: curve fs delete {name}",
         )
     with temporary_store() as kv_store:
-        partition, incomplete = read(path, kv_store), set[int]()
-        if (problem := next(consistency.find_problems(partition), None)) is not None:
+        partitions, incomplete = read(path, kv_store), set[int]()
+        for problem in chain.from_iterable(map(consistency.find_problems, partitions)):
             raise Corruption("the dump is inconsistent at inode {}: {}".format(*problem), where=str(path))
-        if next(_iter_objects(partition), None) is not None:
+        if any(next(_iter_objects(each), None) for each in partitions):
             await _check_source(source)
 
         async def fill(target: ObjectStore, metadata: RemoteMetadataClient) -> None:
             if source is not None:
-                objects = _iter_objects(partition)
+                objects = chain.from_iterable(map(_iter_objects, partitions))
                 await gather_or_cancel(
                     _copy(objects, source, target, incomplete) for _ in range(_MAX_CONCURRENT_COPIES)
                 )
-            attempt = secrets.randbits(63)
-            for page in _iter_pages(partition):
-                if (await metadata.execute(ROOT_INO, ImportPage(attempt, page), expected=(errno.EEXIST,))).errno:
-                    raise AlreadyExists(
-                        "another client is creating a file system with this name",
-                        where=name,
-                        todo="Choose another name",
-                    )
+            await import_partitions(metadata, name, partitions)
 
-        await lifecycle.create(cluster, name, store=store, options=options, poolset=poolset, fill=fill)
-        return sorted(os.fsdecode(each) for each in consistency.find_paths(partition, incomplete).values())
+        await lifecycle.create(
+            cluster, name, store=store, options=options, poolset=poolset, partitions=len(partitions), fill=fill
+        )
+        paths = (found for each in partitions for found in consistency.find_paths(each, incomplete).values())
+        return sorted(map(os.fsdecode, paths))
+
+
+async def import_partitions(metadata: RemoteMetadataClient, name: str, partitions: list[Partition]) -> None:
+    """Fill the unformatted partitions of the file system `name`. Raises AlreadyExists or another CurveError."""
+    attempt, now = secrets.randbits(63), int(metadata.clock.wall() * 1e9)
+    for partition in partitions:
+        partition_ino = partition.number << INO_BITS | ROOT_INO
+        for page in _iter_pages(partition):
+            if (await metadata.execute(partition_ino, ImportPage(attempt, page), expected=(errno.EEXIST,))).errno:
+                raise AlreadyExists(
+                    "another client is creating a file system with this name", where=name, todo="Choose another name"
+                )
+    # Partition 0 was dumped first, so it lacks the referrals of quota directories that were created during the dump.
+    # If one of those has reused a name, the older directory keeps the name.
+    for each in await quotas.list_directories(metadata):
+        if not await referrals.assign_name(metadata, each.name, each.ino):
+            await metadata.execute(each.ino, DeleteQuotaDirectory(each.ino, now, True, each.restores))
 
 
 async def _check_source(source: ObjectStore | None) -> None:

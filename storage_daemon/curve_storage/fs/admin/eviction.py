@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from curve_storage.aio.tasks import gather_all
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, Fenced, Unavailable
@@ -37,8 +38,7 @@ async def release(cluster: Cluster, name: str, mount: int) -> None:
     Raises CurveError. If only the object server fails, the mount is removed all the same, so that it gets no new token.
     """
     async with admin_access(cluster, name) as (_, metadata):
-        for partition_ino in metadata.partition_inos:
-            await metadata.execute(partition_ino, EvictSession(mount))
+        await gather_all([metadata.execute(each, EvictSession(mount)) for each in metadata.partition_inos])
     failure = await _fence_objects(cluster, name, mount, _STORE_TIMEOUT)
     await cluster.mds.filesystems.ReleaseMount(pb.ReleaseRequest(mount_id=mount))
     if failure:
@@ -80,16 +80,20 @@ async def evict(cluster: Cluster, name: str, mount: int, token: bytes, timeout: 
         return access
 
     grant = AccessGrant(await request_access(), request_access, _LAST_GENERATION)
-    for each in grant.filesystem.partitions:
+
+    async def end_session(partition: int) -> None:
         metadata = RemoteMetadataClient(
             cluster, grant, StallMonitor(cluster.clock, grant.where), session=mount, timeout=timeout
         )
         try:
             # Fenced means that the session has already ended. It also stops the client, so each partition gets its own.
             with suppress(Fenced):
-                await metadata.execute(each.number << INO_BITS | ROOT_INO, EndSession())
+                await metadata.execute(partition << INO_BITS | ROOT_INO, EndSession())
         finally:
             await metadata.close()
+
+    # An unavailable partition must not delay the release of the locks in the others.
+    await gather_all([end_session(each.number) for each in grant.filesystem.partitions])
     if server_of(grant.filesystem.store) is not None and (
         failure := await _fence_objects(cluster, name, mount, _LOST_NODE_STORE_TIMEOUT)
     ):

@@ -18,12 +18,12 @@ from typing import Final
 from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Corruption, FailedPrecondition, NotFound
-from curve_storage.fs.admin import dump
+from curve_storage.fs.admin import dump, quotas, referrals
 from curve_storage.fs.admin.lifecycle import admin_access, check_store, has_objects_without_marker, marker_content
 from curve_storage.fs.client.data.object_io import checksums_of
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.metadata import consistency, keys
-from curve_storage.fs.metadata.ops import sharing
+from curve_storage.fs.metadata.ops import other_partitions, sharing
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore
 from curve_storage.fs.protocol.model import CHUNK_SIZE, INO_BITS, OBJECT_SIZE, PIECE_SIZE, ROOT_INO, Slice
@@ -150,7 +150,9 @@ class FilesystemCheck:
             report.unnamed += len(sizes)
             report.unnamed_bytes += sum(sizes.values())
         for partition in self.partitions.values():
-            report.files += partition.state.usage.files
+            report.files += other_partitions.own_usage(partition).files
+            if partition.number:
+                await self._check_referrals(partition.number << INO_BITS | ROOT_INO)
             for problem in consistency.check_in_steps(partition):
                 if problem is None:
                     await asyncio.sleep(0)
@@ -192,6 +194,18 @@ class FilesystemCheck:
                 if mismatches >= MAX_REPAIR_SAMPLES:
                     return False
         return not slices
+
+    async def _check_referrals(self, partition_ino: int) -> None:
+        """Check that the root directory leads to each quota directory of a partition.
+
+        The exported partitions are from different instants, so this reads the live ones, and ignores the quota
+        directories that come or go meanwhile.
+        """
+        before = {(each.ino, each.restores) for each in await quotas.list_partition(self._metadata, partition_ino)}
+        referred = await referrals.list_names(self._metadata, partition_ino)
+        for each in await quotas.list_partition(self._metadata, partition_ino):
+            if (each.ino, each.restores) in before and each.name not in referred:
+                self._add_problem((each.ino, "the root directory has no referral to the quota directory"))
 
     def _add_problem(self, problem: consistency.Problem) -> None:
         self._report.problems += 1

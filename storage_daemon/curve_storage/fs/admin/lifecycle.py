@@ -12,13 +12,13 @@ from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, DeadlineExceeded, FailedPrecondition, InUse, NoSpace, NotFound, Unavailable
 from curve_storage.fs.client.meta.access_grant import AccessGrant
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
-from curve_storage.fs.protocol.model import ROOT_INO, QuotaUsage
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, QuotaUsage
 from curve_storage.fs.protocol.requests import (
     DeletionBacklog,
+    DescribePartition,
     DropPartition,
     FormatPartition,
     GetDeletionBacklog,
-    GetUsage,
     ListSnapshots,
     SetQuota,
 )
@@ -128,6 +128,7 @@ async def create(
     options: Mapping[str, str],
     poolset: str = "",
     retention: int = DEFAULT_RETENTION,
+    partitions: int = 1,
     fill: Callable[[ObjectStore, RemoteMetadataClient], Awaitable[None]] | None = None,
 ) -> pb.Filesystem:
     """Create a file system. If it already exists with this object store, it is left unchanged.
@@ -136,7 +137,9 @@ async def create(
     does not work, the creation is rolled back.
     """
     service = cluster.mds.filesystems
-    access = await service.Create(pb.CreateRequest(name=name, store=store, store_options=options, poolset=poolset))
+    access = await service.Create(
+        pb.CreateRequest(name=name, store=store, store_options=options, poolset=poolset, partitions=partitions)
+    )
     filesystem = access.filesystem
     if filesystem.status == pb.FILESYSTEM_STATUS_CREATING:
         async with _connect(cluster, access) as (grant, metadata):
@@ -153,7 +156,7 @@ async def create(
             empty = FormatPartition(int(cluster.clock.wall() * 1e9), retention)
             if fill is not None:
                 await fill(objects, metadata)
-            elif (await metadata.execute(ROOT_INO, empty, expected=(errno.EEXIST,))).errno:
+            elif not await _format(metadata, empty):
                 raise FailedPrecondition(
                     "cannot create the file system: an earlier import of it did not complete",
                     where=name,
@@ -161,6 +164,14 @@ async def create(
                 )
     created: pb.Filesystem = await service.FinishCreation(pb.IdRequest(id=filesystem.id))
     return created
+
+
+async def _format(metadata: RemoteMetadataClient, command: FormatPartition) -> bool:
+    """Format all partitions. Return False if one of them belongs to an import."""
+    for partition_ino in metadata.partition_inos:
+        if (await metadata.execute(partition_ino, command, expected=(errno.EEXIST,))).errno:
+            return False
+    return True
 
 
 async def adopt(cluster: Cluster, request: AdoptRequest) -> None:
@@ -232,8 +243,8 @@ async def delete(
             await check_store(grant.store(cluster), grant.filesystem)
     async with _connect(cluster, await service.Delete(pb.NameRequest(name=name))) as (grant, metadata):
         try:
-            for partition_ino in () if leave_metadata else metadata.partition_inos:
-                await metadata.execute(partition_ino, DropPartition())
+            for each in () if leave_metadata else (*grant.filesystem.partitions, *grant.filesystem.pending_partitions):
+                await metadata.execute(each.number << INO_BITS | ROOT_INO, DropPartition())
         except (DeadlineExceeded, Unavailable) as error:
             raise Unavailable(
                 f"the metaservers did not delete the file system's metadata: {error.what}",
@@ -275,10 +286,17 @@ async def _check_no_snapshots(metadata: RemoteMetadataClient, name: str, leave_o
 
 async def usage(cluster: Cluster, name: str, quota: SetQuota | None = None) -> QuotaUsage:
     """Return a file system's usage and limits, after applying `quota` if it is given. Raises CurveError."""
+    total = QuotaUsage()
     async with admin_access(cluster, name) as (_, metadata):
-        reply = await (metadata.query(ROOT_INO, GetUsage()) if quota is None else metadata.execute(ROOT_INO, quota))
-    assert reply.usage is not None
-    return reply.usage
+        # Partition 0 comes last, so that an interrupted change is not reported as done.
+        for partition_ino in reversed(metadata.partition_inos):
+            if quota is not None:
+                await metadata.execute(partition_ino, quota)
+            part = await metadata.query(partition_ino, DescribePartition())
+            total.bytes += part.totals.bytes
+            total.files += part.totals.files
+            total.max_bytes, total.max_files = part.max_bytes, part.max_files
+    return total
 
 
 async def backlog(cluster: Cluster, name: str) -> DeletionBacklog:

@@ -11,8 +11,11 @@ import errno
 import os
 from typing import Final
 
+from msgspec.structs import replace
+
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, InvalidArgument, NoSpace, NotFound
+from curve_storage.fs.admin import partitions, referrals
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.protocol.model import MAX_INT64, MAX_NAME_LENGTH, ROOT_INO, QuotaDirectory, QuotaUsage
@@ -22,6 +25,7 @@ from curve_storage.fs.protocol.requests import (
     GetQuotaDirectory,
     ListQuotaDirectories,
     SetQuota,
+    UsageReply,
 )
 
 _ABSENT: Final = (errno.ENOENT,)
@@ -37,8 +41,11 @@ async def create(
     mode: int = 0o777,
     uid: int = 0,
     gid: int = 0,
+    partition: int | None = None,
 ) -> QuotaUsage:
     """Create a quota directory with this mode, owner and group. An existing one is left unchanged.
+
+    It goes to `partition` or, by default, to the available partition that has the fewest quota directories.
 
     Raises:
         AlreadyExists: Something other than a quota directory has this name.
@@ -47,7 +54,14 @@ async def create(
     check_limits(max_bytes, max_files)
     command = CreateQuotaDirectory(encode_name(name), mode & 0o7777, _now(cluster), max_bytes, max_files, uid, gid)
     async with admin_access(cluster, filesystem) as (_, metadata):
-        reply = await metadata.execute(ROOT_INO, command, expected=(errno.EEXIST, errno.ENOSPC))
+        if partition is not None and not 0 <= partition < len(metadata.partition_inos):
+            raise InvalidArgument(
+                f"cannot create the quota directory: there is no partition {partition}",
+                where=f"{filesystem}/{name}",
+                todo=f"See `curve fs partitions {filesystem}`",
+            )
+        candidates = await partitions.rank_available(metadata) if partition is None else [partition]
+        reply = await create_in(metadata, command, candidates)
     where = f"{filesystem}/{name}"
     if reply.errno == errno.EEXIST:
         raise AlreadyExists(
@@ -62,6 +76,17 @@ async def create(
             todo=f"See `curve fs quota {filesystem}`",
         )
     return reply.usage
+
+
+async def create_in(metadata: MetadataClient, command: CreateQuotaDirectory, candidates: list[int]) -> UsageReply:
+    """Create a quota directory in one of these partitions, unless it exists. The reply may have EEXIST or ENOSPC."""
+    expected = (errno.EEXIST, errno.ENOSPC, errno.EREMOTE)
+    while True:
+        reply = await metadata.execute(ROOT_INO, replace(command, candidates=candidates), expected=expected)
+        if reply.referral and await referrals.assign_name(metadata, command.name, reply.referral):
+            reply = await metadata.execute(reply.referral, command, expected=expected)
+        if not reply.referral and reply.errno != errno.EREMOTE:
+            return reply
 
 
 async def usage(cluster: Cluster, filesystem: str, name: str) -> QuotaUsage:
@@ -84,7 +109,10 @@ async def set_quota(
     """Change a quota directory's limits, even to less than it uses. None leaves a limit unchanged. Raises NotFound."""
     check_limits(max_bytes or 0, max_files or 0)
     async with admin_access(cluster, filesystem) as (_, metadata):
-        reply = await metadata.execute(ROOT_INO, SetQuota(max_bytes, max_files, encode_name(name)), expected=_ABSENT)
+        found = (await metadata.query(ROOT_INO, GetQuotaDirectory(encode_name(name)), expected=_ABSENT)).quota_dir
+        if found is None:
+            raise _not_found_error(filesystem, name)
+        reply = await metadata.execute(found.ino, SetQuota(max_bytes, max_files, encode_name(name)), expected=_ABSENT)
     if reply.usage is None:
         raise _not_found_error(filesystem, name)
     return reply.usage
@@ -100,14 +128,20 @@ async def delete(cluster: Cluster, filesystem: str, name: str, *, to_trash: bool
         quota_dir = (await metadata.query(ROOT_INO, GetQuotaDirectory(encode_name(name)), expected=_ABSENT)).quota_dir
         if quota_dir is not None:
             await metadata.execute(
-                ROOT_INO, DeleteQuotaDirectory(quota_dir.ino, _now(cluster), to_trash, quota_dir.restores)
+                quota_dir.ino, DeleteQuotaDirectory(quota_dir.ino, _now(cluster), to_trash, quota_dir.restores)
             )
+        await referrals.release_name(metadata, encode_name(name))
 
 
 async def list_directories(metadata: MetadataClient) -> list[QuotaDirectory]:
     """Return all quota directories outside the trash, sorted by inode number."""
+    return [each for ino in metadata.partition_inos for each in await list_partition(metadata, ino)]
+
+
+async def list_partition(metadata: MetadataClient, ino: int) -> list[QuotaDirectory]:
+    """Return what `list_directories` does, but only for the partition of `ino`."""
     found: list[QuotaDirectory] = []
-    while page := (await metadata.query(ROOT_INO, ListQuotaDirectories(found[-1].ino if found else 0))).quota_dirs:
+    while page := (await metadata.query(ino, ListQuotaDirectories(found[-1].ino if found else 0))).quota_dirs:
         found += page
     return [each for each in found if each.is_attached]
 

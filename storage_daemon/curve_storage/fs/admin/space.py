@@ -6,11 +6,13 @@ import os
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from curve_storage.client.cluster import Cluster
 from curve_storage.fs.admin import quotas
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import MetadataClient
-from curve_storage.fs.protocol.model import ROOT_INO, SpaceUsage
+from curve_storage.fs.protocol.model import SpaceUsage
 from curve_storage.fs.protocol.requests import DirectorySpace, GetSpace, SpaceReply
 
 _WORKER_TIMEOUT: Final = 60.0
@@ -47,10 +49,23 @@ async def read_partition(metadata: MetadataClient, partition_ino: int) -> SpaceR
     return space
 
 
+def combine(partitions: list[SpaceReply]) -> SpaceReply:
+    """Add up the space usage of several partitions. The state of the store is the most recently reported one."""
+    usage = SpaceUsage()
+    for each in partitions:
+        usage.add(each.usage)
+    return replace(
+        max(partitions, key=lambda each: each.reported_wall),
+        usage=usage,
+        nearly_full=any(each.nearly_full for each in partitions),
+        directories=[directory for each in partitions for directory in each.directories],
+    )
+
+
 async def report(cluster: Cluster, name: str) -> SpaceReport:
     """Return the space usage of a file system, without contacting its store. Raises NotFound or another CurveError."""
     async with admin_access(cluster, name) as (_, metadata):
-        space = await read_partition(metadata, ROOT_INO)
+        space = combine([await read_partition(metadata, each) for each in metadata.partition_inos])
         names = {each.ino: os.fsdecode(each.name) for each in await quotas.list_directories(metadata)}
     return SpaceReport(
         usage=space.usage,

@@ -16,7 +16,7 @@ from typing import Final
 from curve_storage.fs.client.meta.client import MetadataClient
 from curve_storage.fs.client.open_file import OpenFile
 from curve_storage.fs.client.write_budget import WriteBudgets
-from curve_storage.fs.protocol.model import Inode
+from curve_storage.fs.protocol.model import INO_BITS, Inode
 from curve_storage.fs.protocol.requests import ReserveQuota
 from curve_storage.units import KiB, MiB
 
@@ -103,12 +103,14 @@ class StagingAdmission:
         """Make writes synchronous for a while, so that applications get ENOSPC from write(2)."""
         self._synchronous_until = self._now() + _FULL_COOLDOWN_SECONDS
 
-    async def renew(self) -> None:
-        """Renew the mount's quota reservations that writes have used recently, and release the others.
+    async def renew(self, partition_ino: int) -> None:
+        """Renew the mount's quota reservations in one partition that writes have used recently, and release the others.
 
         Raises CurveError.
         """
         for quota_dir, account in list(self._accounts.items()):
+            if account.ino >> INO_BITS != partition_ino >> INO_BITS:
+                continue
             async with account.requesting:
                 if account.valid_until > float("-inf"):
                     active, account.active = account.active, False
@@ -147,7 +149,7 @@ class StagingAdmission:
         account.quota_bytes = 0
         for file in list(self._files.values()):
             # Staging files that were inherited from the previous data process have no inode loaded yet.
-            if file.staging_files and file.content.inode is None:
+            if file.staging_files and file.content.inode is None and file.ino >> INO_BITS == account.ino >> INO_BITS:
                 with suppress(OSError):
                     await file.content.get_inode()
         staged, requested_at = sum([file.growth() for file in self._staged_in(quota_dir)]), self._now()

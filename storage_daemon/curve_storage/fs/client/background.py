@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import itertools
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from curve_storage.errors import CurveError
 from curve_storage.fs.client.admission import RENEW_INTERVAL
 from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.protocol.model import INO_BITS
 from curve_storage.fs.protocol.requests import (
     DEFAULT_LATE_WRITE_LIMIT,
@@ -41,20 +42,20 @@ class BackgroundTasks:
         self._limit = int(late_limit * 1000)
         self._filesystem = filesystem
         self._metadata = filesystem.metadata
-
-    async def register_session(self) -> None:
-        """Register this data process with every partition, which fences the mount's earlier data processes.
-
-        Raises CurveError.
-        """
-        for partition_ino in self._metadata.partition_inos:
-            await self._metadata.execute(partition_ino, RenewSession(limit=self._limit, level=MOUNT_LEVEL))
+        self.registration = RenewSession(limit=self._limit, level=MOUNT_LEVEL)
+        """The command that registers this data process with a partition, and fences the mount's earlier ones there."""
 
     def start(self, *, read_only: bool) -> None:
-        self._filesystem.start(self._run_periodically(SESSION_RENEW_INTERVAL, self._renew))
+        self._start_in_each_partition(SESSION_RENEW_INTERVAL, self._renew)
         if not read_only:
             self._filesystem.start(self._run_periodically(1.0, self._flush_old))
-            self._filesystem.start(self._run_periodically(RENEW_INTERVAL, self._filesystem.admission.renew))
+            self._start_in_each_partition(RENEW_INTERVAL, self._filesystem.admission.renew)
+
+    def _start_in_each_partition(self, interval: float, work: Callable[[int], Awaitable[None]]) -> None:
+        async def run(partition_ino: int) -> None:
+            await self._run_periodically(interval, partial(work, partition_ino))
+
+        self._filesystem.start(run_for_each_partition(lambda: self._metadata.used_partition_inos, run))
 
     async def _run_periodically(self, interval: float, work: Callable[[], Awaitable[None]]) -> None:
         last_error = ""
@@ -75,21 +76,19 @@ class BackgroundTasks:
                 file.staged_since = now
                 filesystem.start_flush(file)
 
-    async def _renew(self) -> None:
-        """Renew the mount's session with every partition, and report the open files that have been unlinked.
+    async def _renew(self, partition_ino: int) -> None:
+        """Renew the mount's session with one partition, and report the open files that have been unlinked.
 
         Those files, which another mount may have unlinked, are then safe from garbage collection and count towards the
         quota. If a partition replies that the mount was out of contact for too long, its staged writes there are given
         up.
         """
-        inos = sorted(self._filesystem.handles.by_inode)
-        for _, group in itertools.groupby(inos, lambda ino: ino >> INO_BITS):
-            await self._retain_unlinked(list(group))
+        partition, open_inos = partition_ino >> INO_BITS, self._filesystem.handles.by_inode
+        await self._retain_unlinked(sorted(ino for ino in open_inos if ino >> INO_BITS == partition))
         renewal = RenewSession(limit=self._limit, level=MOUNT_LEVEL, open_files_reported=True)
-        for partition_ino in self._metadata.partition_inos:
-            if (await self._metadata.execute(partition_ino, renewal)).overdue:
-                await self._set_aside(partition_ino >> INO_BITS)
-                await self._metadata.execute(partition_ino, RenewSession(resume=True))
+        if (await self._metadata.execute(partition_ino, renewal)).overdue:
+            await self._set_aside(partition)
+            await self._metadata.execute(partition_ino, RenewSession(resume=True))
 
     async def _set_aside(self, partition: int) -> None:
         """Give up the staged writes in a partition that has found this mount out of contact for too long.

@@ -384,7 +384,7 @@ class Filesystem:
     async def _check_journal(self, ino: int, *, synced: bool) -> None:
         """If the metaserver has rejected journaled changes of a file, record EIO for its fsync and close to report.
 
-        With `synced`, first wait until all write-behind journals have been sent.
+        With `synced`, first wait until the write-behind journals of its partition have been sent.
         """
         try:
             if synced:

@@ -13,7 +13,7 @@ from typing import Final
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import Corruption
-from curve_storage.fs.admin import fsck, lifecycle
+from curve_storage.fs.admin import fsck
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.partition import Partition
@@ -43,22 +43,20 @@ class OrphanReport:
     kept_bytes: int = 0
 
 
-async def end_abandoned_sessions(cluster: Cluster, session: MaintenanceSession) -> None:
+async def end_abandoned_sessions(cluster: Cluster, session: MaintenanceSession, partition_inos: list[int]) -> None:
     """End the sessions that have gone silent and are not mounts at the MDS, such as those of crashed workers.
 
     Raises CurveError.
     """
     name = session.filesystem.name
-    for partition_ino in session.metadata.partition_inos:
+    for partition_ino in partition_inos:
         listed = (await session.metadata.query(partition_ino, ListSessions())).sessions
         if not (silent := {each.session for each in listed if not each.alive}):
             continue
         # A mount registers with the MDS before it starts its session, so this later reply includes every valid one.
         known = await cluster.mds.filesystems.Get(pb.NameRequest(name=name))
-        if abandoned := silent - {mount.id for mount in known.mounts}:
-            async with lifecycle.admin_access(cluster, name) as (_, administrator):
-                for session_id in sorted(abandoned):
-                    await administrator.execute(partition_ino, EvictSession(session_id))
+        for session_id in sorted(silent - {mount.id for mount in known.mounts}):
+            await session.metadata.execute(partition_ino, EvictSession(session_id))
 
 
 async def collect(session: MaintenanceSession, *, dry_run: bool = False) -> OrphanReport:

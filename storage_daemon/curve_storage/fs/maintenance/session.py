@@ -11,14 +11,16 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
-from curve_storage.aio.tasks import TaskSet
+from curve_storage.aio.tasks import TaskSet, gather_all
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import CurveError, FailedPrecondition
 from curve_storage.fs.admin import lifecycle
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
-from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO
+from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
+from curve_storage.fs.protocol.model import MAX_INT64
 from curve_storage.fs.protocol.requests import (
     MOUNT_LEVEL,
     SESSION_TTL,
@@ -62,13 +64,13 @@ class MaintenanceSession:
                 todo=f"Find their nodes with `curve fs mounts {name}`, and run `curve fs upgrade` there",
             )
 
-    async def report_store(self) -> None:
-        """Tell the metaservers the store's size and free space, and that a worker is active. Raises CurveError."""
-        usage = (await self.metadata.query(ROOT_INO, GetSpace())).usage.total
+    async def report_store(self, partition_ino: int) -> None:
+        """Tell a partition the store's size and free space, and that a worker is active. Raises CurveError."""
+        usage = (await self.metadata.query(partition_ino, GetSpace())).usage.total
         # S3 reports no size and bills for each request, so an idle file system causes none.
         if (space := await self.store.space()) is not None:
             await self.check_store()
-        await self.metadata.execute(ROOT_INO, ReportStore() if space is None else ReportStore(*space, usage))
+        await self.metadata.execute(partition_ino, ReportStore() if space is None else ReportStore(*space, usage))
 
 
 @asynccontextmanager
@@ -79,17 +81,15 @@ async def open_session(cluster: Cluster, name: str) -> AsyncIterator[Maintenance
         tasks = TaskSet()
         try:
             tasks.spawn(grant.run_renewals())
-            for partition_ino in metadata.partition_inos:
-                await metadata.execute(partition_ino, RenewMaintenance())
-                tasks.spawn(_keep_alive(metadata, partition_ino))
+            metadata.registration = RenewMaintenance()
+            tasks.spawn(run_for_each_partition(lambda: metadata.used_partition_inos, partial(_keep_alive, metadata)))
             yield MaintenanceSession(grant.filesystem, metadata, grant.store(cluster))
         finally:
             await tasks.cancel_and_wait()
             # If this fails, `orphans.end_abandoned_sessions` ends the session later.
             with suppress(CurveError, TimeoutError):
                 async with asyncio.timeout(_END_TIMEOUT):
-                    for partition_ino in metadata.partition_inos:
-                        await metadata.execute(partition_ino, EndSession())
+                    await gather_all([metadata.execute(each, EndSession()) for each in metadata.used_partition_inos])
 
 
 async def _keep_alive(metadata: RemoteMetadataClient, partition_ino: int) -> None:

@@ -7,6 +7,7 @@ raise CurveError if the cluster is unavailable.
 from __future__ import annotations
 
 import errno
+import heapq
 import math
 import os
 from collections.abc import Callable
@@ -17,12 +18,12 @@ from typing import Final, NamedTuple
 
 from curve_storage.client.cluster import Cluster
 from curve_storage.errors import AlreadyExists, FailedPrecondition, NotFound
-from curve_storage.fs.admin import paths
+from curve_storage.fs.admin import paths, referrals
 from curve_storage.fs.admin.lifecycle import admin_access
 from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.metadata.ops.directories import decode_entry
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import ROOT_INO, TrashEntry
+from curve_storage.fs.protocol.model import ROOT_INO, TrashEntry, partition_ino_of
 
 DEFAULT_MAX_GAP: Final = 60.0
 """Removals that follow each other within this many seconds count as one deletion, such as one `rm -r`."""
@@ -56,8 +57,13 @@ class RestoreReport:
 
 async def list_items(metadata: MetadataClient) -> list[TrashItem]:
     """Return everything in the trash, oldest first."""
+    partitions = [await _list_partition(metadata, each) for each in metadata.partition_inos]
+    return list(heapq.merge(*partitions, key=lambda item: item.entry.time))
+
+
+async def _list_partition(metadata: MetadataClient, partition_ino: int) -> list[TrashItem]:
     entries: list[TrashEntry] = []
-    while page := (await metadata.query(ROOT_INO, r.ListTrash(entries[-1].id if entries else 0))).entries:
+    while page := (await metadata.query(partition_ino, r.ListTrash(entries[-1].id if entries else 0))).entries:
         entries += page
     directories = _DirectoryPaths(metadata, entries)
     return [TrashItem(await directories.find(each.parent) / os.fsdecode(each.name), each) for each in entries]
@@ -91,7 +97,7 @@ class _DirectoryPaths:
         inode = (await self._metadata.query(ino, r.PeekInode(ino))).inode
         name, more = b"", True
         while inode is not None and more:
-            page = await self._metadata.query(inode.parent, r.GetEntries(inode.parent, name))
+            page = await self._metadata.query(ino, r.GetEntries(inode.parent, name))
             for name, encoded in page.entries:
                 self._locations[decode_entry(encoded).ino] = (inode.parent, name)
             more = page.has_more
@@ -103,11 +109,14 @@ def select(items: list[TrashItem], path: PurePosixPath, last_id: int | None = No
     Raises NotFound if `last_id` is not one of the items there.
     """
     found = [each for each in items if each.path.is_relative_to(path)]
-    if last_id is not None and all(each.entry.id != last_id for each in found):
+    if last_id is None:
+        return found
+    ids = [each.entry.id for each in found]
+    if last_id not in ids:
         raise NotFound(
             f"the trash has no entry {last_id} at this path", where=str(path), todo="Use an ID from its list"
         )
-    return [each for each in found if last_id is None or each.entry.id <= last_id]
+    return found[: ids.index(last_id) + 1]
 
 
 def find_deletion(
@@ -145,7 +154,7 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
     left_out: set[int] = set()
     later: TrashEntry | None = None
     for item in reversed(items):
-        if later is not None and later.clock - item.entry.clock > max_gap * 1000:
+        if later is not None and _seconds_between(item.entry, later) > max_gap:
             break
         later = item.entry
         # A quota directory comes back as it was when it was deleted, without the files that it had lost before.
@@ -157,6 +166,13 @@ def last_deletion(items: list[TrashItem], max_gap: float) -> list[TrashItem]:
             whole_quota_dirs.add(item.entry.ino)
     ordered = {each: chosen[each] for path in chosen for each in (*reversed(path.parents), path) if each in chosen}
     return sorted(ordered.values(), key=lambda each: not each.entry.is_quota_dir)
+
+
+def _seconds_between(earlier: TrashEntry, later: TrashEntry) -> float:
+    # A partition's clock is more reliable than the clocks of the mounts, but means nothing in another partition.
+    if partition_ino_of(earlier.id) == partition_ino_of(later.id):
+        return (later.clock - earlier.clock) / 1000
+    return (later.time - earlier.time) / 1e9
 
 
 def _check_start_is_known(items: list[TrashItem], path: PurePosixPath) -> None:
@@ -245,7 +261,7 @@ async def restore(
             original_mtimes.get(entry.ino),
             parent in restored_directories,
         )
-        refusal = (await metadata.execute(parent, command, expected=ANY_ERRNO)).errno
+        refusal = await _restore_entry(metadata, entry, command)
         if refusal == errno.EEXIST:
             # The contents of a directory are restored into the one that has taken its place.
             if entry.is_quota_dir or not entry.is_directory:
@@ -262,6 +278,19 @@ async def restore(
     return report
 
 
+async def _restore_entry(metadata: MetadataClient, entry: TrashEntry, command: r.RestoreTrash) -> int:
+    """Send the command that restores an entry, and return its errno."""
+    needs_name, refusal = entry.is_quota_dir and command.parent == ROOT_INO, errno.EREMOTE
+    try:
+        while refusal == errno.EREMOTE:
+            if needs_name and not await referrals.assign_name(metadata, command.name, entry.ino):
+                return errno.EEXIST
+            refusal = (await metadata.execute(entry.ino, command, expected=ANY_ERRNO)).errno
+    except OSError as invalid_name:
+        return invalid_name.errno or errno.EINVAL
+    return refusal
+
+
 async def _resolve_parent(metadata: MetadataClient, path: PurePosixPath) -> int:
     try:
         return (await paths.resolve(metadata, str(path.parent))).ino
@@ -274,15 +303,16 @@ async def _resolve_parent(metadata: MetadataClient, path: PurePosixPath) -> int:
 
 async def purge(metadata: MetadataClient, items: list[TrashItem]) -> None:
     """Permanently delete these items."""
-    ids = [each.entry.id for each in items]
-    for first in range(0, len(ids), r.MAX_PAGE_ITEMS):
-        await metadata.execute(ROOT_INO, r.PurgeTrash(ids[first : first + r.MAX_PAGE_ITEMS]))
+    for partition_ino in metadata.partition_inos:
+        ids = [each.entry.id for each in items if partition_ino_of(each.entry.id) == partition_ino]
+        for first in range(0, len(ids), r.MAX_PAGE_ITEMS):
+            await metadata.execute(partition_ino, r.PurgeTrash(ids[first : first + r.MAX_PAGE_ITEMS]))
 
 
 async def is_everything_purged(cluster: Cluster, name: str) -> bool:
     """Return whether all contents of a file system have been deleted and purged. This is False for a new one."""
     async with admin_access(cluster, name) as (_, metadata):
-        before = await metadata.query(ROOT_INO, r.ListTrash())
+        before = [await metadata.query(each, r.ListTrash()) for each in metadata.partition_inos]
         root = await paths.resolve(metadata, "/")
-        after = await metadata.query(ROOT_INO, r.ListTrash())
-    return before.last_id > 0 and not (before.entries or root.entries or after.entries)
+        after = [await metadata.query(each, r.ListTrash()) for each in metadata.partition_inos]
+    return any(each.last_id for each in before) and not (root.entries or any(each.entries for each in before + after))

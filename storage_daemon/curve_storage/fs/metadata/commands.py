@@ -19,6 +19,7 @@ from curve_storage.fs.metadata.ops import (
     leases,
     locks,
     quotas,
+    referrals,
     reservations,
     restores,
     slices,
@@ -71,10 +72,13 @@ def execute(stored: KeyReader, header: RequestHeader, wall: int, command: r.Comm
         )
     if isinstance(command, r.ImportPage):
         return CommandOutcome(encode(Reply(dump_import.import_page(partition, command))), partition.keys)
+    # Even if this partition has been imported completely, others may be missing.
+    if isinstance(command, r.FormatPartition) and partition.get(keys.IMPORT) is not None:
+        return CommandOutcome(encode(Reply(errno.EEXIST)), {})
     if isinstance(command, r.FormatPartition) and not partition.exists:
-        if partition.get(keys.IMPORT) is not None:
-            return CommandOutcome(encode(Reply(errno.EEXIST)), {})
         partition.state = PartitionState(retention_ms=command.retention * 1000, wall=wall)
+        partition.state.trash_retention_ms = command.trash_retention * 1000
+        quotas.set_quota(partition, r.SetQuota(command.max_bytes, command.max_files))
         directories.create_root(partition, command.time)
     elif not partition.exists or partition.state.dropped:
         return CommandOutcome(missing_partition_error(header), {})
@@ -117,6 +121,16 @@ def _execute_admin_command(partition: Partition, command: r.Command) -> Reply:
             return quotas.create(partition, command)
         case r.DeleteQuotaDirectory():
             return quotas.delete(partition, command)
+        case r.AddReferral():
+            return r.EntryReply(entry=referrals.add(partition, command))
+        case r.AcceptName():
+            return referrals.accept(partition, command)
+        case r.RevokeName():
+            return referrals.revoke(partition, command)
+        case r.RemoveReferral():
+            return referrals.remove(partition, command)
+        case r.ReportPartitions():
+            return space.report_partitions(partition, command)
         case r.EvictSession():
             session = sessions.load(partition, command.session)
             reply = _end_session(partition, session, command.session)
@@ -290,6 +304,11 @@ def _execute_mount_command(
             | r.SetQuota()
             | r.CreateQuotaDirectory()
             | r.DeleteQuotaDirectory()
+            | r.AddReferral()
+            | r.AcceptName()
+            | r.RevokeName()
+            | r.RemoveReferral()
+            | r.ReportPartitions()
             | r.ImportPage()
             | r.EvictSession()
             | r.HoldGarbage()

@@ -18,6 +18,7 @@ from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import (
     attributes,
     directories,
+    other_partitions,
     sharing,
     slices,
     snapshot_catalog,
@@ -161,7 +162,7 @@ class _ConsistencyCheck:
                     )
         counted = [used for ino, used in self._used.items() if ino not in self._trashed_quota_dirs]
         found = QuotaUsage(sum(one.bytes for one in counted), sum(one.files for one in counted))
-        yield from _check_usage(ROOT_INO, "the file system", self._partition.state.usage, found)
+        yield from _check_usage(ROOT_INO, "the file system", other_partitions.own_usage(self._partition), found)
 
     def _index_of(self, ino: int) -> int | None:
         at = bisect_left(self._inos, ino)
@@ -172,13 +173,17 @@ class _ConsistencyCheck:
         if self._partition.get(keys.key(keys.POSITION, ino, entry.position)) != entry.ino.to_bytes(8) + name:
             yield ino, f"the directory entry {name!r} is missing from the listing index"
         parent, child = _read_inode(self._partition, ino), _read_inode(self._partition, entry.ino)
+        is_referral = ino == ROOT_INO and self._partition.is_referral(entry.ino)
         if (above := self._index_of(ino)) is not None:
             self._entries[above] += 1
-            self._directories[above] += child is not None and child.is_directory
+            self._directories[above] += is_referral or (child is not None and child.is_directory)
         if (below := self._index_of(entry.ino)) is not None:
             self._names[below] += 1
         if parent is None or not parent.is_directory or not parent.links:
             yield ino, f"the inode has the entry {name!r} but is not an existing directory"
+        elif is_referral:
+            if self._partition.get(keys.key(keys.REFERRAL, entry.ino >> INO_BITS, entry.position)) != name:
+                yield ino, f"the entry {name!r} refers to another partition, but is missing from the index of referrals"
         elif child is None:
             yield ino, f"the directory entry {name!r} refers to inode {entry.ino}, which is missing"
         elif child.is_directory and child.parent != ino:
@@ -287,7 +292,7 @@ class _ConsistencyCheck:
             if inode.links and not self._names[at] and partition.get(keys.key(keys.DELETED_DIR, ino)) is None:
                 yield ino, "the inode's quota directory was deleted, but the inode is not queued for removal"
             return
-        if inode.links or inode.open_unlinked:
+        if (inode.links or inode.open_unlinked) and not (ino == ROOT_INO and partition.number):
             self._used[inode.quota_dir].bytes += inode.charged_bytes
             self._used[inode.quota_dir].files += inode.charged_files
         is_being_restored = ino == inode.quota_dir and partition.get(keys.key(keys.RESTORE, ino)) is not None

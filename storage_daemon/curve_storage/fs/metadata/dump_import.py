@@ -9,7 +9,15 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, restores, sharing, slices, snapshot_catalog, trash_entries
+from curve_storage.fs.metadata.ops import (
+    directories,
+    other_partitions,
+    restores,
+    sharing,
+    slices,
+    snapshot_catalog,
+    trash_entries,
+)
 from curve_storage.fs.metadata.partition import Partition, decode_inode, decode_quota_dir, decode_space, decode_state
 from curve_storage.fs.protocol.requests import ImportPage, encode
 from curve_storage.fs.protocol.snapshots import decode_items
@@ -17,6 +25,7 @@ from curve_storage.fs.protocol.snapshots import decode_items
 IMPORTED_KINDS: Final[dict[bytes, Callable[[bytes], object]]] = {
     keys.STATE: decode_state, keys.INODE: decode_inode, keys.ENTRY: directories.decode_entry, keys.POSITION: bytes,
     keys.SLICE: slices.decode_slice, keys.XATTR: bytes, keys.UNLINKED: bytes, keys.QUOTA_DIR: decode_quota_dir,
+    keys.REFERRAL: bytes, keys.ACCEPTED_NAME: bytes, keys.OTHER_PARTITIONS: other_partitions.decode,
     keys.DELETED_DIR: bytes, keys.SPACE: decode_space, keys.CHANGED_CHUNK: slices.decode_chunk_change,
     keys.SNAPSHOT: snapshot_catalog.decode, keys.UNNAMED_SNAPSHOT: snapshot_catalog.decode, keys.CAPTURED: bytes,
     keys.SNAPSHOT_PAGE: decode_items, keys.SHARED: sharing.decode, keys.RESTORE: restores.decode,

@@ -21,6 +21,9 @@ its arguments:
     w dir                      the space usage of a quota directory, or with 0 of all other files
     o                          what is known about the object store
     q ino                      a quota directory
+    A partition position       in partition 0, the index of the referrals to other partitions: the name
+    B name                     in another partition, the ticket of a referral that it has accepted
+    C                          the totals of the other partitions
     z ino                      a directory below a deleted quota directory: the position up to which it is emptied
     S name                     a snapshot
     U id                       a snapshot that is incomplete, temporary or deleted
@@ -60,6 +63,9 @@ SESSION: Final = b"s"
 UNLINKED: Final = b"u"
 GARBAGE: Final = b"g"
 QUOTA_DIR: Final = b"q"
+REFERRAL: Final = b"A"
+ACCEPTED_NAME: Final = b"B"
+OTHER_PARTITIONS: Final = b"C"
 DELETED_DIR: Final = b"z"
 IMPORT: Final = b"b"
 OPEN_SESSION: Final = b"m"

@@ -173,6 +173,10 @@ class Partition:
         found = self.get(keys.key(keys.INODE, ino))
         return None if found is None else decode_inode(found)
 
+    def is_referral(self, ino: int) -> bool:
+        """Return whether a directory entry with this inode number refers to another partition."""
+        return ino >> INO_BITS != self.number
+
     def _check_lease(self, inode: Inode) -> None:
         if self._bypass_session is BYPASS_ALL_LEASES:
             return

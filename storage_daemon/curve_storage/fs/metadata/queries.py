@@ -14,6 +14,7 @@ from curve_storage.fs.metadata.ops import (
     gc,
     locks,
     quotas,
+    referrals,
     restores,
     sharing,
     slices,
@@ -31,6 +32,7 @@ from curve_storage.fs.metadata.partition import (
     missing_partition_error,
 )
 from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import Inode
 from curve_storage.fs.protocol.requests import MAX_PAGE_ITEMS, ListedEntry, Reply, RequestHeader
 from curve_storage.units import MiB
 
@@ -70,6 +72,8 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
                 # The directory was removed, and its name may now refer to another one.
                 fail(errno.ESTALE)
             entry = directories.find_entry(partition, query.parent, query.name)
+            if entry is not None and partition.is_referral(entry.ino):
+                return r.InodeReply(referral=entry.ino)
             return r.InodeReply(errno.ENOENT) if entry is None else r.InodeReply(inode=partition.inode(entry.ino))
         case r.GetInode():
             return r.InodeReply(inode=partition.inode(query.ino))
@@ -105,7 +109,13 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
                 usage=quotas.effective_usage(partition, query.ino) if query.ino else partition.state.usage,
                 store_free=space.free_bytes(partition),
             )
+        case r.DescribePartition():
+            return _describe_partition(partition)
+        case r.ListReferrals():
+            return referrals.list_page(partition, query)
         case r.GetQuotaDirectory():
+            if referral := referrals.find(partition, query.name):
+                return r.QuotaDirectoryReply(referral=referral)
             return r.QuotaDirectoryReply(quota_dir=quotas.get_by_name(partition, query.name))
         case r.ListQuotaDirectories():
             return r.ListQuotaDirectoriesReply(quota_dirs=quotas.list_page(partition, query.after))
@@ -147,6 +157,17 @@ def _dispatch(partition: Partition, query: r.Query) -> Reply:
             assert_never(query)
 
 
+def _describe_partition(partition: Partition) -> r.PartitionReply:
+    state = partition.state
+    return r.PartitionReply(
+        totals=space.totals(partition),
+        retention_seconds=state.retention_ms // 1000,
+        trash_retention_seconds=state.trash_retention_ms // 1000,
+        max_bytes=state.usage.max_bytes,
+        max_files=state.usage.max_files,
+    )
+
+
 def _peek_inode(partition: Partition, ino: int) -> r.InodeReply:
     inode = partition.peek(ino)
     if inode is not None and inode.lease not in partition.state.leases:
@@ -175,7 +196,8 @@ def _list_directory(partition: Partition, query: r.ListDirectory) -> r.ListReply
     reply, size = r.ListReply(inode=partition.inode(query.ino)), 0
     start, end = keys.key(keys.POSITION, query.ino, query.after + 1), keys.key(keys.POSITION, query.ino + 1)
     for key, value in partition.scan(start, end, query.limit):
-        inode = partition.inode(int.from_bytes(value[:8]))
+        ino = int.from_bytes(value[:8])
+        inode = Inode(ino, 0, 0, 0, 0, 0, 0, 0) if partition.is_referral(ino) else partition.inode(ino)
         reply.entries.append(ListedEntry(value[8:], keys.unpack(key, 2)[1], inode))
         if (size := size + len(inode.target)) > _MAX_REPLY_BYTES:
             break

@@ -61,12 +61,14 @@ class PartitionState(msgspec.Struct, array_like=True):
         clock: The partition's clock, in milliseconds, by which sessions, leases and unlinked files expire. Only
             commands advance it, each by at most MAX_TICK_MS, so neither an outage nor a wrong wall clock moves it far.
         wall: The leader's wall-clock time at the last command, in milliseconds.
+        usage: The file system's quota. It includes the last reported usage of the other partitions.
         dropped: Whether the partition was deleted. This record remains, so that no delayed command recreates it.
         last_lease_id: The ID of the newest lease.
         trash_retention_ms: How long removed files stay in the trash, or 0 if they bypass it.
         last_trash_id: The ID of the newest trash entry.
         captures: The snapshots that are being taken, by their IDs.
         has_shared: Whether a snapshot has ever been begun. Until then, no slice can be shared.
+        last_revoked_ticket: The highest ticket of any `RevokeName` command.
     """
 
     retention_ms: int = 0
@@ -82,3 +84,4 @@ class PartitionState(msgspec.Struct, array_like=True):
     last_trash_id: int = 0
     captures: dict[int, Capture] = {}
     has_shared: bool = False
+    last_revoked_ticket: int = 0

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.stall_monitor import StallMonitor
 from curve_storage.errors import CurveError, Fenced
@@ -29,6 +30,7 @@ from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.mount.fuse_ops import HANDLERS, FilesystemOperations
 from curve_storage.fs.mount.kernel_cache import CacheTimeouts, KernelCache
 from curve_storage.fs.mount.passthrough import PassthroughManager, PassthroughPolicy
+from curve_storage.fs.protocol.model import ROOT_INO
 from curve_storage.fs.protocol.requests import DEFAULT_LATE_WRITE_LIMIT, MOUNT_LEVEL, EndSession, RenewSession
 from curve_storage.fuse import abi
 from curve_storage.fuse.ops import Operations
@@ -127,10 +129,11 @@ class FilesystemMount:
         self._filesystem = filesystem = Filesystem(self._metadata, self._objects, directory, self._cluster.clock, cache)
         filesystem.start(self._grant.run_renewals())
         self._background = BackgroundTasks(filesystem, self._late_limit)
-        await self._background.register_session()
-        await self._metadata.recover(
+        self._remote.registration = self._background.registration
+        self._metadata.open_journals(
             directory, SmallFileUploader(self._objects, self._cluster.clock), take_leases=write_behind
         )
+        await self._recover_first_partition()
         if self._read_only and policy == "unwritable":
             policy = "always"
         passthrough = PassthroughManager(filesystem, cache, directory / "passed", device, policy)
@@ -138,6 +141,15 @@ class FilesystemMount:
         filesystem.start(passthrough.run())
         kernel_cache = KernelCache(filesystem, timeouts or CacheTimeouts(), inherited=self._grant.generation > 1)
         return FilesystemOperations(filesystem, passthrough, kernel_cache)
+
+    async def _recover_first_partition(self) -> None:
+        """Start to recover the partitions that earlier processes may have used, and wait until one of them is ready."""
+        partition_inos = self._metadata.partition_inos if self._grant.generation > 1 else [ROOT_INO]
+        recoveries = [self._metadata.start_recovery(each) for each in partition_inos]
+        await asyncio.wait(recoveries, return_when=asyncio.FIRST_COMPLETED)
+        for recovery in recoveries:
+            if recovery.done():
+                recovery.result()
 
     def attach_session(self, session: FuseSession, on_fenced: Callable[[CurveError], None]) -> None:
         """Connect the mount to the FUSE session that serves it, and start its background tasks."""
@@ -159,8 +171,7 @@ class FilesystemMount:
             try:
                 if self.lost is None:
                     await self._metadata.release_leases()
-                for partition_ino in self._metadata.partition_inos if self.lost is None else ():
-                    await self._metadata.execute(partition_ino, EndSession())
+                    await self._end_session()
                 request = pb.ReleaseRequest(mount_id=self._metadata.session)
                 await self._cluster.mds.filesystems.ReleaseMount(request, timeout=_MDS_TIMEOUT)
                 return
@@ -190,13 +201,15 @@ class FilesystemMount:
                 self._keep_all(directory)
             else:
                 await salvage.recover_mount(directory, metadata, self._objects)
-            for partition_ino in metadata.partition_inos:
-                await metadata.execute(partition_ino, EndSession())
+            await self._end_session()
         except Fenced:
             # The session had already ended, or the mount was released.
             self._keep_all(directory)
         finally:
             renewals.cancel()
+
+    async def _end_session(self) -> None:
+        await gather_or_cancel(self._remote.execute(each, EndSession()) for each in self._remote.used_partition_inos)
 
     def _keep_all(self, directory: Path) -> None:
         if self._metadata.kept_writes is not None:

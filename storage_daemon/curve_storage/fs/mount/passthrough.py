@@ -30,6 +30,8 @@ from curve_storage.fs.client.cache.cached_file import ContentStamp
 from curve_storage.fs.client.cache.disk_cache import DiskCache
 from curve_storage.fs.client.cache.passthrough_refresh import BackingFileUpdater
 from curve_storage.fs.client.filesystem import Filesystem
+from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
+from curve_storage.fs.protocol.model import partition_ino_of
 from curve_storage.fuse import abi
 from curve_storage.fuse import passthrough as backing
 from curve_storage.telemetry import logs
@@ -186,10 +188,13 @@ class PassthroughManager:
 
     async def run(self) -> None:
         """Poll for changes by other mounts until cancelled, because passthrough readers send no requests."""
+        await run_for_each_partition(lambda: self._files.metadata.used_partition_inos, self._poll)
+
+    async def _poll(self, partition_ino: int) -> None:
         last_error = ""
         while True:
             await asyncio.sleep(_POLL_INTERVAL)
-            for ino in list(self._passed):
+            for ino in [each for each in self._passed if partition_ino_of(each) == partition_ino]:
                 try:
                     with self._files.using(ino) as file:
                         await file.content.refresh()

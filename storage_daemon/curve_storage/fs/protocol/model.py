@@ -17,6 +17,8 @@ from curve_storage.units import KiB, MiB
 ROOT_INO: Final = 1
 INO_BITS: Final = 44
 """An inode number is the partition number shifted left by this many bits, plus a counter. It is never reused."""
+MAX_PARTITIONS: Final = 64
+"""The maximum number of metadata partitions of one file system."""
 MAX_INT64: Final = (1 << 63) - 1
 """The upper limit for a file's size and for every other number in a request."""
 CHUNK_SIZE: Final = 64 * MiB
@@ -60,6 +62,11 @@ DELETED_BYTES_ALLOWANCE: Final = 16 << 30
 """Bytes of deleted files, in addition to its quota, that a quota directory may have waiting for garbage collection."""
 DELETED_FILES_ALLOWANCE: Final = 4_000_000
 """The number of deleted inodes, beyond its quota, that a quota directory may have awaiting garbage collection."""
+
+
+def partition_ino_of(ino: int) -> int:
+    """Return the inode number that stands for the partition of an inode. For partition 0, that is ROOT_INO."""
+    return ino >> INO_BITS << INO_BITS | ROOT_INO
 
 
 class SpaceUsage(msgspec.Struct, array_like=True):
@@ -222,6 +229,11 @@ class DirEntry(msgspec.Struct, array_like=True):
     ino: int
     position: int
 
+    @property
+    def ticket(self) -> int:
+        """A positive number that is higher for each later entry of the directory."""
+        return FIRST_POSITION + 1 - self.position
+
 
 class SliceObjects(msgspec.Struct, array_like=True, frozen=True):
     """Identifies the objects that store the data of one slice. Snapshots and clones may share them.
@@ -306,6 +318,24 @@ class QuotaUsage(msgspec.Struct, array_like=True):
     max_files: int = 0
 
 
+class PartitionTotals(msgspec.Struct, array_like=True, frozen=True):
+    """What a partition uses of the quota and the object store that it shares with the other partitions.
+
+    Attributes:
+        bytes, files: Its part of the usage of the file system's quota.
+        reclaimable: The bytes that compaction and garbage collection can free.
+        trashed_files, trashed_quota_dirs: The bytes of these two kinds of entries in its trash.
+        store_full: Whether the store has just refused one of its objects.
+    """
+
+    bytes: int = 0
+    files: int = 0
+    reclaimable: int = 0
+    trashed_files: int = 0
+    trashed_quota_dirs: int = 0
+    store_full: bool = False
+
+
 class QuotaDirectory(msgspec.Struct, array_like=True):
     """A directory directly below the root that has its own quota. The directory itself counts as one file."""
 
@@ -343,7 +373,8 @@ class TrashEntry(msgspec.Struct, array_like=True, frozen=True):
     """A removed name that can be restored.
 
     Attributes:
-        id: A number that is higher for each later entry of the partition.
+        id: A number that is higher for each later entry of the partition. It contains the partition number in the same
+            way as an inode number does.
         size: The bytes of data in the file or, for a quota directory, in all of its files.
         time: The wall-clock time of the removal.
         clock: The same on the partition's clock, in milliseconds.

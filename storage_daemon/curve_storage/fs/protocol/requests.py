@@ -17,10 +17,12 @@ import msgspec
 from msgspec import Meta
 
 from curve_storage.fs.protocol.model import (
+    MAX_PARTITIONS,
     DirEntry,
     FileLock,
     Inode,
     Number,
+    PartitionTotals,
     QuotaDirectory,
     QuotaUsage,
     Slice,
@@ -93,6 +95,7 @@ class RequestHeader(NamedTuple):
 
 REQUEST_HEADER: Final = Struct("<QIIQIQQQ?")
 
+PartitionNumber = Annotated[int, Meta(ge=0, lt=MAX_PARTITIONS)]
 InoList = Annotated[list[Number], Meta(max_length=MAX_PAGE_ITEMS)]
 
 
@@ -127,7 +130,7 @@ class LeaseConflict(msgspec.Struct, array_like=True):
 
 
 class ListedEntry(msgspec.Struct, array_like=True):
-    """One entry of a directory listing, with its inode."""
+    """One entry of a directory listing, with its inode. For a referral, only the inode's number is set."""
 
     name: bytes
     position: int
@@ -199,10 +202,13 @@ class Reply(msgspec.Struct, omit_defaults=True):
     Attributes:
         errno: The POSIX error with which the request failed, or 0.
         leased: Set if a lease or a quota reservation blocked the request.
+        referral: An inode number of the partition that is responsible for the requested name, if that is another one.
+            See `fs.metadata.ops.referrals`.
     """
 
     errno: int = 0
     leased: LeaseConflict | None = None
+    referral: int = 0
 
 
 class InodeReply(Reply):
@@ -433,6 +439,22 @@ class EntriesReply(Reply):
     has_more: bool = False
 
 
+class PartitionReply(Reply):
+    """What one partition contains, and its copy of the file system's settings."""
+
+    totals: PartitionTotals = PartitionTotals()
+    retention_seconds: int = 0
+    trash_retention_seconds: int = 0
+    max_bytes: int = 0
+    max_files: int = 0
+
+
+class ReferralsReply(Reply):
+    """One page of the root directory's referrals with their names. An empty page marks the end."""
+
+    referrals: list[tuple[bytes, DirEntry]] = []
+
+
 class RecallReply(Reply):
     """The reply to `RecallLease`: whether the mount that was asked to release the lease still holds it."""
 
@@ -507,10 +529,14 @@ class FormatPartition(BaseCommand[UsageReply], tag=1):
 
     Attributes:
         retention: Seconds for which inodes and objects are kept after the last reference to them is removed.
+        trash_retention, max_bytes, max_files: The initial values for `SetTrashRetention` and `SetQuota`.
     """
 
     time: Time
     retention: Uint32
+    trash_retention: Uint32 = 0
+    max_bytes: Number = 0
+    max_files: Number = 0
 
 
 class DropPartition(BaseCommand[Reply], tag=2):
@@ -526,7 +552,11 @@ class SetQuota(BaseCommand[UsageReply], tag=3):
 
 
 class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
-    """Create a quota directory, unless it exists. Fails with EEXIST if something else has that name."""
+    """Create a quota directory, unless it exists. Fails with EEXIST if something else has that name.
+
+    Partition 0 chooses among the partition numbers in `candidates`. If it chooses another partition, it only replies
+    with a referral. The other partitions fail with EREMOTE unless they have accepted the name.
+    """
 
     name: bytes
     mode: Uint32
@@ -535,6 +565,7 @@ class CreateQuotaDirectory(BaseCommand[UsageReply], tag=18):
     max_files: Number
     uid: Uint32 = 0
     gid: Uint32 = 0
+    candidates: list[PartitionNumber] = []
 
 
 class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
@@ -548,6 +579,42 @@ class DeleteQuotaDirectory(BaseCommand[Reply], tag=19):
     time: Time
     to_trash: bool = False
     restores: Number = 0
+
+
+class AddReferral(BaseCommand[EntryReply], tag=130):
+    """Refer a name in the root directory to another partition, unless the name exists. Reply with its entry."""
+
+    name: bytes
+    partition: PartitionNumber
+    time: Time
+
+
+class AcceptName(BaseCommand[Reply], tag=131):
+    """Let a partition use the name of a referral. Fails with ESTALE if the `DirEntry.ticket` may have been revoked."""
+
+    name: bytes
+    ticket: Number
+
+
+class RevokeName(BaseCommand[Reply], tag=132):
+    """Undo `AcceptName` and prevent its repetition. Fails with EEXIST if a quota directory has the name."""
+
+    name: bytes
+    ticket: Number
+
+
+class RemoveReferral(BaseCommand[Reply], tag=133):
+    """Remove a referral whose ticket has been revoked, if it still exists."""
+
+    name: bytes
+    ticket: Number
+    time: Time
+
+
+class ReportPartitions(BaseCommand[Reply], tag=134):
+    """Tell a partition the totals of the other partitions that can be reached, by their numbers."""
+
+    totals: dict[int, PartitionTotals]
 
 
 class EvictSession(BaseCommand[Reply], tag=34):
@@ -1219,6 +1286,17 @@ class ListQuotaDirectories(BaseQuery[ListQuotaDirectoriesReply], tag=74):
     after: Number = 0
 
 
+class DescribePartition(BaseQuery[PartitionReply], tag=140):
+    """Return the totals and the settings of a partition."""
+
+
+class ListReferrals(BaseQuery[ReferralsReply], tag=141):
+    """Return one page of the referrals to a partition whose position is greater than `after`."""
+
+    partition: PartitionNumber
+    after: Number = 0
+
+
 class ExportPage(BaseQuery[ExportReply], tag=75):
     """Return the next page of a point-in-time view of the partition's keys. For administrators only.
 
@@ -1258,9 +1336,10 @@ class WatchLease(BaseQuery[WatchReply], tag=92):
     lease: Number
 
 
+PartitionCommand = AddReferral | AcceptName | RevokeName | RemoveReferral | ReportPartitions
 AdminCommand = (
     FormatPartition | DropPartition | SetQuota | CreateQuotaDirectory | DeleteQuotaDirectory | ImportPage | EvictSession
-    | HoldGarbage | SetTrashRetention | PurgeTrash | DeleteSnapshot
+    | HoldGarbage | SetTrashRetention | PurgeTrash | DeleteSnapshot | PartitionCommand
 )  # fmt: skip
 MaintenanceCommand = (
     RenewMaintenance | ReportStore | CollectGarbage | Compact | ForgetChangedChunks | RecordOrphanScan | RestoreTrash
@@ -1276,7 +1355,7 @@ Query = (
     Lookup | GetInode | ListDirectory | GetXattr | GetSlices | NextChunk | GetLock | GetUsage | GetGcWork
     | GetQuotaDirectory | ListQuotaDirectories | ExportPage | GetEntry | GetEntries | RecallLease | WatchLease
     | ListLocks | GetDeletionBacklog | FindUnlinked | GetWriteBudget | GetSpace | ListChangedChunks | PeekInode
-    | ListSessions | ListTrash | SnapshotQuery
+    | ListSessions | ListTrash | SnapshotQuery | DescribePartition | ListReferrals
 )  # fmt: skip
 
 encode: Final = msgspec.msgpack.Encoder().encode

@@ -1,4 +1,4 @@
-"""Go through a file system's list of changed chunks, and compact those that need it.
+"""Go through a partition's list of changed chunks, and compact those that need it.
 
 A chunk stays in the list until it would need no compaction even if it were idle. Loading its slices is expensive, so it
 is examined again only after it or its conditions have changed.
@@ -17,7 +17,7 @@ from curve_storage.fs.maintenance.policy import Conditions
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.metadata.ops.space import MAX_DIRECTORY_INLINE_BYTES, MAX_INLINE_BYTES
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, Inode
+from curve_storage.fs.protocol.model import MAX_INT64, Inode
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.telemetry import logs
@@ -47,13 +47,16 @@ class _Examination(NamedTuple):
 
 
 class ChunkScanner:
-    """Finds and compacts the chunks of one file system.
+    """Finds and compacts the chunks of one partition.
 
     Attributes:
         urgent: The quota directories whose hidden bytes must be freed now. See `DirectorySpace`.
     """
 
-    def __init__(self, session: MaintenanceSession, compactor: Compactor, config: WorkerConfig) -> None:
+    def __init__(
+        self, session: MaintenanceSession, compactor: Compactor, config: WorkerConfig, partition_ino: int
+    ) -> None:
+        self._partition_ino = partition_ino
         self.urgent: set[int] = set()
         self._too_much_inline: set[int] = set()
         self._free = 0
@@ -87,7 +90,7 @@ class ChunkScanner:
         }
         failed = self._failed.setdefault(urgent_dir, set())
         while True:
-            page = await self._metadata.query(ROOT_INO, r.ListChangedChunks(urgent_dir, after))
+            page = await self._metadata.query(self._partition_ino, r.ListChangedChunks(urgent_dir, after))
             finished = []
             for changed in page.chunks:
                 if (changed.quota_dir in self.urgent) == is_routine or (changed.ino, changed.chunk) in failed:
@@ -99,7 +102,7 @@ class ChunkScanner:
                     failed.add((changed.ino, changed.chunk))
                     raise
             if finished:
-                await self._metadata.execute(ROOT_INO, r.ForgetChangedChunks(finished))
+                await self._metadata.execute(self._partition_ino, r.ForgetChangedChunks(finished))
             if not (after := page.next_after):
                 self._failed.pop(urgent_dir, None)
                 return

@@ -13,7 +13,7 @@ from curve_storage.fs.maintenance.session import open_session
 from curve_storage.fs.protocol.model import OBJECT_SIZE
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.config import WorkerConfig
-from curve_storage.fs.worker.maintainer import Maintainer
+from curve_storage.fs.worker.maintainer import maintain
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.telemetry import logs
 
@@ -65,7 +65,7 @@ class Worker:
     async def _maintain(self, name: str) -> None:
         try:
             async with open_session(self._cluster, name) as session:
-                await Maintainer(self._cluster, session, self._config, self._bandwidth).run()
+                await maintain(self._cluster, session, self._config, self._bandwidth)
         except CurveError as error:
             _log.warning("a maintenance session failed; it will be restarted", filesystem=name, reason=str(error))
         except Exception:

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from typing import Final
 
 from curve_storage.aio.tasks import TaskSet, gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.token_bucket import TokenBucket
 from curve_storage.errors import CurveError
-from curve_storage.fs.admin.space import read_partition
+from curve_storage.fs.admin import quotas, referrals
+from curve_storage.fs.admin.space import combine, read_partition
+from curve_storage.fs.client.meta.partition_tasks import run_for_each_partition
 from curve_storage.fs.maintenance import garbage, orphans
 from curve_storage.fs.maintenance.compactor import Compactor
 from curve_storage.fs.maintenance.session import RENEW_INTERVAL, MaintenanceSession
 from curve_storage.fs.metadata.ops.space import AMPLE_FREE_BYTES
-from curve_storage.fs.protocol.model import ROOT_INO
-from curve_storage.fs.protocol.requests import SESSION_TTL, ExpireTrash, SpaceReply
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, PartitionTotals
+from curve_storage.fs.protocol.requests import SESSION_TTL, DescribePartition, ExpireTrash, ReportPartitions, SpaceReply
 from curve_storage.fs.snapshots import catalog, cleanup
 from curve_storage.fs.worker import metrics
 from curve_storage.fs.worker.chunk_scanner import ChunkScanner
@@ -27,23 +30,58 @@ _POLL_INTERVAL: Final = 1.0
 _URGENT_INTERVAL: Final = 0.2
 """Seconds between attempts to free space in a quota directory whose writes are about to wait for it."""
 _RETRY_SECONDS: Final = 2.0
+_TOTALS_TTL: Final = 3 * RENEW_INTERVAL
+"""Seconds after which the totals of a partition that does not answer are no longer passed on."""
 _MIN_ORPHAN_INTERVAL: Final = 3600.0
 """Seconds between collections of orphaned objects while they fail, or while the store is nearly full."""
 
 _log = logs.get("fs-worker")
 
 
+@dataclass
+class PartitionReadings:
+    """What the maintainers of one file system have last read from their partitions, by partition number.
+
+    Attributes:
+        totals: The totals, each with the monotonic time at which it was read.
+    """
+
+    space: dict[int, SpaceReply] = field(default_factory=dict)
+    totals: dict[int, tuple[PartitionTotals, float]] = field(default_factory=dict)
+
+
+async def maintain(cluster: Cluster, session: MaintenanceSession, config: WorkerConfig, bandwidth: TokenBucket) -> None:
+    """Maintain all partitions of a file system until cancelled. Raises CurveError when the session has been ended."""
+    # The partitions share the compactor, because it numbers the session's objects.
+    compactor, readings = Compactor(session, bandwidth), PartitionReadings()
+    await run_for_each_partition(
+        lambda: session.metadata.partition_inos,
+        lambda partition_ino: Maintainer(cluster, session, config, compactor, partition_ino, readings).run(),
+    )
+
+
 class Maintainer:
-    """Runs the maintenance of one file system for as long as its session lasts."""
+    """Runs the maintenance of one partition for as long as its session lasts."""
 
     def __init__(
-        self, cluster: Cluster, session: MaintenanceSession, config: WorkerConfig, bandwidth: TokenBucket
+        self,
+        cluster: Cluster,
+        session: MaintenanceSession,
+        config: WorkerConfig,
+        compactor: Compactor,
+        partition_ino: int,
+        readings: PartitionReadings,
     ) -> None:
+        self._partition_ino = partition_ino
+        self._number = partition_ino >> INO_BITS
+        self._readings = readings
+        self._reported_totals: dict[int, PartitionTotals] | None = None
+        self._unused_names: set[bytes] = set()
         self._cluster = cluster
         self._session = session
         self._name = session.filesystem.name
         self._config = config
-        self._scanner = ChunkScanner(session, Compactor(session, bandwidth), config)
+        self._scanner = ChunkScanner(session, compactor, config, partition_ino)
         self._space = SpaceReply()
         self._urgent_scans: dict[int, asyncio.Task[None]] = {}
         self._tasks = TaskSet()
@@ -51,17 +89,26 @@ class Maintainer:
 
     async def run(self) -> None:
         """Run all tasks until cancelled. Raises CurveError when the session has been ended."""
+        metadata = self._session.metadata
+        whole_filesystem: list[tuple[str, float, Callable[[], Awaitable[None]]]] = [
+            ("snapshots", _POLL_INTERVAL, lambda: cleanup.remove_snapshots(metadata)),
+            ("snapshots", SESSION_TTL, self._count_snapshots),
+        ]
         try:
             await gather_or_cancel(
                 [
-                    self._repeat("store", RENEW_INTERVAL, self._session.report_store),
+                    self._repeat("store", RENEW_INTERVAL, lambda: self._session.report_store(self._partition_ino)),
+                    self._repeat("partitions", RENEW_INTERVAL, self._exchange_totals),
+                    self._repeat("referrals", SESSION_TTL, self._release_unused_names),
                     self._repeat("space", _POLL_INTERVAL, self._refresh_space),
                     self._repeat("garbage", _POLL_INTERVAL, self._collect_garbage),
                     self._repeat("trash", _POLL_INTERVAL, self._expire_trash),
                     self._repeat("compaction", _POLL_INTERVAL, self._scanner.scan),
                     self._repeat("orphans", SESSION_TTL, self._collect_orphans),
-                    self._repeat("snapshots", _POLL_INTERVAL, lambda: cleanup.run(self._session.metadata)),
-                    self._repeat("snapshots", SESSION_TTL, self._count_snapshots),
+                    self._repeat(
+                        "restores", RENEW_INTERVAL, lambda: cleanup.abort_restores(metadata, self._partition_ino)
+                    ),
+                    *(self._repeat(*each) for each in whole_filesystem if self._partition_ino == ROOT_INO),
                 ]
             )
         finally:
@@ -83,11 +130,41 @@ class Maintainer:
             )
             await asyncio.sleep(_RETRY_SECONDS)
 
+    async def _exchange_totals(self) -> None:
+        """Read what this partition uses, and tell it what the others use if that has changed."""
+        metadata = self._session.metadata
+        own = (await metadata.query(self._partition_ino, DescribePartition())).totals
+        now = metadata.clock.monotonic()
+        self._readings.totals[self._number] = own, now
+        metrics.record_partition(self._name, self._number, own)
+        others = {
+            number: totals
+            for number, (totals, read_at) in self._readings.totals.items()
+            if number != self._number and now - read_at <= _TOTALS_TTL
+        }
+        is_due = others != self._reported_totals or any(each.store_full for each in others.values())
+        if is_due and len(metadata.partition_inos) > 1:
+            await metadata.execute(self._partition_ino, ReportPartitions(others))
+            self._reported_totals = others
+
+    async def _release_unused_names(self) -> None:
+        """Remove the referrals that interrupted creations and deletions of quota directories have left behind."""
+        if self._partition_ino == ROOT_INO:
+            return
+        metadata = self._session.metadata
+        unused = await referrals.list_names(metadata, self._partition_ino)
+        unused -= {each.name for each in await quotas.list_partition(metadata, self._partition_ino)}
+        # Waiting for the next round spares a creation in progress from starting again.
+        for name in sorted(unused & self._unused_names):
+            await referrals.release_name(metadata, name)
+        self._unused_names = unused
+
     async def _refresh_space(self) -> None:
         """Read the space usage, and start a separate scan for each quota directory that urgently needs space."""
-        self._space = await read_partition(self._session.metadata, ROOT_INO)
+        self._space = await read_partition(self._session.metadata, self._partition_ino)
         self._scanner.update_space(self._space)
-        metrics.record_space(self._name, self._space)
+        self._readings.space[self._number] = self._space
+        metrics.record_space(self._name, combine(list(self._readings.space.values())))
         self._urgent_scans = {quota_dir: task for quota_dir, task in self._urgent_scans.items() if not task.done()}
         for quota_dir in sorted(self._scanner.urgent - self._urgent_scans.keys()):
             self._urgent_scans[quota_dir] = self._tasks.spawn(self._scan_while_urgent(quota_dir))
@@ -103,7 +180,7 @@ class Maintainer:
             is_short = self._space.nearly_full and (self._space.free or 0) < AMPLE_FREE_BYTES
             early = is_short or bool(self._scanner.urgent)
             deleted = await garbage.collect_batch(
-                self._session, ROOT_INO, early=early, is_paced=self._is_deletion_paced
+                self._session, self._partition_ino, early=early, is_paced=self._is_deletion_paced
             )
             if deleted is not None:
                 metrics.DELETED.labels(self._name, "garbage").inc(deleted)
@@ -121,7 +198,7 @@ class Maintainer:
 
     async def _expire_trash(self) -> None:
         metadata = self._session.metadata
-        while self._space.trash_due and (reply := await metadata.execute(ROOT_INO, ExpireTrash())).purged:
+        while self._space.trash_due and (reply := await metadata.execute(self._partition_ino, ExpireTrash())).purged:
             metrics.PURGED.labels(self._name, "space" if reply.early else "expired").inc(reply.purged)
             if reply.early:
                 _log.warning("purged trash entries early to free space", filesystem=self._name, entries=reply.purged)
@@ -130,7 +207,10 @@ class Maintainer:
         metrics.SNAPSHOTS.labels(self._name).set(len(await catalog.list_all(self._session.metadata)))
 
     async def _collect_orphans(self) -> None:
-        await orphans.end_abandoned_sessions(self._cluster, self._session)
+        await orphans.end_abandoned_sessions(self._cluster, self._session, [self._partition_ino])
+        # One collection covers all partitions.
+        if self._partition_ino != ROOT_INO:
+            return
         interval, now = self._config.orphan_interval_seconds, self._cluster.clock.monotonic()
         shortest = min(interval, _MIN_ORPHAN_INTERVAL)
         due = self._space.orphan_scan_age_ms / 1000 >= (shortest if self._space.nearly_full else interval)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from curve_storage.fs.protocol.model import PartitionTotals
 from curve_storage.fs.protocol.requests import SpaceReply
 from curve_storage.telemetry import metrics
 
@@ -14,6 +15,7 @@ PURGED = metrics.counter("curve_fs_purged_trash_entries_total", "Purged trash en
 FAILURES = metrics.counter("curve_fs_maintenance_failures_total", "Failed maintenance steps", (_LABEL, "task"))
 SNAPSHOTS = metrics.gauge("curve_fs_snapshots", "Snapshots of the file system and its quota directories", (_LABEL,))
 _DATA = metrics.gauge("curve_fs_data_bytes", "Stored file data, by the reason it is kept", (_LABEL, "state"))
+_PARTITION_FILES = metrics.gauge("curve_fs_partition_files", "Files in a metadata partition", (_LABEL, "partition"))
 _INLINE = metrics.gauge("curve_fs_inline_bytes", "Small writes that are held on the metaservers", (_LABEL,))
 _CAPACITY = metrics.gauge("curve_fs_store_capacity_bytes", "Size of the object store, if it is known", (_LABEL,))
 _FREE = metrics.gauge("curve_fs_store_free_bytes", "Free space in the object store, if it is known", (_LABEL,))
@@ -39,6 +41,11 @@ def record_space(filesystem: str, space: SpaceReply) -> None:
         _FREE.labels(filesystem).set(space.free)
 
 
+def record_partition(filesystem: str, number: int, totals: PartitionTotals) -> None:
+    """Update the gauge of one partition."""
+    _PARTITION_FILES.labels(filesystem, str(number)).set(totals.files)
+
+
 def forget(filesystem: str) -> None:
     """Remove the series of a file system that this worker no longer maintains."""
     for metric in (
@@ -53,5 +60,6 @@ def forget(filesystem: str) -> None:
         _CAPACITY,
         _FREE,
         _THROTTLED,
+        _PARTITION_FILES,
     ):
         metric.remove_by_labels({_LABEL: filesystem})

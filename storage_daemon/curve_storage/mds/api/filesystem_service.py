@@ -13,6 +13,11 @@ from curve_storage.proto import filesystems_pb2_grpc as rpc
 
 
 def _to_proto(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[str, ...] = ()) -> pb.Filesystem:
+    partitions = [
+        pb.Partition(number=number, pool_id=pool, copyset_id=copyset)
+        for number, (pool, copyset) in enumerate(record.partitions)
+    ]
+    active = len(partitions) - record.pending_partitions
     return pb.Filesystem(
         id=record.id,
         name=record.name,
@@ -21,10 +26,8 @@ def _to_proto(record: FilesystemRecord, mounts: list[MountRecord], nodes: tuple[
         prefix=record.prefix,
         created_ms=record.created_ms,
         nodes=nodes,
-        partitions=[
-            pb.Partition(number=number, pool_id=pool, copyset_id=copyset)
-            for number, (pool, copyset) in enumerate(record.partitions)
-        ],
+        partitions=partitions[:active],
+        pending_partitions=partitions[active:],
         mounts=[
             pb.Mount(id=m.id, node=m.node, path=m.path, read_only=m.read_only, mounted_ms=m.mounted_ms) for m in mounts
         ],
@@ -46,7 +49,9 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
 
     async def Create(self, request: pb.CreateRequest, context: Context[Any, Any]) -> pb.Access:
         term = await self._confirmed_term(context)
-        work = term.filesystems.create(request.name, request.store, request.store_options, request.poolset)
+        work = term.filesystems.create(
+            request.name, request.store, request.store_options, request.poolset, request.partitions or 1
+        )
         return build_access(term, await term.run(work))
 
     async def FinishCreation(self, request: pb.IdRequest, context: Context[Any, Any]) -> pb.Filesystem:
@@ -54,6 +59,14 @@ class FilesystemsService(Service, rpc.FilesystemsServicer):
 
     async def CancelCreation(self, request: pb.IdRequest, context: Context[Any, Any]) -> pb.Empty:
         await self._run(context, lambda term: term.filesystems.cancel_creation(request.id))
+        return pb.Empty()
+
+    async def ReservePartitions(self, request: pb.PartitionsRequest, context: Context[Any, Any]) -> pb.Filesystem:
+        record = await self._run(context, lambda term: term.filesystems.reserve_partitions(request.id, request.count))
+        return _to_proto(record, [])
+
+    async def ActivatePartitions(self, request: pb.PartitionsRequest, context: Context[Any, Any]) -> pb.Empty:
+        await self._run(context, lambda term: term.filesystems.activate_partitions(request.id, request.count))
         return pb.Empty()
 
     async def Delete(self, request: pb.NameRequest, context: Context[Any, Any]) -> pb.Access:

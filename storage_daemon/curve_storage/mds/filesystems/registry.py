@@ -11,6 +11,7 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping
+from contextlib import ExitStack
 from typing import Final
 
 from msgspec.structs import replace
@@ -26,12 +27,15 @@ from curve_storage.errors import (
     Unavailable,
 )
 from curve_storage.feature_level import Feature, FeatureLevel
+from curve_storage.fs.protocol.model import MAX_PARTITIONS
 from curve_storage.fs.protocol.requests import SCOPE
 from curve_storage.mds.context import DEFAULT_POOLSET, MdsContext
+from curve_storage.mds.filesystems import placement
 from curve_storage.mds.health import join_truncated
 from curve_storage.mds.state import restore_findings
 from curve_storage.mds.state.records import META, FilesystemRecord, MountRecord
 from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.builder import LazyCopysetViews
 from curve_storage.objectstore import location
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.wire.token import scope
@@ -84,11 +88,13 @@ class FilesystemRegistry:
         expires = context.clock.wall() + context.config.token_ttl
         return context.signer.sign(scope(SCOPE, filesystem), epoch=epoch, rights=rights, expires=expires)
 
-    async def create(self, name: str, store: str, options: Mapping[str, str], poolset: str) -> FilesystemRecord:
+    async def create(
+        self, name: str, store: str, options: Mapping[str, str], poolset: str, partitions: int = 1
+    ) -> FilesystemRecord:
         """Begin creating a file system, or return the existing one with the same name and object store.
 
         Raises:
-            InvalidArgument: The name or the object store is not valid.
+            InvalidArgument: The name, the object store or the number of partitions is not valid.
             AlreadyExists: The name is in use with a different object store.
             FailedPrecondition: The name is being deleted, there is no metaserver pool, or the feature level is too low.
         """
@@ -120,8 +126,8 @@ class FilesystemRegistry:
             if known is not None and known.status == pb.FILESYSTEM_STATUS_READY:
                 return known
             if known is None:
-                first = self._least_used_copyset(poolset or DEFAULT_POOLSET)
-                with context.allocating_in(first[0]):
+                copysets = self._place_partitions(poolset or DEFAULT_POOLSET, (), partitions)
+                with self._allocating_in(copysets):
                     filesystem_id = await context.state.reserve("filesystem", batch=1, floor=context.next_epoch(0))
                 prefix = f"{name}-{context.rng.getrandbits(64):016x}"
                 known = FilesystemRecord(
@@ -129,11 +135,11 @@ class FilesystemRegistry:
                     name=name,
                     store=store,
                     prefix=prefix,
-                    partitions=(first,),
+                    partitions=copysets,
                     created_ms=context.now_ms(),
                 )
             record = replace(known, store_options=dict(options))
-            with context.allocating_in(record.partitions[0][0]):
+            with self._allocating_in(record.partitions):
                 await context.state.commit(record)
             return record
 
@@ -181,8 +187,50 @@ class FilesystemRegistry:
                 await context.state.commit(record, delete=[found])
             return record
 
-    def _least_used_copyset(self, poolset: str) -> CopysetKey:
-        """Return the metaserver copyset of the poolset that holds the fewest partitions."""
+    async def reserve_partitions(self, filesystem_id: int, count: int) -> FilesystemRecord:
+        """Choose the copysets for further partitions, up to a total of `count`. Clients do not use them yet.
+
+        Raises NotFound, InvalidArgument, or FailedPrecondition if the file system is being created or deleted.
+        """
+        async with self._lock:
+            record = self._get_ready(filesystem_id)
+            poolset = self._context.tables.pools[record.partitions[0][0]].poolset
+            copysets = self._place_partitions(poolset, record.partitions, count)
+            if added := len(copysets) - len(record.partitions):
+                record = replace(record, partitions=copysets, pending_partitions=record.pending_partitions + added)
+                with self._allocating_in(copysets):
+                    await self._context.state.commit(record)
+            return record
+
+    async def activate_partitions(self, filesystem_id: int, count: int) -> None:
+        """Let clients use the first `count` partitions, which must be formatted. Raises as `reserve_partitions`."""
+        async with self._lock:
+            record = self._get_ready(filesystem_id)
+            if count > len(record.partitions):
+                raise FailedPrecondition(
+                    f"cannot activate partition {count - 1}: it is not reserved", where=record.name, todo="Add it again"
+                )
+            if (pending := len(record.partitions) - count) < record.pending_partitions:
+                await self._context.state.commit(replace(record, pending_partitions=pending))
+                self._context.on_event("filesystem_partitions_added", {"filesystem": record.name, "partitions": count})
+
+    def _get_ready(self, filesystem_id: int) -> FilesystemRecord:
+        if (record := self._context.tables.filesystems.get(filesystem_id)) is None:
+            raise NotFound("there is no such file system", where=f"ID {filesystem_id}", todo="See `curve fs list`")
+        return self.find_ready(record.name)
+
+    def _allocating_in(self, copysets: tuple[CopysetKey, ...]) -> ExitStack:
+        stack = ExitStack()
+        for pool, _ in copysets:
+            stack.enter_context(self._context.allocating_in(pool))
+        return stack
+
+    def _place_partitions(self, poolset: str, copysets: tuple[CopysetKey, ...], count: int) -> tuple[CopysetKey, ...]:
+        """Extend the copysets of a file system's partitions to `count`, with metaserver copysets of the poolset."""
+        if not 1 <= count <= MAX_PARTITIONS:
+            raise InvalidArgument(
+                f"a file system cannot have {count} metadata partitions", todo=f"Use 1 to {MAX_PARTITIONS} in total"
+            )
         tables = self._context.tables
         pools = [
             p.id for p in tables.pools.values() if p.kind == META and self._context.is_open(p) and p.poolset == poolset
@@ -194,7 +242,11 @@ class FilesystemRegistry:
                 "playground up --files`",
             )
         used = Counter(key for each in tables.filesystems.values() for key in each.partitions)
-        return min((key for pool in pools for key in tables.pool_copysets[pool]), key=lambda key: (used[key], key))
+        views = LazyCopysetViews(tables, self._context.monitor, self._context.clock.monotonic())
+        candidates = [views[key] for pool in pools for key in tables.pool_copysets[pool]]
+        while len(copysets) < count:
+            copysets += (placement.choose_copyset(candidates, copysets, used),)
+        return copysets
 
     async def finish_creation(self, filesystem_id: int) -> FilesystemRecord:
         """Mark a file system as ready. Raise NotFound if it has been deleted in the meantime."""

@@ -45,8 +45,29 @@ def reconcile(tables: Tables, survey: ClusterInventory) -> tuple[list[EtcdRecord
         puts += [
             MountRecord(id=each, filesystem=filesystem_id, node="", path="") for each in alive - tables.mounts.keys()
         ]
+        found = {partition.number: key for key, partition in partitions}
+        copysets = _merge_copysets(() if record is None else record.partitions, found, sorted(survey.unreached))
         if record is None:
-            puts.append(restore_findings.filesystem_found(filesystem_id, tuple(key for key, _ in partitions)))
-        elif record.status == pb.FILESYSTEM_STATUS_CREATING and (alive or ended):
-            puts.append(replace(record, status=pb.FILESYSTEM_STATUS_READY))
+            puts.append(restore_findings.filesystem_found(filesystem_id, copysets))
+            continue
+        # Partitions are formatted in order, and one that was found may be in use.
+        active = max(len(record.partitions) - record.pending_partitions, max(found) + 1)
+        updated = replace(record, partitions=copysets, pending_partitions=len(copysets) - active)
+        if record.status == pb.FILESYSTEM_STATUS_CREATING and (alive or ended):
+            updated = replace(updated, status=pb.FILESYSTEM_STATUS_READY)
+        if updated != record:
+            puts.append(updated)
     return puts, deletes
+
+
+def _merge_copysets(
+    recorded: tuple[CopysetKey, ...], found: dict[int, CopysetKey], skipped: list[CopysetKey]
+) -> tuple[CopysetKey, ...]:
+    """Return the copyset of each partition, including the partitions that were added after the backup.
+
+    A gap in the numbers means that the restore has skipped the partition's copyset. The partition keeps its number and
+    is assumed to be in a skipped copyset of the same pool. If that is wrong, its requests fail with an error.
+    """
+    known, last = dict(enumerate(recorded)) | found, found[max(found)]
+    assumed = next((key for key in skipped if key[0] == last[0] and key not in known.values()), last)
+    return tuple(known.get(number, assumed) for number in range(max(known) + 1))

@@ -9,8 +9,9 @@ then moves nothing.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
+from curve_storage.mds.state.tables import CopysetKey
 from curve_storage.mds.view.model import ClusterView, CopysetView, Step, StepKind
 
 NAME = "leader"
@@ -43,6 +44,35 @@ def balance_leaders(view: ClusterView, limit: int, pool: int = 0) -> list[Step]:
         if pool in (0, pool_id):
             steps += _balance_pool(view, pool_id, count, limit - running.get(pool_id, 0))
     return steps
+
+
+def balance_with_partitions(
+    view: ClusterView, filesystems: Iterable[Iterable[CopysetKey]], limit: int, pool: int = 0
+) -> list[Step]:
+    """Like `balance_leaders`, but balance the copysets of each file system's partitions among themselves.
+
+    Otherwise one metaserver could lead all partitions of a file system, while the others lead empty copysets. A copyset
+    that several file systems use is balanced for the first of them.
+    """
+    taken: set[CopysetKey] = set()
+    steps: list[Step] = []
+    for copysets in filesystems:
+        if len(own := set(copysets) - taken) > 1:
+            steps += balance_leaders(_restrict(view, own.__contains__), limit, pool)
+            taken |= own
+    return steps + balance_leaders(_restrict(view, lambda key: key not in taken) if taken else view, limit, pool)
+
+
+def _restrict(view: ClusterView, includes: Callable[[CopysetKey], bool]) -> ClusterView:
+    """Return a view in which only the leaders of some copysets are counted and moved."""
+    assert view.by_leader is not None
+    return ClusterView(
+        view.nodes,
+        view.groups,
+        {key: step for key, step in view.steps.items() if includes(key)},
+        by_member=view.by_member,
+        by_leader={node: list(filter(includes, keys)) for node, keys in view.by_leader.items()},
+    )
 
 
 def _add_zero_counts(view: ClusterView, counts: dict[int, dict[int, int]]) -> None:

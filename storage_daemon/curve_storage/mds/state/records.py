@@ -373,6 +373,7 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
         store: The object store that holds its data; see `objectstore.location`.
         prefix: The common prefix of its object names.
         partitions: The (pool ID, copyset ID) of each metadata partition, by partition number.
+        pending_partitions: How many of the last `partitions` are only reserved, and perhaps not formatted yet.
         status: The `FilesystemStatus` of filesystems.proto.
         nodes: The nodes whose certificates may mount it.
     """
@@ -382,6 +383,7 @@ class FilesystemRecord(EtcdRecord, frozen=True, kw_only=True):
     store: str
     prefix: str
     partitions: tuple[tuple[int, int], ...]
+    pending_partitions: int = 0
     store_options: dict[str, str] = {}
     status: int = 0
     created_ms: int = 0

@@ -60,7 +60,7 @@ async def renewing(mounts: list[Any], work: Any) -> None:
     task = asyncio.create_task(work)
     while not task.done():
         for mount in mounts:
-            await mount.files.admission.renew()
+            await mount.files.admission.renew(ROOT_INO)
         await asyncio.sleep(0.01)
     await task
 
@@ -109,7 +109,7 @@ async def test_quota_reservation_is_released_on_idle_expiry_or_unmount(world: An
     assert state(world).reservations
     if end == "idle":
         for _ in range(2):
-            await mount.files.admission.renew()
+            await mount.files.admission.renew(ROOT_INO)
     elif end == "silent":
         world.wait(int(r.LEASE_TTL) + 1)
     else:

@@ -22,7 +22,7 @@ async def silent_mount(world: Any) -> tuple[Any, BackgroundTasks, int]:
     mount = world.mount(1)
     mount.files.metadata.kept_writes = KeptWriteStore(world.folder / "kept" / f"{1:016x}", "shared", "/mnt")
     chores = BackgroundTasks(mount.files, LIMIT)
-    await chores.register_session()
+    await mount.files.metadata.execute(ROOT_INO, chores.registration)
     handle = await mount.open()
     await mount.write(b"old data", handle=handle)
     return mount, chores, handle
@@ -43,7 +43,7 @@ async def test_overdue_staged_writes_are_kept_for_export_and_mount_continues(wor
         with pytest.raises(OSError) as raised:
             await mount.flush()
         assert raised.value.errno == errno.EIO
-    await chores._renew()
+    await chores._renew(ROOT_INO)
     with pytest.raises(OSError) as raised:
         await mount.sync(handle)
     assert raised.value.errno == errno.EIO
@@ -58,7 +58,7 @@ async def test_cluster_outage_does_not_count_toward_time_limit(world: Any) -> No
     mount, chores, _ = await silent_mount(world)
     world._wall += 86_400_000
     world.wait(LIMIT - 10)
-    await chores._renew()
+    await chores._renew(ROOT_INO)
     await mount.flush()
     assert await world.mount(2).read() == b"old data"
 

@@ -39,7 +39,7 @@ class Maintenance:
 
     def scanner(self) -> ChunkScanner:
         """Return a scanner for which every chunk is idle."""
-        return ChunkScanner(self.session, self.compactor, WorkerConfig(mds=["unused:1"], idle_seconds=0))
+        return ChunkScanner(self.session, self.compactor, WorkerConfig(mds=["unused:1"], idle_seconds=0), ROOT_INO)
 
     async def do(self, command: r.Command) -> Any:
         if isinstance(command, r.AdminCommand):
@@ -65,7 +65,8 @@ class Maintenance:
         return {f"{path.parent.name}/{path.name}": path.stat().st_size for path in self.world.store.glob("*/*")}
 
     def problems(self) -> list[consistency.Problem]:
-        return list(consistency.find_problems(Partition(self.world.engine, 1, 0)))
+        partitions = [Partition(self.world.engine, 1, each.number) for each in self.world.filesystem.partitions]
+        return [problem for each in partitions for problem in consistency.find_problems(each)]
 
 
 @pytest.fixture

@@ -191,7 +191,7 @@ async def test_garbage_that_is_collected_while_the_store_is_measured_purges_noth
         return StoreSpace(10_000, 1400, 10_000)
 
     monkeypatch.setattr(worker.session.store, "space", measure_then_collect)
-    await worker.session.report_store()
+    await worker.session.report_store(ROOT_INO)
     assert await maintain(worker) == ["/claim/kept"]
 
 

@@ -125,7 +125,7 @@ def test_export_is_consistent_snapshot_of_one_file_system(filled: Any) -> None:
 def test_format_1_dump_is_imported_atomically_and_only_once(replicas: Any) -> None:
     target = replicas()
     with dump.temporary_store() as engine:
-        partition = dump.read(Path(__file__).with_name("format-1.dump"), engine)
+        (partition,) = dump.read(Path(__file__).with_name("format-1.dump"), engine)
         assert not list(consistency.find_problems(partition))
         (page,) = dump._iter_pages(partition)
         page[-1] = keys.STATE, r.encode(replace(partition.state, last_lease_id=4, leases={4: InodeLease(9, 0)}))

@@ -68,6 +68,8 @@ class AccessGrant:
         except (NotFound, FailedPrecondition) as error:
             self.on_lost(Fenced(error.what, where=error.where, todo=error.todo))
             raise
+        if access.filesystem.id == self.filesystem.id:
+            self.filesystem = access.filesystem
         self.token = access.token
         # Update the dictionary in place, because open object store clients refer to it.
         self._options.clear()

@@ -9,11 +9,13 @@ import asyncio
 import errno
 import os
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, get_args
 
 from curve_storage.aio import eager
+from curve_storage.aio.tasks import gather_or_cancel
 from curve_storage.client.cluster import Cluster
 from curve_storage.client.copyset_client import ANY_LENGTH, CopysetClient
 from curve_storage.client.sequence import RetryNumbering, SequenceAllocator
@@ -22,15 +24,20 @@ from curve_storage.clock import Clock
 from curve_storage.errors import Cancelled, CurveError, Unavailable
 from curve_storage.fs.client.kept_writes import KeptWriteStore
 from curve_storage.fs.client.meta.access_grant import AccessGrant
-from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, partition_ino_of
 from curve_storage.fs.protocol.requests import (
     LEASE_TTL,
     META_OP,
     META_READ,
+    AdminCommand,
     BaseCommand,
     BaseQuery,
     InodeReply,
     LeaseConflict,
+    ListDirectory,
+    ListedEntry,
+    ListReply,
+    Lookup,
     RecallLease,
     RecallReservations,
     RenewSession,
@@ -45,6 +52,8 @@ from curve_storage.wire.messages import group_id
 
 ANY_ERRNO: Final = range(4096)
 _RESERVATION_POLL_SECONDS: Final = 0.05
+_MDS_RETRY_SECONDS: Final = 0.5
+_ADMIN_COMMANDS: Final = frozenset(get_args(AdminCommand))
 _OPERATION_NAMES: Final = {META_OP: "metadata command", META_READ: "metadata query"}
 
 
@@ -72,9 +81,44 @@ class MetadataClient(ABC):
     def partition_inos(self) -> list[int]:
         """One inode number from each partition of the file system, with which to route a request to it."""
 
+    @property
     @abstractmethod
+    def used_partition_inos(self) -> list[int]:
+        """Like `partition_inos`, but only for the partitions to which this client has sent a request."""
+
     async def query(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
-        """Run a query. `ino` is the inode that it concerns, or otherwise any inode of the partition."""
+        """Run a query. `ino` is the inode that it concerns, or otherwise any inode of the partition.
+
+        Referrals from the root directory to other partitions are followed.
+        """
+        reply = await self.query_partition(ino, query, expected=expected)
+        if reply.referral:
+            return await self.query_partition(reply.referral, query, expected=expected)
+        if ino == ROOT_INO and isinstance(reply, ListReply):
+            reply.entries = await self._resolve_root_entries(reply.entries)
+        return reply
+
+    @abstractmethod
+    async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+        """Run a query in the partition of `ino`, without following referrals."""
+
+    async def _resolve_root_entries(self, entries: list[ListedEntry]) -> list[ListedEntry]:
+        """Replace the referrals in one page of the root directory with their quota directories, if those exist."""
+        while any(each.inode.ino >> INO_BITS for each in entries):
+            resolved = await gather_or_cancel([self._resolve_root_entry(each) for each in entries])
+            existing = [entry for entry in resolved if entry is not None]
+            if existing:
+                return existing
+            # An empty page would end the listing.
+            following = ListDirectory(ROOT_INO, entries[-1].position, len(entries))
+            entries = (await self.query_partition(ROOT_INO, following)).entries
+        return entries
+
+    async def _resolve_root_entry(self, entry: ListedEntry) -> ListedEntry | None:
+        if not entry.inode.ino >> INO_BITS:
+            return entry
+        reply = await self.query_partition(entry.inode.ino, Lookup(ROOT_INO, entry.name), expected=(errno.ENOENT,))
+        return None if reply.inode is None else ListedEntry(entry.name, entry.position, reply.inode)
 
     @abstractmethod
     async def execute(
@@ -109,7 +153,7 @@ class MetadataClient(ABC):
         return None
 
     async def sync(self, ino: int) -> None:
-        """Wait until all changes so far are durable. Raises EIO if journaled changes of this inode were lost."""
+        """Wait until all changes in the inode's partition are durable. Raises EIO if changes of the inode were lost."""
         return None
 
     def report_loss(self, ino: int) -> None:
@@ -129,6 +173,8 @@ class RemoteMetadataClient(MetadataClient):
 
     Attributes:
         settled: Returns the current value for `RequestHeader.settled`.
+        registration: An idempotent command that starts the session in a partition. It precedes the first request
+            there, so that the session does not depend on partitions that it does not use.
     """
 
     on_own_lease: Callable[[int, LeaseConflict], Awaitable[None]] | None = None
@@ -142,8 +188,11 @@ class RemoteMetadataClient(MetadataClient):
         self.clock = cluster.clock
         self._grant = grant
         self._stall = stall
-        self._groups = {each.number: group_id(each.pool_id, each.copyset_id) for each in grant.filesystem.partitions}
-        self._sequences = {number: SequenceAllocator() for number in self._groups}
+        self.registration: BaseCommand[Any] | None = None
+        self._used: set[int] = set()
+        self._groups: dict[int, int] = {}
+        """The Raft group of each partition in which the session has started, by partition number."""
+        self._sequences: defaultdict[int, SequenceAllocator] = defaultdict(SequenceAllocator)
         self.calls = CopysetClient(
             cluster, grant, stall, timeout=timeout, operation_names=_OPERATION_NAMES, server_kind="metaserver"
         )
@@ -152,14 +201,20 @@ class RemoteMetadataClient(MetadataClient):
 
     @property
     def partition_inos(self) -> list[int]:
-        return [number << INO_BITS | ROOT_INO for number in self._groups]
+        return [each.number << INO_BITS | ROOT_INO for each in self._grant.filesystem.partitions]
+
+    @property
+    def used_partition_inos(self) -> list[int]:
+        return sorted(self._used)
 
     @property
     def filesystem_id(self) -> int:
         return self._grant.filesystem.id
 
-    async def query(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+    async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
         await eager.ensure_task()
+        if ino >> INO_BITS not in self._groups:
+            await self._start_session(ino)
         header = self._header(ino)
         packed, payload = header.pack(), encode(query)
 
@@ -176,7 +231,12 @@ class RemoteMetadataClient(MetadataClient):
         self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
     ) -> ReplyT:
         await eager.ensure_task()
-        while (reply := await self._send_command(self._header(ino), command, request_id)).leased is not None:
+        if ino >> INO_BITS not in self._groups:
+            await self._start_session(ino)
+        header = self._header(ino)
+        if type(command) in _ADMIN_COMMANDS:
+            header = header._replace(session=0)
+        while (reply := await self._send_command(header, command, request_id)).leased is not None:
             if reply.leased.lease:
                 await self._wait_for_lease(ino, reply.leased)
             else:
@@ -241,10 +301,45 @@ class RemoteMetadataClient(MetadataClient):
         finally:
             self._stall.done(key)
 
+    async def _start_session(self, ino: int) -> None:
+        """Prepare for requests to the partition of an inode. Raises ESTALE if the file system has no such partition."""
+        number = ino >> INO_BITS
+        if not self._find_group(number):
+            await self._reload_partitions()
+        group = self._find_group(number)
+        if not group:
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        self._used.add(partition_ino_of(ino))
+        if self.registration is not None:
+            header = RequestHeader(group, self.filesystem_id, number, self.session)
+            await self._send_command(header, self.registration, 0)
+        self._groups[number] = group
+
+    def _find_group(self, number: int) -> int:
+        """Return the Raft group ID of a partition, or 0 if the MDS has not reported that partition."""
+        filesystem = self._grant.filesystem
+        for each in [*filesystem.partitions, *filesystem.pending_partitions]:
+            if each.number == number:
+                return group_id(each.pool_id, each.copyset_id)
+        return 0
+
+    async def _reload_partitions(self) -> None:
+        """Ask the MDS for the partitions that have been added, and wait for as long as for any other request."""
+        key, deadline = self.calls.next_key(), self.calls.deadline()
+        try:
+            while self.calls.fatal_error is None:
+                try:
+                    await self._grant.renew_or_reopen(self._grant.generation)
+                    return
+                except CurveError as error:
+                    failure = error
+                await self.calls.pause(key, _MDS_RETRY_SECONDS, deadline, "the MDS to report a new partition", failure)
+        finally:
+            self._stall.done(key)
+        raise self.calls.fatal_error
+
     def _header(self, ino: int) -> RequestHeader:
         partition = ino >> INO_BITS
-        if partition not in self._groups:
-            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
         return RequestHeader(self._groups[partition], self._grant.filesystem.id, partition, self.session)
 
     def stop(self) -> None:

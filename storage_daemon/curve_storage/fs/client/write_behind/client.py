@@ -1,7 +1,8 @@
 """A metadata client that serves requests for leased inodes locally and sends the changes in the background.
 
-A command that has to go to the metaservers first waits until all journals have been sent. Within a quota directory, the
-metaservers therefore always have a prefix of the mount's changes, without gaps.
+A command that has to go to the metaservers first waits until the journals of its partition have been sent. Within a
+quota directory, the metaservers therefore always have a prefix of the mount's changes, without gaps. No request waits
+for another partition.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Final, cast, get_args
 
 from curve_storage.aio import eager
-from curve_storage.aio.tasks import TaskSet
+from curve_storage.aio.tasks import TaskSet, gather_or_cancel, ignore_exception
 from curve_storage.fs.client.meta.client import MetadataClient, RemoteMetadataClient, check_errno
 from curve_storage.fs.client.write_behind.journal import Journal
 from curve_storage.fs.client.write_behind.lease import HeldLease, LeaseContext
@@ -24,7 +25,7 @@ from curve_storage.fs.client.write_behind.leased_inodes import NotCachedError
 from curve_storage.fs.client.write_behind.small_files import SmallFileUploader
 from curve_storage.fs.metadata.partition import decode_inode
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import INLINE_LIMIT, INO_BITS, Inode
+from curve_storage.fs.protocol.model import INLINE_LIMIT, INO_BITS, Inode, partition_ino_of
 from curve_storage.fs.protocol.requests import BaseCommand, BaseQuery, Reply, ReplyT
 from curve_storage.units import MiB
 
@@ -54,8 +55,8 @@ class WriteBehindClient(MetadataClient):
     Operations on leased inodes are applied to an in-memory copy, appended to a journal and sent to the metaserver in
     batches. All other operations are passed to `remote`, which must not be used for commands directly.
 
-    Call `recover` before the first request. Until then the client acquires no leases, and every operation is
-    synchronous.
+    Call `open_journals` or `recover` before the first request. Until then the client acquires no leases, and every
+    operation is synchronous.
     """
 
     def __init__(self, remote: RemoteMetadataClient) -> None:
@@ -68,11 +69,12 @@ class WriteBehindClient(MetadataClient):
         self._takes_leases = False
         self._uploader: SmallFileUploader | None = None
         self._policy = LeasePolicy()
-        self._acquiring = asyncio.Lock()
         self._tasks = TaskSet()
-        self._contexts = {
-            partition_ino >> INO_BITS: self._create_context(partition_ino) for partition_ino in self.partition_inos
-        }
+        self._contexts: dict[int, LeaseContext] = {}
+        self._unrecovered: list[tuple[int, ...]] | None = None
+        """The partition and lease numbers of the journals that `open_journals` has found."""
+        self._recoveries: dict[int, asyncio.Task[None]] = {}
+        self._recovered: set[int] = set()
         self._lost: set[int] = set()
         self._inherited: list[Journal] = []
         self._inherited_replies: dict[int, bytes] = {}
@@ -82,6 +84,10 @@ class WriteBehindClient(MetadataClient):
     def partition_inos(self) -> list[int]:
         return self.remote.partition_inos
 
+    @property
+    def used_partition_inos(self) -> list[int]:
+        return self.remote.used_partition_inos
+
     async def recover(
         self,
         directory: Path,
@@ -90,9 +96,16 @@ class WriteBehindClient(MetadataClient):
         take_leases: bool = True,
         exclude: Container[str] = (),
     ) -> None:
-        """Send the journals that earlier data processes have left, release their leases, and enable write-behind.
+        """Call `open_journals`, and wait until all partitions have been recovered. Raises CurveError or OSError."""
+        self.open_journals(directory, uploader, take_leases=take_leases, exclude=exclude)
+        await gather_or_cancel([self._wait_for_recovery(each) for each in self.partition_inos])
 
-        Call it before the first request, after the earlier processes have been fenced. Raises CurveError or OSError.
+    def open_journals(
+        self, directory: Path, uploader: SmallFileUploader | None, *, take_leases: bool, exclude: Container[str] = ()
+    ) -> None:
+        """Enable write-behind. From now on, the requests to each partition wait for its `start_recovery`.
+
+        Call it after the earlier data processes have stopped. Raises OSError.
 
         Args:
             directory: The mount's state directory.
@@ -106,24 +119,54 @@ class WriteBehindClient(MetadataClient):
             each.mkdir(mode=0o700, exist_ok=True)
         self._lost = set(map(int, os.listdir(self._lost_directory)))
         names = [name for name in os.listdir(self._journals) if name not in exclude]
-        for partition, number in sorted(tuple(map(int, name.split("."))) for name in names):
-            lease = self._create_lease(self._contexts[partition], number)
-            self._inherited_replies |= {
-                line.request_id: line.reply for line in await lease.recover() if line.request_id
-            }
-            self._inherited.append(lease.journal)
-        for partition_ino in self.partition_inos:
-            await self.remote.execute(partition_ino, r.ReleaseLeases())
+        self._unrecovered = sorted([tuple(map(int, name.split("."))) for name in names])
         self._takes_leases = take_leases
 
-    def _create_context(self, partition_ino: int) -> LeaseContext:
-        return LeaseContext(
-            self.remote,
-            partition_ino,
-            on_contention=self._on_contention,
-            on_lost=self._record_loss,
-            on_rejected=self.keep_for_export,
-        )
+    def start_recovery(self, ino: int) -> asyncio.Task[None]:
+        """Start to send the journals that earlier data processes have left for a partition, and release their leases.
+
+        This happens once for each partition. If the task fails with CurveError or OSError, the next call retries.
+        """
+        partition = ino >> INO_BITS
+        task = self._recoveries.get(partition)
+        if task is None or (task.done() and partition not in self._recovered):
+            task = self._recoveries[partition] = self._tasks.spawn(self._recover_partition(ino))
+            task.add_done_callback(ignore_exception)
+        return task
+
+    async def _wait_for_recovery(self, ino: int) -> None:
+        if self._unrecovered is None:
+            return
+        task = self.start_recovery(ino)
+        await asyncio.wait([task])
+        if self.calls.fatal_error is not None:
+            raise self.calls.fatal_error
+        task.result()
+
+    async def _recover_partition(self, ino: int) -> None:
+        context = self._context_of(ino)
+        journals: list[Journal] = []
+        for partition, number in self._unrecovered or []:
+            if partition == context.partition:
+                lease = self._create_lease(context, number)
+                lines = await lease.recover()
+                self._inherited_replies.update({line.request_id: line.reply for line in lines if line.request_id})
+                journals.append(lease.journal)
+        await self.remote.execute(ino, r.ReleaseLeases())
+        self._inherited += journals
+        self._recovered.add(context.partition)
+
+    def _context_of(self, ino: int) -> LeaseContext:
+        context = self._contexts.get(ino >> INO_BITS)
+        if context is None:
+            context = self._contexts[ino >> INO_BITS] = LeaseContext(
+                self.remote,
+                partition_ino_of(ino),
+                on_contention=self._on_contention,
+                on_lost=self._record_loss,
+                on_rejected=self.keep_for_export,
+            )
+        return context
 
     def _on_contention(self, directory: int) -> None:
         self._policy.on_contention(directory, self.clock.monotonic())
@@ -147,9 +190,11 @@ class WriteBehindClient(MetadataClient):
 
     # ---- Queries
 
-    async def query(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+    async def query_partition(self, ino: int, query: BaseQuery[ReplyT], *, expected: Container[int] = ()) -> ReplyT:
+        if ino >> INO_BITS not in self._recovered:
+            await self._wait_for_recovery(ino)
         if type(query) in _QUERIES_AFTER_FLUSH:
-            await self._flush_journals()
+            await self._flush_journals(ino)
         while type(query) in _LOCAL_QUERIES and (lease := await self._valid_lease_of(ino)) is not None:
             try:
                 return check_errno(lease.query(query), expected)
@@ -164,17 +209,17 @@ class WriteBehindClient(MetadataClient):
                 # The file had slices before it was leased, and only the metaserver knows them.
                 break
         if any(ino in lease.leaving for lease in self._leases):
-            await self._flush_journals()
+            await self._flush_journals(ino)
         while True:
-            reply = await self.remote.query(ino, query, expected=expected)
+            reply = await self.remote.query_partition(ino, query, expected=expected)
             if self._merge_local_inodes(reply, with_slices=type(query) is r.GetSlices):
                 return reply
-            await self._flush_journals()
-            async with self._acquiring:
+            await self._flush_journals(ino)
+            async with self._context_of(ino).acquiring:
                 lease = self._lease_of(ino) if type(query) in _LOCAL_QUERIES else None
             # The inode was leased while the query was in flight.
             if lease is not None and lease.inodes.by_ino[ino].complete:
-                return await self.query(ino, query, expected=expected)
+                return await self.query_partition(ino, query, expected=expected)
 
     def _merge_local_inodes(self, reply: Reply, *, with_slices: bool) -> bool:
         """Replace leased inodes in a metaserver's reply with their newer local copies.
@@ -229,6 +274,8 @@ class WriteBehindClient(MetadataClient):
     async def execute(
         self, ino: int, command: BaseCommand[ReplyT], request_id: int = 0, *, expected: Container[int] = ()
     ) -> ReplyT:
+        if ino >> INO_BITS not in self._recovered:
+            await self._wait_for_recovery(ino)
         kind = type(command)
         if kind in _JOURNALED:
             if self._inherited_replies and request_id in self._inherited_replies:
@@ -304,11 +351,11 @@ class WriteBehindClient(MetadataClient):
         should_acquire = all(self._policy.should_acquire(each, self.clock.monotonic()) for each in (ino, directory))
         if not (self._takes_leases and should_acquire and self.remote.settled()):
             return False
-        context = self._contexts.get(ino >> INO_BITS)
-        async with self._acquiring:
+        context = self._context_of(ino)
+        async with context.acquiring:
             if self._lease_of(ino) is not None:
                 return True
-            if context is None or len(self._leases) >= MAX_LEASES or any(ino in each.leaving for each in self._leases):
+            if len(self._leases) >= MAX_LEASES or any(ino in each.leaving for each in self._leases):
                 return False
             now = self.clock.monotonic()
             reply = await context.send(r.AcquireLease(ino, context.ino_pool.is_low))
@@ -351,18 +398,18 @@ class WriteBehindClient(MetadataClient):
                 self._policy.on_ineffective(ino, self.clock.monotonic())
             if not lease.has_capacity or lease.execute(ino, r.ReleaseInode(ino), 0) is None:
                 await lease.wait_for_reply()
-        await self._flush_journals()
+        await self._flush_journals(ino)
 
     async def _resolve_own_lease(self, ino: int, leased: r.LeaseConflict) -> None:
         """Unblock a request to the metaserver that conflicts with one of this mount's own leases.
 
         Only the conflicting inode is released if the lease has it, and otherwise the whole lease.
         """
-        async with self._acquiring:
+        async with self._context_of(ino).acquiring:
             lease = self._lease_by_id(ino, leased.lease)
             # The lease has just ended, or the reply that granted it never arrived.
             if lease is None:
-                await self._contexts[ino >> INO_BITS].send(r.ReplayJournal(leased.lease, 0, [], last=True))
+                await self._context_of(ino).send(r.ReplayJournal(leased.lease, 0, [], last=True))
                 return
         if leased.ino in lease.inodes.by_ino or leased.ino in lease.leaving:
             await self._release_inode(leased.ino)
@@ -373,12 +420,15 @@ class WriteBehindClient(MetadataClient):
 
     # ---- Durability
 
-    async def _flush_journals(self) -> None:
+    async def _flush_journals(self, ino: int) -> None:
         for lease in self._leases:
-            await lease.flush()
+            if lease.partition == ino >> INO_BITS:
+                await lease.flush()
 
     async def sync(self, ino: int) -> None:
-        await self._flush_journals()
+        if ino >> INO_BITS not in self._recovered:
+            await self._wait_for_recovery(ino)
+        await self._flush_journals(ino)
         self.report_loss(ino)
 
     def report_loss(self, ino: int) -> None:
@@ -404,9 +454,16 @@ class WriteBehindClient(MetadataClient):
     async def release_leases(self) -> None:
         """Release all leases and stop acquiring new ones. Raises CurveError."""
         self._takes_leases = False
-        async with self._acquiring:
+        await gather_or_cancel([self._release_leases_in(each) for each in self.used_partition_inos])
+
+    async def _release_leases_in(self, ino: int) -> None:
+        if ino >> INO_BITS not in self._recovered:
+            await self._wait_for_recovery(ino)
+        context = self._context_of(ino)
+        async with context.acquiring:
             for lease in self._leases:
-                await lease.release()
+                if lease.partition == context.partition:
+                    await lease.release()
 
     def _remove_inherited_journals(self) -> None:
         """Delete the journals of earlier data processes once the kernel can no longer resend their requests."""

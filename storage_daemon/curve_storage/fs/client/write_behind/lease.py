@@ -116,6 +116,7 @@ class LeaseContext:
         self.ino_pool = InoPool()
         self.newest_lease_id = 0
         """The highest lease ID that the partition has granted to this process."""
+        self.acquiring = asyncio.Lock()
         self._remote = remote
         self._partition_ino = partition_ino
 
@@ -160,6 +161,7 @@ class HeldLease:
         self, lease_id: int, context: LeaseContext, journal: Journal, uploader: SmallFileUploader | None
     ) -> None:
         self.id = lease_id
+        self.partition = context.partition
         self.inodes = LeasedInodes(keys.prefix(context.filesystem, context.partition))
         self.leaving: dict[int, int] = {}
         self.ending = self.finished = False

@@ -14,7 +14,15 @@ import msgspec
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import attributes, gc, slices, trash_entries
 from curve_storage.fs.metadata.partition import Partition, fail
-from curve_storage.fs.protocol.model import MAX_LINKS, MAX_NAME_LENGTH, MAX_SYMLINK_LENGTH, ROOT_INO, DirEntry, Inode
+from curve_storage.fs.protocol.model import (
+    INO_BITS,
+    MAX_LINKS,
+    MAX_NAME_LENGTH,
+    MAX_SYMLINK_LENGTH,
+    ROOT_INO,
+    DirEntry,
+    Inode,
+)
 from curve_storage.fs.protocol.requests import CreateInode, InodeReply, Link, Remove, Rename, UnlinkReply, encode
 
 DIRECTORY_SIZE: Final = 4096
@@ -25,7 +33,8 @@ decode_entry: Final = msgspec.msgpack.Decoder(DirEntry).decode
 def create_root(partition: Partition, time: int) -> None:
     root = Inode(ROOT_INO, stat.S_IFDIR | 0o1777, 0, 0, 2, time, time, time, DIRECTORY_SIZE, parent=ROOT_INO)
     partition.mark_changed(root)
-    partition.charge_quota(root, 0, 1)
+    # The roots of the other partitions are invisible.
+    partition.charge_quota(root, 0, 0 if partition.number else 1)
 
 
 def get_directory(partition: Partition, ino: int) -> Inode:
@@ -54,6 +63,8 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
     if len(request.target) > MAX_SYMLINK_LENGTH:
         fail(errno.ENAMETOOLONG)
     if request.name is not None and (existing := find_entry(partition, parent.ino, request.name)) is not None:
+        if partition.is_referral(existing.ino):
+            fail(errno.EEXIST)
         other = partition.inode(existing.ino)
         allowed = request.uid == 0 or (request.uid == other.uid and other.mode & 0o600 == 0o600)
         return InodeReply(inode=other) if request.or_open and other.is_file and allowed else fail(errno.EEXIST)
@@ -77,6 +88,7 @@ def create_inode(partition: Partition, request: CreateInode) -> InodeReply:
 
 
 def link(partition: Partition, request: Link) -> InodeReply:
+    check_same_partition(request.ino, request.parent)
     inode, parent = partition.inode(request.ino), get_directory(partition, request.parent)
     if inode.is_directory:
         fail(errno.EPERM)
@@ -107,7 +119,7 @@ def add_link(partition: Partition, inode: Inode, parent: Inode, name: bytes, tim
 def remove(partition: Partition, request: Remove) -> UnlinkReply:
     parent = get_directory(partition, request.parent)
     entry = find_entry(partition, parent.ino, request.name) or fail(errno.ENOENT)
-    inode = partition.inode(entry.ino)
+    inode = _get_local_inode(partition, entry)
     _check_removal(inode, request.directory)
     _check_not_quota_dir(inode)
     _keep_in_trash(partition, parent, request.name, inode, request.time)
@@ -116,6 +128,7 @@ def remove(partition: Partition, request: Remove) -> UnlinkReply:
 
 
 def rename(partition: Partition, request: Rename) -> UnlinkReply:
+    check_same_partition(request.parent, request.new_parent)
     source, target, time = (
         get_directory(partition, request.parent),
         get_directory(partition, request.new_parent),
@@ -129,7 +142,7 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
         fail(errno.ENOENT)
     if existing is not None and existing.ino == entry.ino:
         return UnlinkReply()
-    inode = partition.inode(entry.ino)
+    inode = _get_local_inode(partition, entry)
     _check_not_quota_dir(inode)
     if source.quota_dir != target.quota_dir:
         fail(errno.EXDEV)
@@ -142,7 +155,7 @@ def rename(partition: Partition, request: Rename) -> UnlinkReply:
         # Within one directory the entry keeps its position, so that a concurrent listing returns it exactly once.
         _add_entry(partition, target, request.new_name, inode, time, entry.position if source is target else 0)
         return UnlinkReply()
-    other = partition.inode(existing.ino)
+    other = _get_local_inode(partition, existing)
     _check_not_quota_dir(other)
     if request.exchange:
         _check_no_cycle(partition, other, source)
@@ -180,6 +193,19 @@ def restore_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode
     parent.mtime, parent.ctime = times
 
 
+def check_same_partition(first: int, second: int) -> None:
+    """Fail with EXDEV if two inodes are in different partitions."""
+    if first >> INO_BITS != second >> INO_BITS:
+        fail(errno.EXDEV)
+
+
+def _get_local_inode(partition: Partition, entry: DirEntry) -> Inode:
+    """Return the inode of an entry that is to be removed. Fails with EBUSY for a referral, as for a quota directory."""
+    if partition.is_referral(entry.ino):
+        fail(errno.EBUSY)
+    return partition.inode(entry.ino)
+
+
 def _keep_in_trash(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int) -> None:
     # A mount's copy of leased inodes has no trash. The metaserver adds the entry when it replays the journal.
     if partition.state.trash_retention_ms:
@@ -211,20 +237,34 @@ def _check_no_cycle(partition: Partition, moved: Inode, into: Inode) -> None:
     fail(errno.EINVAL)
 
 
-def _add_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int, position: int = 0) -> None:
-    """Add a directory entry for `inode`. `position` is its place in listings; 0 assigns the next unused one."""
+def store_entry(partition: Partition, parent: Inode, name: bytes, ino: int, position: int = 0) -> DirEntry:
+    """Write the keys of a directory entry. The caller must update the counters of `parent` and mark it as changed."""
     if not position:
         position, parent.next_position = parent.next_position, parent.next_position - 1
-    partition.put(keys.key(keys.ENTRY, parent.ino) + name, encode(DirEntry(inode.ino, position)))
-    partition.put(keys.key(keys.POSITION, parent.ino, position), inode.ino.to_bytes(8) + name)
+    entry = DirEntry(ino, position)
+    partition.put(keys.key(keys.ENTRY, parent.ino) + name, encode(entry))
+    partition.put(keys.key(keys.POSITION, parent.ino, position), ino.to_bytes(8) + name)
+    return entry
+
+
+def delete_entry(partition: Partition, parent: Inode, name: bytes, entry: DirEntry) -> None:
+    """Delete the keys that `store_entry` has written."""
+    partition.delete(keys.key(keys.ENTRY, parent.ino) + name)
+    partition.delete(keys.key(keys.POSITION, parent.ino, entry.position))
+
+
+def _add_entry(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int, position: int = 0) -> None:
+    """Add a directory entry for `inode`. `position` is its place in listings; 0 assigns the next unused one."""
+    if parent.ino == ROOT_INO and partition.number and partition.get(keys.ACCEPTED_NAME + name) is None:
+        fail(errno.EREMOTE)
+    store_entry(partition, parent, name, inode.ino, position)
     if inode.is_directory:
         inode.parent = parent.ino
     _update_counts(partition, parent, inode, 1, time)
 
 
 def _remove_entry(partition: Partition, parent: Inode, name: bytes, entry: DirEntry, time: int) -> None:
-    partition.delete(keys.key(keys.ENTRY, parent.ino) + name)
-    partition.delete(keys.key(keys.POSITION, parent.ino, entry.position))
+    delete_entry(partition, parent, name, entry)
     _update_counts(partition, parent, partition.inode(entry.ino), -1, time)
 
 

@@ -10,11 +10,12 @@ import errno
 import stat
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, gc, trash_entries
+from curve_storage.fs.metadata.ops import directories, gc, referrals, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, QuotaDirectory, QuotaUsage
 from curve_storage.fs.protocol.requests import (
     MAX_PAGE_ITEMS,
+    AddReferral,
     CreateInode,
     CreateQuotaDirectory,
     DeleteQuotaDirectory,
@@ -39,7 +40,11 @@ def list_page(partition: Partition, after: int) -> list[QuotaDirectory]:
 def create(partition: Partition, request: CreateQuotaDirectory) -> UsageReply:
     """Create a quota directory, or return the usage of an existing one without changing it."""
     if (entry := directories.find_entry(partition, ROOT_INO, request.name)) is not None:
+        if partition.is_referral(entry.ino):
+            return UsageReply(referral=entry.ino)
         return UsageReply(usage=(partition.get_quota_dir(entry.ino) or fail(errno.EEXIST)).usage)
+    if chosen := referrals.choose_partition(partition, request.candidates):
+        return UsageReply(referral=referrals.add(partition, AddReferral(request.name, chosen, request.time)).ino)
     mode = stat.S_IFDIR | stat.S_IMODE(request.mode & 0xFFFF)
     root = directories.create_inode(partition, CreateInode(ROOT_INO, request.name, mode, 0, 0, 0, request.time)).inode
     assert root is not None

@@ -13,10 +13,16 @@ from typing import Final
 import msgspec
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import trash_entries
+from curve_storage.fs.metadata.ops import other_partitions, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import MAX_INT64, OBJECT_SIZE, TOLERATED_HIDDEN_PERCENT, SpaceUsage
+from curve_storage.fs.protocol.model import (
+    MAX_INT64,
+    OBJECT_SIZE,
+    TOLERATED_HIDDEN_PERCENT,
+    PartitionTotals,
+    SpaceUsage,
+)
 from curve_storage.units import GiB, MiB
 
 NEARLY_FULL_PERCENT: Final = 85
@@ -49,6 +55,7 @@ class StoreState(msgspec.Struct, array_like=True):
         full_until: The time until which the store counts as nearly full because it has refused an object.
         usage_when_full: The partition's `SpaceUsage.total` at the first of those refusals.
         holds: The start and end times of `HoldGarbage` commands.
+        refused_until: Like `full_until`, but only for refusals of this partition's own objects.
     """
 
     capacity: int = 0
@@ -61,6 +68,7 @@ class StoreState(msgspec.Struct, array_like=True):
     usage_when_full: int = 0
     last_orphan_scan: int = 0
     holds: list[tuple[int, int]] = []
+    refused_until: int = 0
 
 
 _decode: Final = msgspec.msgpack.Decoder(StoreState).decode
@@ -133,11 +141,12 @@ def shortfall(partition: Partition) -> int:
     reserve = min(AMPLE_FREE_BYTES, store.limit * (100 - NEARLY_FULL_PERCENT) // 100)
     needed = 0 if free is None else reserve - (free + store.limit - store.capacity)
     usage = partition.space()
+    elsewhere = sum(each.reclaimable for each in other_partitions.load(partition).values())
     if partition.state.clock < store.full_until and store.limit == store.capacity:
         freed = max(0, store.usage_when_full - usage.total)
         # Compaction needs free space itself, so it does not count here.
-        return max(0, max(needed, _FULL_SHORTFALL - freed) - usage.pending)
-    return max(0, needed - _reclaimable(usage))
+        return max(0, max(needed, _FULL_SHORTFALL - freed) - usage.pending - elsewhere)
+    return max(0, needed - _reclaimable(usage) - elsewhere)
 
 
 def _total_usage(partition: Partition) -> SpaceUsage:
@@ -187,13 +196,42 @@ def write_budget(partition: Partition, quota_dir: int) -> r.WriteBudgetReply:
 def request_space(partition: Partition) -> r.RequestSpaceReply:
     """Record that the store has refused an object, and reply whether waiting for free space is worthwhile."""
     store, usage, now = _load(partition), _total_usage(partition), partition.state.clock
-    # Retries must not purge more and more trash in a store where deleting frees nothing, such as a versioned bucket.
-    usage_when_full = store.usage_when_full if now < store.full_until else usage.total
-    _update(partition, full_until=now + _FULL_MS, usage_when_full=usage_when_full)
+    _mark_full(partition)
+    _update(partition, refused_until=now + _FULL_MS)
     has_worker = store.reported_at is not None and now - store.reported_at <= r.SESSION_TTL * 1000
     freeable = _worth_waiting_for(usage, free_bytes(partition)) + usage.trash
+    for other in other_partitions.load(partition).values():
+        freeable += other.reclaimable + other.trashed_files + other.trashed_quota_dirs
     can_free = bool(freeable or partition.scan_prefix(keys.DELETED_DIR, 1))
     return r.RequestSpaceReply(expected=store.limit > store.capacity or (has_worker and can_free))
+
+
+def _mark_full(partition: Partition) -> None:
+    store, now = _load(partition), partition.state.clock
+    # Retries must not purge more and more trash in a store where deleting frees nothing, such as a versioned bucket.
+    usage_when_full = store.usage_when_full if now < store.full_until else partition.space().total
+    _update(partition, full_until=now + _FULL_MS, usage_when_full=usage_when_full)
+
+
+def report_partitions(partition: Partition, request: r.ReportPartitions) -> r.Reply:
+    """Record what the other partitions use, and start to free space if the store has refused one of their objects."""
+    other_partitions.record(partition, request.totals)
+    if any(each.store_full for each in request.totals.values()):
+        _mark_full(partition)
+    return r.Reply()
+
+
+def totals(partition: Partition) -> PartitionTotals:
+    """Return what the other partitions need to know about this one."""
+    own, usage = other_partitions.own_usage(partition), partition.space()
+    return PartitionTotals(
+        bytes=own.bytes,
+        files=own.files,
+        reclaimable=_worth_waiting_for(usage, free_bytes(partition)),
+        trashed_files=usage.trash,
+        trashed_quota_dirs=_total_usage(partition).trash - usage.trash,
+        store_full=partition.state.clock < _load(partition).refused_until,
+    )
 
 
 def describe(partition: Partition, query: r.GetSpace, *, trash_due: bool) -> r.SpaceReply:

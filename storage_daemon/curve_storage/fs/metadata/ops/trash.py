@@ -10,7 +10,7 @@ import errno
 from typing import Final
 
 from curve_storage.fs.metadata import keys
-from curve_storage.fs.metadata.ops import directories, gc, quotas, space, trash_entries
+from curve_storage.fs.metadata.ops import directories, gc, other_partitions, quotas, space, trash_entries
 from curve_storage.fs.metadata.partition import Partition, decode_space, fail
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import MAX_INT64, ROOT_INO, TrashEntry
@@ -37,6 +37,8 @@ def list_page(partition: Partition, query: r.ListTrash) -> r.TrashReply:
 def restore(partition: Partition, request: r.RestoreTrash) -> r.Reply:
     """Give the inode of a trash entry a name again, and charge it to the quotas."""
     entry = trash_entries.find(partition, request.id) or fail(errno.ESTALE)
+    if not (entry.is_quota_dir and request.parent == ROOT_INO):
+        directories.check_same_partition(entry.ino, request.parent)
     inode, parent = partition.inode(entry.ino), directories.get_directory(partition, request.parent)
     parent_mtime = parent.mtime
     trash_entries.remove(partition, entry)
@@ -103,6 +105,8 @@ def find_due(partition: Partition) -> tuple[list[TrashEntry], bool]:
         if quota_dir.has_too_much_deleted(usage.unlinked):
             return trash_entries.oldest_in(partition, ino, _ENTRIES_PER_STEP), True
     # Files go first, so that a tenant who deletes many of them does not push another's whole PVC out of the trash.
+    if any(each.trashed_files for each in other_partitions.load(partition).values()):
+        quota_dirs = []
     return _take(files if partition.space().trash else quota_dirs, space.shortfall(partition), 0), True
 
 

@@ -8,7 +8,7 @@ import msgspec
 
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
-from curve_storage.fs.protocol.model import MAX_INT64, Inode, TrashEntry
+from curve_storage.fs.protocol.model import INO_BITS, MAX_INT64, Inode, TrashEntry
 from curve_storage.fs.protocol.requests import encode
 
 decode: Final = msgspec.msgpack.Decoder(TrashEntry).decode
@@ -17,7 +17,7 @@ decode: Final = msgspec.msgpack.Decoder(TrashEntry).decode
 def add(partition: Partition, parent: Inode, name: bytes, inode: Inode, time: int) -> None:
     """Record a name that is about to be removed from `parent`."""
     state = partition.state
-    state.last_trash_id += 1
+    state.last_trash_id = partition.number << INO_BITS | state.last_trash_id + 1
     entry = TrashEntry(
         id=state.last_trash_id,
         ino=inode.ino,

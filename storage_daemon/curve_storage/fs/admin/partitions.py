@@ -1,0 +1,71 @@
+"""Add metadata partitions to a file system, and find out what they contain."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from curve_storage.aio.tasks import gather_or_cancel
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import CurveError, FailedPrecondition
+from curve_storage.fs.admin.lifecycle import admin_access
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, PartitionTotals
+from curve_storage.proto import filesystems_pb2 as pb
+
+PROBE_TIMEOUT: Final = 2.0
+"""Seconds after which a partition that has not answered is left out of a decision."""
+
+
+async def grow(cluster: Cluster, name: str, count: int) -> None:
+    """Add partitions until a file system has `count` of them. An interrupted call continues when it is repeated.
+
+    Raises NotFound, InvalidArgument if `count` is out of range, or another CurveError.
+    """
+    service = cluster.mds.filesystems
+    async with admin_access(cluster, name) as (grant, metadata):
+        reserved = await service.ReservePartitions(pb.PartitionsRequest(id=grant.filesystem.id, count=count))
+        for pending in reserved.pending_partitions:
+            partition_ino = pending.number << INO_BITS | ROOT_INO
+            if (await metadata.query(ROOT_INO, r.ListReferrals(pending.number))).referrals:
+                raise FailedPrecondition(
+                    f"cannot add partition {pending.number}: a partition with this number already has directories",
+                    where=name,
+                    todo="If a metadata restore has skipped its copyset, repeat the restore with all metaservers",
+                )
+            root = await metadata.query(ROOT_INO, r.DescribePartition())
+            now = int(cluster.clock.wall() * 1e9)
+            settings = root.retention_seconds, root.trash_retention_seconds, root.max_bytes, root.max_files
+            await metadata.execute(partition_ino, r.FormatPartition(now, *settings))
+            await metadata.execute(partition_ino, r.ReportPartitions(await read_totals(metadata, partition_ino)))
+            await service.ActivatePartitions(pb.PartitionsRequest(id=reserved.id, count=pending.number + 1))
+            # Changes of the settings have skipped the partition until now.
+            root = await metadata.query(ROOT_INO, r.DescribePartition())
+            await metadata.execute(partition_ino, r.SetQuota(root.max_bytes, root.max_files))
+            await metadata.execute(partition_ino, r.SetTrashRetention(root.trash_retention_seconds))
+
+
+async def read_totals(metadata: MetadataClient, excluded_ino: int = 0) -> dict[int, PartitionTotals]:
+    """Return the totals of the partitions that answer within PROBE_TIMEOUT, by their numbers."""
+    found: dict[int, PartitionTotals] = {}
+
+    async def read(partition_ino: int) -> None:
+        with suppress(CurveError, TimeoutError):
+            async with asyncio.timeout(PROBE_TIMEOUT):
+                found[partition_ino >> INO_BITS] = (await metadata.query(partition_ino, r.DescribePartition())).totals
+
+    await gather_or_cancel(read(each) for each in metadata.partition_inos if each != excluded_ino)
+    return dict(sorted(found.items()))
+
+
+async def rank_available(metadata: MetadataClient) -> list[int]:
+    """Return the numbers of the available partitions, those with the fewest files first, or [0] if there is none."""
+    totals = await read_totals(metadata) if len(metadata.partition_inos) > 1 else {}
+    return sorted(totals, key=lambda number: totals[number].files) or [0]
+
+
+async def least_used(metadata: MetadataClient) -> int:
+    """Return an inode number of the available partition that has the fewest files."""
+    return (await rank_available(metadata))[0] << INO_BITS | ROOT_INO

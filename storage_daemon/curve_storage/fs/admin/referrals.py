@@ -1,0 +1,56 @@
+"""Assign the names in the root directory to partitions. `fs.metadata.ops.referrals` explains the protocol.
+
+All functions may be interrupted and repeated. They raise CurveError if a partition that they need is unavailable.
+"""
+
+from __future__ import annotations
+
+import errno
+
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, DirEntry
+
+
+async def assign_name(metadata: MetadataClient, name: bytes, ino: int) -> bool:
+    """Let the partition of `ino` add a name to the root directory. Return False if another partition uses the name.
+
+    The command that adds the name fails with EREMOTE if the assignment has been released in between. Repeat both then.
+    """
+    wanted = ino >> INO_BITS
+    while True:
+        if wanted:
+            entry = (await metadata.execute(ROOT_INO, r.AddReferral(name, wanted, _now(metadata)))).entry
+        else:
+            entry = (await metadata.query(ROOT_INO, r.GetEntry(ROOT_INO, name))).entry
+        if entry is None or not (assigned := entry.ino >> INO_BITS):
+            return not wanted
+        accept = r.AcceptName(name, entry.ticket)
+        if assigned == wanted and not (await metadata.execute(ino, accept, expected=(errno.ESTALE,))).errno:
+            return True
+        if not await release_name(metadata, name):
+            return assigned == wanted
+
+
+async def release_name(metadata: MetadataClient, name: bytes) -> bool:
+    """Remove the referral of a name, if it has one. Return False if it stays because its quota directory exists."""
+    entry = (await metadata.query(ROOT_INO, r.GetEntry(ROOT_INO, name))).entry
+    if entry is not None and entry.ino >> INO_BITS:
+        if (await metadata.execute(entry.ino, r.RevokeName(name, entry.ticket), expected=(errno.EEXIST,))).errno:
+            return False
+        await metadata.execute(ROOT_INO, r.RemoveReferral(name, entry.ticket, _now(metadata)))
+    return True
+
+
+async def list_names(metadata: MetadataClient, partition_ino: int) -> set[bytes]:
+    """Return the names that the root directory refers to a partition."""
+    found: list[tuple[bytes, DirEntry]] = []
+    query = r.ListReferrals(partition_ino >> INO_BITS)
+    while page := (await metadata.query(ROOT_INO, query)).referrals:
+        found += page
+        query.after = page[-1][1].position
+    return {name for name, _ in found}
+
+
+def _now(metadata: MetadataClient) -> int:
+    return int(metadata.clock.wall() * 1e9)

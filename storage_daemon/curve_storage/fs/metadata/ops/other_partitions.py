@@ -1,0 +1,38 @@
+"""What a partition knows about the other partitions of its file system, from the maintenance worker's reports."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.protocol.model import PartitionTotals, QuotaUsage
+from curve_storage.fs.protocol.requests import encode
+
+decode: Final = msgspec.msgpack.Decoder(dict[int, PartitionTotals]).decode
+
+
+def load(partition: Partition) -> dict[int, PartitionTotals]:
+    """Return the last reported totals of the other partitions, by their numbers."""
+    found = partition.get(keys.OTHER_PARTITIONS)
+    return {} if found is None else decode(found)
+
+
+def record(partition: Partition, reported: dict[int, PartitionTotals]) -> None:
+    """Store a report, and charge it to this partition's copy of the file system's quota."""
+    own, usage = own_usage(partition), partition.state.usage
+    # A partition that could not be reached still uses its quota, but cannot free any space.
+    totals = {number: PartitionTotals(each.bytes, each.files) for number, each in load(partition).items()} | reported
+    usage.bytes = own.bytes + sum(each.bytes for each in totals.values())
+    usage.files = own.files + sum(each.files for each in totals.values())
+    partition.put(keys.OTHER_PARTITIONS, encode(totals))
+
+
+def own_usage(partition: Partition) -> QuotaUsage:
+    """Return the bytes and files of this partition alone."""
+    usage, others = partition.state.usage, load(partition).values()
+    return QuotaUsage(
+        usage.bytes - sum(each.bytes for each in others), usage.files - sum(each.files for each in others)
+    )

@@ -1,0 +1,102 @@
+"""Referrals: entries of the root directory that say which other partition is responsible for a name.
+
+Partition 0 holds the root directory. Every other partition has an invisible root of its own, with the same inode
+number, which contains only its quota directories. A quota directory is therefore created, deleted and restored by one
+command in one partition. A client that meets a referral looks the name up again in that partition.
+
+A partition may use a name only between `AcceptName` and `RevokeName`. The referral is added before the first and
+removed after the second, and a revoked ticket is never accepted again. Wherever a client crashes, and however late its
+commands arrive, every quota directory has a referral and no name exists twice. A referral without a quota directory
+is invisible, and anyone may remove it.
+"""
+
+from __future__ import annotations
+
+import errno
+
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.ops import directories
+from curve_storage.fs.metadata.partition import Partition, decode_quota_dir, fail
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO, DirEntry, Inode
+
+
+def find(partition: Partition, name: bytes) -> int:
+    """Return an inode number of the partition to which a name in the root is referred, or 0 if it is not referred."""
+    entry = directories.find_entry(partition, ROOT_INO, name)
+    return entry.ino if entry is not None and partition.is_referral(entry.ino) else 0
+
+
+def choose_partition(partition: Partition, candidates: list[int]) -> int:
+    """Return the first of these partition numbers that has the fewest quota directories, or 0 if none is given."""
+
+    def count(number: int) -> int:
+        if number:
+            return len(partition.scan_prefix(keys.key(keys.REFERRAL, number)))
+        return sum(not decode_quota_dir(value).in_trash for _, value in partition.scan_prefix(keys.QUOTA_DIR))
+
+    return candidates[0] if len(candidates) == 1 else min(candidates, key=count, default=0)
+
+
+def add(partition: Partition, request: r.AddReferral) -> DirEntry:
+    """Add a referral unless its name exists, and return the entry that has the name."""
+    if partition.number or not request.partition:
+        fail(errno.EINVAL)
+    root = partition.inode(ROOT_INO)
+    if (entry := directories.find_entry(partition, ROOT_INO, request.name)) is None:
+        entry = directories.store_entry(partition, root, request.name, request.partition << INO_BITS | ROOT_INO)
+        partition.put(_index_key(entry), request.name)
+        _count_subdirectory(partition, root, 1, request.time)
+    return entry
+
+
+def accept(partition: Partition, request: r.AcceptName) -> r.Reply:
+    """Record that partition 0 refers a name to this partition."""
+    if request.ticket > _accepted_ticket(partition, request.name):
+        if request.ticket <= partition.state.last_revoked_ticket:
+            fail(errno.ESTALE)
+        partition.put(keys.ACCEPTED_NAME + request.name, request.ticket.to_bytes(8))
+    return r.Reply()
+
+
+def revoke(partition: Partition, request: r.RevokeName) -> r.Reply:
+    """Give up an unused name, so that its referral can be removed."""
+    if directories.find_entry(partition, ROOT_INO, request.name) is not None:
+        fail(errno.EEXIST)
+    # A delayed duplicate may revoke a newer ticket. That only makes its owner start again.
+    partition.delete(keys.ACCEPTED_NAME + request.name)
+    partition.state.last_revoked_ticket = max(partition.state.last_revoked_ticket, request.ticket)
+    return r.Reply()
+
+
+def remove(partition: Partition, request: r.RemoveReferral) -> r.Reply:
+    """Remove the referral that has this name and this ticket."""
+    entry = directories.find_entry(partition, ROOT_INO, request.name)
+    if entry is not None and partition.is_referral(entry.ino) and entry.ticket == request.ticket:
+        root = partition.inode(ROOT_INO)
+        directories.delete_entry(partition, root, request.name, entry)
+        partition.delete(_index_key(entry))
+        _count_subdirectory(partition, root, -1, request.time)
+    return r.Reply()
+
+
+def list_page(partition: Partition, query: r.ListReferrals) -> r.ReferralsReply:
+    """Return one page of the referrals to one partition."""
+    start, end = keys.key(keys.REFERRAL, query.partition, query.after + 1), keys.key(keys.REFERRAL, query.partition + 1)
+    ino, found = query.partition << INO_BITS | ROOT_INO, partition.scan(start, end, r.MAX_PAGE_ITEMS)
+    return r.ReferralsReply(referrals=[(name, DirEntry(ino, keys.unpack(key, 2)[1])) for key, name in found])
+
+
+def _accepted_ticket(partition: Partition, name: bytes) -> int:
+    return int.from_bytes(partition.get(keys.ACCEPTED_NAME + name) or b"")
+
+
+def _index_key(entry: DirEntry) -> bytes:
+    return keys.key(keys.REFERRAL, entry.ino >> INO_BITS, entry.position)
+
+
+def _count_subdirectory(partition: Partition, root: Inode, delta: int, time: int) -> None:
+    root.entries += delta
+    root.links += delta
+    root.mtime = time
+    partition.mark_changed(root, time)

@@ -1,0 +1,29 @@
+"""Choose the copysets for the metadata partitions of a file system."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from curve_storage.mds.state.tables import CopysetKey
+from curve_storage.mds.view.model import CopysetView
+
+
+def choose_copyset(
+    candidates: Sequence[CopysetView], own: Sequence[CopysetKey], used: Mapping[CopysetKey, int]
+) -> CopysetKey:
+    """Return the copyset for one more partition, so that it shares as little as possible with the earlier ones.
+
+    Args:
+        own: The copysets of the file system's earlier partitions.
+        used: The number of partitions of all file systems in each copyset.
+    """
+    earlier = [each for each in candidates if each.key in own]
+    leaders = Counter(each.leader for each in earlier)
+    members = Counter(member for each in earlier for member in each.members)
+
+    def rank(copyset: CopysetView) -> tuple[int, bool, int, int, int, CopysetKey]:
+        key, shared_members = copyset.key, sum(members[member] for member in copyset.members)
+        return own.count(key), not copyset.leader, leaders[copyset.leader], shared_members, used.get(key, 0), key
+
+    return min(candidates, key=rank).key
