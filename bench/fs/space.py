@@ -183,7 +183,7 @@ class Job:
             for turn in range(self._options.rounds):
                 _write(self._mount / "fragmented", range(0, CHUNK_SIZE, 64 * KiB), _OBJECT_WRITE)
                 path, stop = self._mount / f"foreground{turn}", self._directory / f"stop{turn}"
-                writes = pool.submit(_time_writes, path, stop)
+                writes = pool.submit(time_writes, path, stop)
                 try:
                     wait_until(path.exists, "the foreground writer")
                     periods = self._maintain(run_phases)
@@ -343,7 +343,7 @@ def _read_rate(path: Path) -> float:
         return file.tell() / MiB / (time.monotonic() - started)
 
 
-def _time_writes(path: Path, stop: Path) -> list[tuple[float, float]]:
+def time_writes(path: Path, stop: Path) -> list[tuple[float, float]]:
     """Extend a file by synced writes until the file `stop` exists. Return the monotonic start and end of each write."""
     data, times = os.urandom(_OBJECT_WRITE), [time.monotonic()]
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC), "wb", buffering=0) as file:

@@ -30,7 +30,7 @@ def _cluster(seed: int) -> None:
 def _files(seed: int) -> None:
     from tests.simulation.fs import simulation as files_simulation
 
-    focus = {0: "takeover", 1: "node lost", 2: "node cut off", 3: "quotas"}.get(seed % 10, "")
+    focus = {0: "takeover", 1: "node lost", 2: "node cut off", 3: "quotas", 7: "snapshots"}.get(seed % 10, "")
     files_simulation.run(seed, focus=focus)
 
 

@@ -32,6 +32,7 @@ from tests.simulation.fs.maintenance_races import MaintenanceRaceWorkload
 from tests.simulation.fs.object_servers import SERVICE, ObjectServers
 from tests.simulation.fs.patches import simulated_files
 from tests.simulation.fs.quotas import QuotaWorkload
+from tests.simulation.fs.snapshots import SnapshotWorkload
 from tests.simulation.fs.space import orphaned_objects
 from tests.simulation.fs.stale_lease import StaleLeaseWorkload
 from tests.simulation.fs.workers import WorkerMachine
@@ -52,7 +53,7 @@ _OF_CLUSTERS = {
     "slow disk": 1, "wall clock": 1, "hang": 1, "lose a disk": 1,
 }  # fmt: skip
 """The weights of the faults that are shared with the block storage simulation."""
-_WORKLOADS = {"quotas": QuotaWorkload, "stale lease": StaleLeaseWorkload, "maintenance races": MaintenanceRaceWorkload}
+_WORKLOADS = {"quotas": QuotaWorkload, "stale lease": StaleLeaseWorkload, "maintenance races": MaintenanceRaceWorkload, "snapshots": SnapshotWorkload}
 _OF_NODES = ("takeover", "node lost", "node cut off")
 _CHANGES = frozenset(
     {Opcode.CREATE, Opcode.MKDIR, Opcode.LINK, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2}
@@ -460,6 +461,7 @@ def run(seed: int, events: int = EVENTS, focus: str = "") -> FilesLife:
     - "open files": some unlinked files are held open for a long time.
     - "quotas": a quota directory is kept full while a hostile client attacks.
     - "scarce space": the store has so little free space that garbage is collected early and writes have to wait.
+    - "snapshots": snapshots are taken, restored and deleted while the mounts write.
     - "stale lease", "maintenance races": the scenario in the module of that name runs first.
 
     Raises:

@@ -57,7 +57,7 @@ def counter_error(partition: Partition) -> str | None:
 def orphaned_objects(partition: Partition, stored: Iterable[str]) -> list[str]:
     """Return the stored objects that no live or removed slice refers to, and that no session can commit any more."""
     unreferenced = {name for name in stored if "/" in name and "_" in name}
-    for kind in (keys.SLICE, keys.GARBAGE):
+    for kind in (keys.SLICE, keys.SHARED, keys.GARBAGE):
         for ino, _, each in consistency.iter_slices(partition, kind):
             unreferenced.difference_update(each.objects.names(ino, each.length) if each.objects else ())
     return sorted(name for name in unreferenced if _is_abandoned(partition, name))

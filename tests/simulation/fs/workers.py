@@ -15,6 +15,7 @@ from curve_storage.fs.maintenance import orphans, policy
 from curve_storage.fs.metadata import sessions
 from curve_storage.fs.metadata.ops import space
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
+from curve_storage.fs.snapshots import tree_reader
 from curve_storage.fs.worker import chunk_scanner, maintainer
 from curve_storage.fs.worker.config import WorkerConfig
 from curve_storage.fs.worker.daemon import Worker
@@ -64,6 +65,7 @@ def patch_maintenance(patch: pytest.MonkeyPatch, world: World) -> None:
     patch.setattr(sessions, "REJECTED_JOURNAL_RETENTION_MS", 0)
     patch.setattr(maintainer, "SESSION_TTL", _ORPHAN_INTERVAL)
     patch.setattr(chunk_scanner, "_RECHECK_SECONDS", 15.0)
+    patch.setattr(tree_reader, "ITEMS_PER_PAGE", 8)
     patch.setattr(dump, "temporary_store", _temporary_store)
     patch.setattr(
         fsck.FilesystemCheck, "_add_problem", lambda _, problem: world.fail(f"the file system check finds {problem}")

@@ -1,4 +1,4 @@
-"""Mutations of compaction and of the collection of garbage and orphaned objects."""
+"""Mutations of compaction, of file system snapshots, and of the collection of garbage and orphaned objects."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from curve_storage.fs.client.data.reader import ContentReader
 from curve_storage.fs.maintenance import orphans, policy
 from curve_storage.fs.maintenance.compactor import Chunk, Compactor
 from curve_storage.fs.metadata import sessions
-from curve_storage.fs.metadata.ops import compaction, slices
+from curve_storage.fs.metadata.ops import compaction, sharing, slices, snapshot_pages
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver import service
 from curve_storage.fs.protocol.model import MAX_INT64, Inode, Slice
 from curve_storage.fs.protocol.requests import META_OP, Compact, MaintenanceCommand, Reply, decode_command
+from curve_storage.fs.snapshots import capture
 from tests.simulation.mutations.registry import FILES, mutation
 
 _RACES = "maintenance races"
@@ -136,3 +137,24 @@ def mounts_may_send_maintenance_commands(patch: pytest.MonkeyPatch) -> None:
         return 0 if is_maintenance else original(request)
 
     patch.setattr(service, "_mount_of", mount_of)
+
+
+@mutation("A file system snapshot is taken without recalling leases", FILES, "snapshots")
+def snapshot_ignores_leases(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(snapshot_pages, "quiesce", lambda *_: Reply())
+    patch.setattr(capture._Attempt, "_is_quiescent", lambda *_: True)
+
+
+@mutation("Slices that are removed while a snapshot is being taken become garbage", FILES, "snapshots")
+def capture_forgets_removed_slices(patch: pytest.MonkeyPatch) -> None:
+    original = sharing.remove_from_file
+
+    def remove_from_file(partition: Partition, inode: Inode, file_slice: Slice) -> bool:
+        return sharing.is_shared(partition, inode.ino, file_slice) and original(partition, inode, file_slice)
+
+    patch.setattr(sharing, "remove_from_file", remove_from_file)
+
+
+@mutation("A restored file is not counted as a user of its objects", FILES, "snapshots")
+def restore_adds_no_references(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(sharing, "borrow", lambda *_: None)

@@ -65,6 +65,14 @@ def test_simulation_exercises_a_store_that_is_short_of_space() -> None:
     assert all(total[kind] for kind in kinds), total
 
 
+@pytest.mark.shard(2)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", [1, 2])
+def test_every_restored_snapshot_is_a_prefix_of_the_writes(seed: int) -> None:
+    counts = simulation.run(seed, focus="snapshots").world.counts
+    assert counts["prefixes verified"] and counts["changes behind"], counts
+
+
 def test_maintenance_that_races_with_mounts_loses_nothing() -> None:
     simulation.run(1, 0, focus="maintenance races")
 

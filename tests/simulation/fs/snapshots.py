@@ -1,0 +1,196 @@
+"""Take, restore and delete snapshots while each mount numbers its writes across the files of two quota directories.
+
+Every restored snapshot must show a prefix of each mount's writes that includes those completed before it began.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import random
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from curve_storage.client.cluster import Cluster
+from curve_storage.errors import Aborted, CurveError, DeadlineExceeded, Fenced
+from curve_storage.fs.admin import lifecycle, paths, quotas
+from curve_storage.fs.client.data.object_io import object_names
+from curve_storage.fs.client.meta.client import MetadataClient
+from curve_storage.fs.maintenance.session import open_session
+from curve_storage.fs.metadata import keys
+from curve_storage.fs.metadata.partition import Partition
+from curve_storage.fs.protocol import requests as r
+from curve_storage.fs.protocol.model import ROOT_INO
+from curve_storage.fs.snapshots import capture, catalog, restore
+from tests.simulation.cluster.checker import LinearizabilityError
+from tests.simulation.cluster.world import ClientMachine
+from tests.simulation.fs.kernel import Kernel
+from tests.simulation.fs.workload import Workload
+from tests.simulation.fs.world import FILESYSTEM, FileNode, FilesWorld
+
+_CLAIMS = ("even", "odd")
+_FILES = 6
+"""Write number N goes to the file N % _FILES, in the quota directory N % 2."""
+_LEFTOVERS = (keys.UNNAMED_SNAPSHOT, keys.SNAPSHOT_PAGE, keys.SHARED, keys.CAPTURED, keys.RESTORE, keys.DELETED_DIR)
+
+
+def _content(number: int) -> bytes:
+    return number.to_bytes(8) * 2500
+
+
+@dataclass
+class _Observation:
+    """One snapshot: when it was taken, each mount's last write before that, and the writes that its restore shows."""
+
+    claims: tuple[str, ...]
+    completed: dict[int, int]
+    ended: int = 0
+    found: dict[int, set[int]] = field(default_factory=dict)
+
+
+class SnapshotWorkload(Workload):
+    """Runs a numbering writer in each mount, next to the usual programs."""
+
+    def __init__(self, world: FilesWorld, nodes: int, *, patient: bool, busy: bool) -> None:
+        super().__init__(world, nodes, patient=patient, busy=busy)
+        self.pace = 1.5
+        self._taker = _SnapshotTaker(world)
+        # As one of the workers, it is crashed and paused at random steps.
+        world.workers.append(self._taker)  # type: ignore[arg-type]
+        self._leftovers: dict[int, bool] = {}
+        world.ledger.after_command = self._find_leftovers
+
+    def _find_leftovers(self, partition: Partition) -> None:
+        if self.world.calm:
+            self._leftovers[partition.number] = any(partition.scan_prefix(kind, 1) for kind in _LEFTOVERS)
+
+    async def work(self, node: FileNode) -> None:
+        writer = asyncio.create_task(self._write(node.kernel, node.mount))
+        await super().work(node)
+        self.verified.discard(node.mount)
+        await writer
+        while not self._taker.finished or any(self._leftovers.values()):
+            await asyncio.sleep(0.5)
+        self.verified.add(node.mount)
+
+    async def _write(self, kernel: Kernel, mount: int) -> None:
+        while not self._taker.has_claims:
+            await asyncio.sleep(0.2)
+        tops = [await kernel.lookup(ROOT_INO, claim.encode()) for claim in _CLAIMS]
+        # A mount that has been cut off may lose its journal, and with it the directories.
+        with suppress(OSError):
+            directories = [(await kernel.mkdir(top.node, b"%d" % mount, 0)).node for top in tops]
+            for directory in directories:
+                await kernel.sync_directory(directory)
+            for number in itertools.takewhile(lambda _: not self.world.calm, itertools.count()):
+                directory, name = directories[number % 2], b"%d" % (number % _FILES)
+                if in_place := number >= _FILES and self.rng.random() < 0.5:
+                    handle = await kernel.open((await kernel.lookup(directory, name)).node, os.O_RDWR)
+                else:
+                    _, handle = await kernel.create(directory, b"new", 0, os.O_RDWR)
+                await kernel.write_through(handle, 0, _content(number))
+                await kernel.flush(handle)
+                await kernel.release(handle)
+                if not in_place:
+                    await kernel.rename(directory, b"new", directory, name, 0)
+                self._taker.completed[mount] = number
+                await asyncio.sleep(self.rng.uniform(0.0, 0.02 if self._taker.is_taking and number % 8 else 1.0))
+
+    def check(self) -> None:
+        super().check()
+        for seen in self._taker.observations:
+            # Such a mount's unsynced changes may have been lost, or applied late, in the file system itself.
+            silent = {
+                mount for mount, since, _, seconds, *_ in self.world.history.silences
+                if since <= seen.ended and seconds > r.LEASE_TTL / 2
+            }  # fmt: skip
+            for mount in sorted((seen.found.keys() | seen.completed.keys()) - silent):
+                found = seen.found.get(mount, set())
+                last = max([seen.completed.get(mount, -1), *found])
+                expected = {n for n in range(max(0, last + 1 - _FILES), last + 1) if _CLAIMS[n % 2] in seen.claims}
+                if found != expected:
+                    what = f"a snapshot has the writes {sorted(found)} of mount {mount} instead of {sorted(expected)}"
+                    raise LinearizabilityError(what, seen.ended)
+                self.world.counts["prefixes verified"] += bool(found)
+
+
+class _SnapshotTaker(ClientMachine):
+    """Takes snapshots and restores them later. When the faults end, it deletes all that it has made."""
+
+    world: FilesWorld
+
+    def __init__(self, world: FilesWorld) -> None:
+        super().__init__(world, "snapshots")
+        self.completed: dict[int, int] = {}
+        self.observations: list[_Observation] = []
+        self.has_claims = self.is_taking = self.finished = False
+        self._rng = random.Random(world.rng.getrandbits(64))
+        self._names = map(str, itertools.count())
+        self._unverified: dict[str, _Observation] = {}
+
+    async def work(self, cluster: Cluster) -> None:
+        while not self.finished:
+            try:
+                await self._step(cluster)
+            except CurveError as error:
+                if not (error.retryable or isinstance(error, Aborted | DeadlineExceeded | Fenced)):
+                    raise
+            self.is_taking = False
+            await asyncio.sleep(self._rng.uniform(0.1, 2.0))
+
+    async def _step(self, cluster: Cluster) -> None:
+        if not self.has_claims:
+            for claim in _CLAIMS:
+                await quotas.create(cluster, FILESYSTEM, claim, max_bytes=0)
+            self.has_claims = True
+        elif len(self._unverified) > (0 if self.world.calm else 1):
+            await self._verify(cluster, self._rng.choice(list(self._unverified)))
+        elif self.world.calm:
+            await self._delete_snapshots(cluster)
+            await self._delete_copies(cluster)
+            self.finished = True
+        else:
+            await self._take(cluster, next(self._names), self._rng.choice((None, None, *_CLAIMS)))
+
+    async def _take(self, cluster: Cluster, name: str, source: str | None) -> None:
+        async with open_session(cluster, FILESYSTEM) as session:
+            # The writers now work in bursts. Begin the snapshot during one.
+            self.is_taking, before = True, dict(self.completed)
+            while self.completed == before and not self.world.calm:
+                await asyncio.sleep(0.02)
+            seen = _Observation((source,) if source else _CLAIMS, dict(self.completed))
+            await capture.create(session, name, source)
+            seen.ended, self._unverified[name] = self.world.history.now(), seen
+
+    async def _verify(self, cluster: Cluster, name: str) -> None:
+        seen = self._unverified[name]
+        async with open_session(cluster, FILESYSTEM) as session:
+            for claim in seen.claims:
+                await restore.restore(session, name, restore.Target(f"{name}-{claim}"), tree=claim)
+                await self._read(session.metadata, f"{name}-{claim}", seen)
+        self.observations.append(self._unverified.pop(name))
+        for delete in self._rng.sample([self._delete_snapshots, self._delete_copies], 2):
+            await delete(cluster)
+
+    async def _read(self, metadata: MetadataClient, path: str, seen: _Observation) -> None:
+        async def entries(ino: int) -> list[r.ListedEntry]:
+            return (await metadata.query(ino, r.ListDirectory(ino, 0, r.MAX_PAGE_ITEMS))).entries
+
+        for directory in await entries((await paths.resolve(metadata, path)).ino):
+            for ino in [each.inode.ino for each in await entries(directory.inode.ino) if each.name != b"new"]:
+                for _, newest in (await metadata.query(ino, r.GetSlices(ino, 0))).slices[-1:]:
+                    data = newest.data or self.world.store.objects[object_names([(ino, newest)])[0]]
+                    assert data == _content(number := int.from_bytes(data[:8]))
+                    seen.found.setdefault(int(directory.name), set()).add(number)
+
+    async def _delete_snapshots(self, cluster: Cluster) -> None:
+        async with lifecycle.admin_access(cluster, FILESYSTEM) as (_, metadata):
+            for snapshot in await catalog.list_all(metadata):
+                if snapshot.name not in self._unverified:
+                    await catalog.delete(metadata, snapshot.name)
+
+    async def _delete_copies(self, cluster: Cluster) -> None:
+        for name in await quotas.names(cluster, FILESYSTEM):
+            if name.partition("-")[0] not in (*_CLAIMS, *self._unverified):
+                await quotas.delete(cluster, FILESYSTEM, name, to_trash=False)
