@@ -53,7 +53,12 @@ _OF_CLUSTERS = {
     "slow disk": 1, "wall clock": 1, "hang": 1, "lose a disk": 1,
 }  # fmt: skip
 """The weights of the faults that are shared with the block storage simulation."""
-_WORKLOADS = {"quotas": QuotaWorkload, "stale lease": StaleLeaseWorkload, "maintenance races": MaintenanceRaceWorkload, "snapshots": SnapshotWorkload}
+_WORKLOADS = {
+    "quotas": QuotaWorkload,
+    "stale lease": StaleLeaseWorkload,
+    "maintenance races": MaintenanceRaceWorkload,
+    "snapshots": SnapshotWorkload,
+}
 _OF_NODES = ("takeover", "node lost", "node cut off")
 _CHANGES = frozenset(
     {Opcode.CREATE, Opcode.MKDIR, Opcode.LINK, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2}

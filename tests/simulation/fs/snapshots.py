@@ -46,6 +46,7 @@ class _Observation:
     claims: tuple[str, ...]
     completed: dict[int, int]
     ended: int = 0
+    line: int = 0
     found: dict[int, set[int]] = field(default_factory=dict)
 
 
@@ -101,17 +102,15 @@ class SnapshotWorkload(Workload):
         super().check()
         for seen in self._taker.observations:
             # Such a mount's unsynced changes may have been lost, or applied late, in the file system itself.
-            silent = {
-                mount for mount, since, _, seconds, *_ in self.world.history.silences
-                if since <= seen.ended and seconds > r.LEASE_TTL / 2
-            }  # fmt: skip
+            silences = self.world.history.silences
+            silent = {each.mount for each in silences if each.start <= seen.ended and each.seconds > r.LEASE_TTL / 2}
             for mount in sorted((seen.found.keys() | seen.completed.keys()) - silent):
                 found = seen.found.get(mount, set())
                 last = max([seen.completed.get(mount, -1), *found])
                 expected = {n for n in range(max(0, last + 1 - _FILES), last + 1) if _CLAIMS[n % 2] in seen.claims}
                 if found != expected:
                     what = f"a snapshot has the writes {sorted(found)} of mount {mount} instead of {sorted(expected)}"
-                    raise LinearizabilityError(what, seen.ended)
+                    raise LinearizabilityError(what, seen.line)
                 self.world.counts["prefixes verified"] += bool(found)
 
 
@@ -162,6 +161,7 @@ class _SnapshotTaker(ClientMachine):
             seen = _Observation((source,) if source else _CLAIMS, dict(self.completed))
             await capture.create(session, name, source)
             seen.ended, self._unverified[name] = self.world.history.now(), seen
+            seen.line = len(self.world.trace)
 
     async def _verify(self, cluster: Cluster, name: str) -> None:
         seen = self._unverified[name]

@@ -28,12 +28,21 @@ from curve_storage.errors import (
 from curve_storage.fs.admin import lifecycle, quotas, referrals
 from curve_storage.fs.client.meta.client import RemoteMetadataClient
 from curve_storage.fs.metadata import consistency, dump_import, keys
+from curve_storage.fs.metadata.ops import snapshot_catalog
 from curve_storage.fs.metadata.partition import Partition
 from curve_storage.fs.metaserver.kv_store import KvStore, shared_cache
 from curve_storage.fs.metaserver.state_machine import FORMAT
 from curve_storage.fs.protocol import dump_format
 from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, ROOT_INO
-from curve_storage.fs.protocol.requests import DeleteQuotaDirectory, ExportPage, GetUsage, HoldGarbage, ImportPage
+from curve_storage.fs.protocol.requests import (
+    DeleteQuotaDirectory,
+    ExportPage,
+    GetUsage,
+    HoldGarbage,
+    ImportPage,
+    encode,
+)
+from curve_storage.fs.protocol.snapshots import Snapshot
 from curve_storage.objectstore.api import MARKER_NAME, ObjectStore
 from curve_storage.proto import filesystems_pb2 as pb
 from curve_storage.system.atomic_file import fsync_directory
@@ -183,6 +192,7 @@ async def restore(
         partitions, incomplete = read(path, kv_store), set[int]()
         for problem in chain.from_iterable(map(consistency.find_problems, partitions)):
             raise Corruption("the dump is inconsistent at inode {}: {}".format(*problem), where=str(path))
+        abandon_unlisted_snapshots(kv_store, partitions)
         if any(next(_iter_objects(each), None) for each in partitions):
             await _check_source(source)
 
@@ -216,6 +226,17 @@ async def import_partitions(metadata: RemoteMetadataClient, name: str, partition
     for each in await quotas.list_directories(metadata):
         if not await referrals.assign_name(metadata, each.name, each.ino):
             await metadata.execute(each.ino, DeleteQuotaDirectory(each.ino, now, True, each.restores))
+
+
+def abandon_unlisted_snapshots(kv_store: KvStore, partitions: list[Partition]) -> None:
+    """Mark the snapshots that began after partition 0 had been dumped for removal, so that they keep no objects."""
+    first, numbers = partitions[0], [each.number for each in partitions]
+    named = {snapshot_catalog.decode(value).id for _, value in consistency.iter_pairs(first, keys.SNAPSHOT)}
+    for partition in partitions[1:]:
+        for kind in (keys.SNAPSHOT_PAGE, keys.CAPTURED):
+            for snapshot_id in {keys.unpack(key, 1)[0] for key, _ in consistency.iter_pairs(partition, kind)} - named:
+                record = encode(Snapshot(snapshot_id, "", b"", 0, numbers))
+                kv_store.write({first.prefix + keys.key(keys.UNNAMED_SNAPSHOT, snapshot_id): record})
 
 
 async def _check_source(source: ObjectStore | None) -> None:

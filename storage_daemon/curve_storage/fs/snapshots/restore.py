@@ -22,8 +22,8 @@ from curve_storage.errors import (
     NotFound,
     OutOfRange,
 )
-from curve_storage.fs.admin import quotas
-from curve_storage.fs.client.meta.client import ANY_ERRNO
+from curve_storage.fs.admin import partitions, quotas, referrals
+from curve_storage.fs.client.meta.client import ANY_ERRNO, MetadataClient
 from curve_storage.fs.maintenance.session import MaintenanceSession
 from curve_storage.fs.protocol import requests as r
 from curve_storage.fs.protocol.model import INO_BITS, ROOT_INO
@@ -196,7 +196,7 @@ async def _build(
         partition_ino = tree.partition << INO_BITS
         await session.check_mount_levels(partition_ino, f"create {target.name!r}")
     else:
-        partition_ino = ROOT_INO
+        partition_ino = await partitions.least_used(metadata)
         await session.check_store()
     (top,) = check(await metadata.execute(partition_ino, r.BeginRestore(tree.inodes), expected=ANY_ERRNO)).inos
     try:
@@ -212,12 +212,20 @@ async def _build(
             tree.usage.max_files if target.max_files is None else target.max_files,
             _printable(origin),
         )
-        reply = await metadata.execute(top, finish, expected=ANY_ERRNO)
+        reply = await _attach(metadata, finish)
         if reply.errno != errno.EEXIST or not await is_restored(session, target, origin):
             check(reply)
     finally:
         # This does nothing if the directory has got its name, even if the reply to that command was lost.
         await catalog.try_to_release(metadata.execute(top, r.AbortRestore(top)))
+
+
+async def _attach(metadata: MetadataClient, command: r.FinishRestore) -> r.Reply:
+    """Give a complete directory its name. The reply has EEXIST if any partition uses that name."""
+    while await referrals.assign_name(metadata, command.name, command.ino):
+        if (reply := await metadata.execute(command.ino, command, expected=ANY_ERRNO)).errno != errno.EREMOTE:
+            return reply
+    return r.Reply(errno.EEXIST)
 
 
 def _printable(origin: str) -> str:

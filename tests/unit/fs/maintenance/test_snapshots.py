@@ -25,14 +25,14 @@ from curve_storage.errors import (
     OutOfRange,
     Unavailable,
 )
-from curve_storage.fs.admin import lifecycle, paths, quotas
+from curve_storage.fs.admin import dump, lifecycle, paths, quotas
 from curve_storage.fs.maintenance import orphans
 from curve_storage.fs.maintenance.compactor import load_chunk
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.ops import sharing
 from curve_storage.fs.metaserver import exports
 from curve_storage.fs.protocol import requests as r
-from curve_storage.fs.protocol.model import OBJECT_SIZE, QuotaUsage, Slice
+from curve_storage.fs.protocol.model import INO_BITS, OBJECT_SIZE, QuotaUsage, Slice
 from curve_storage.fs.protocol.snapshots import SnapshotTree, TreeInode, TreeItem, TreeLink, TreeSlice
 from curve_storage.fs.snapshots import capture, catalog, object_copier, restore, tree_reader
 from curve_storage.fs.snapshots.restore import Target
@@ -336,6 +336,71 @@ async def test_older_mount_blocks_a_restore_and_is_named(trees: Trees) -> None:
     await trees.world.mount(0xABC).files.metadata.execute(1, r.RenewSession(limit=1000, level=0))
     with pytest.raises(FailedPrecondition, match="0abc"):
         await restore.clone(trees.session, "a", Target("b"))
+
+
+async def add_claim_in_another_partition(trees: Trees) -> None:
+    await trees.session.metadata.execute(trees.world.add_partition(), r.RenewMaintenance())
+    await trees.claim("b", partition=1)
+    await trees.write("b/one")
+
+
+async def test_whole_file_system_is_restored_into_the_partitions_of_its_sources(trees: Trees) -> None:
+    await add_claim_in_another_partition(trees)
+    await trees.write("file")
+    await trees.claim("deleted")
+    await trees.delete_claim("deleted", to_trash=True)
+    objects = trees.worker.objects()
+    await capture.create(trees.session, "s", None)
+    assert await restore.restore(trees.session, "s", Target("x")) == ["x", "x-a", "x-b"]
+    assert await restore.restore(trees.session, "s", Target("y"), tree="b") == ["y"]
+    for source, copy in (("a", "x-a"), ("b", "x-b"), ("b", "y"), ("file", "x/file")):
+        assert await trees.describe(source) == await trees.describe(copy)
+        assert await trees.ino(source) >> INO_BITS == await trees.ino(copy) >> INO_BITS
+    assert list(await trees.describe("x")) == [b"", b"/file"]
+    assert trees.worker.objects() == objects and not (await trees.check()).problems
+    for name in ("a", "b", "x", "x-a", "x-b", "y"):
+        await trees.delete_claim(name)
+    await trees.truncate("file")
+    await trees.worker.do(r.PurgeTrash([1]))
+    await trees.delete_snapshot("s")
+    await trees.assert_empty()
+
+
+@pytest.mark.parametrize("delay", [0, 3])
+async def test_partitions_are_captured_at_one_point_in_time(trees: Trees, delay: int) -> None:
+    """Between the opening of the two views, a writer tries to truncate a file in each partition, in that order."""
+    await add_claim_in_another_partition(trees)
+    world, inos = trees.world, [await trees.ino(path) for path in ("a/one", "b/one")]
+    views, replies, query = [world.exports, exports.ExportViews(world.engine)], [], world.query
+
+    def write_between_views(header: r.RequestHeader, request: r.Query) -> r.Reply:
+        world.exports = views[header.partition]
+        if isinstance(request, r.ReadView) and header.partition and not replies:
+            world.wait(delay)
+            for number, ino in enumerate(inos):
+                command = r.SetAttributes(ino, 1, size=0)
+                replies.append(r.decode_reply(command, world.apply(r.RequestHeader(1, 1, number, 77), command)))
+        return query(header, request)
+
+    world.query = write_between_views
+    await restore.clone(trees.session, None, Target("x"))
+    assert [reply.leased is None for reply in replies] == [bool(delay)] * 2
+    sizes = [(await paths.resolve(trees.metadata, path)).size for path in ("x-a/one", "x-b/one")]
+    assert sizes == [0 if delay else BLOCK] * 2
+
+
+async def test_import_removes_a_snapshot_that_began_between_the_dumps_of_two_partitions(trees: Trees) -> None:
+    await add_claim_in_another_partition(trees)
+    await capture.create(trees.session, "kept", "b")
+    await capture.create(trees.session, "late", "b")
+    trees.world.engine.write({keys.prefix(1, 0) + keys.SNAPSHOT + b"late": None})
+    dump.abandon_unlisted_snapshots(trees.world.engine, trees.partitions())
+    await trees.collect()
+    await restore.restore(trees.session, "kept", Target("c"))
+    await trees.delete_snapshot("kept")
+    for name in "abc":
+        await trees.delete_claim(name)
+    await trees.assert_empty()
 
 
 def inode_item(index: int, parent: int = 0, name: bytes = b"x", mode: int = stat.S_IFREG) -> TreeInode:

@@ -6,7 +6,7 @@ import os
 import stat
 from typing import Any
 
-from curve_storage.fs.admin import fsck, paths
+from curve_storage.fs.admin import fsck, paths, quotas
 from curve_storage.fs.maintenance import garbage
 from curve_storage.fs.metadata import keys
 from curve_storage.fs.metadata.partition import Partition
@@ -30,14 +30,16 @@ class Trees:
     async def ino(self, path: str) -> int:
         return (await paths.resolve(self.metadata, path or "/")).ino
 
-    async def claim(self, name: str, max_bytes: int = 0) -> None:
-        await self.worker.do(r.CreateQuotaDirectory(name.encode(), 0o770, 1, max_bytes, 0, 7, 8))
+    async def claim(self, name: str, max_bytes: int = 0, partition: int = 0) -> None:
+        command = r.CreateQuotaDirectory(name.encode(), 0o770, 1, max_bytes, 0, 7, 8)
+        await quotas.create_in(self.session.metadata, command, [partition])
 
     async def delete_claim(self, name: str, *, to_trash: bool = False) -> None:
-        await self.worker.do(r.DeleteQuotaDirectory(await self.ino(name), 1, to_trash))
+        ino = await self.ino(name)
+        await self.session.metadata.execute(ino, r.DeleteQuotaDirectory(ino, 1, to_trash))
 
     async def delete_snapshot(self, name: str) -> None:
-        await catalog.delete(self.world.mount(0).files.metadata, name)
+        await catalog.delete(self.session.metadata, name)
 
     async def make(self, path: str, mode: int = stat.S_IFREG | 0o640, **fields: Any) -> int:
         parent, name = await self.ino(os.path.dirname(path)), os.fsencode(os.path.basename(path))
